@@ -49,7 +49,7 @@ class AgentState:
         settings.workdir.mkdir(parents=True, exist_ok=True)
         self.settings = settings
         self.identity = identity
-        self.memory = PeerJournal(settings.workdir)
+        self.memory = PeerJournal(settings.workdir, settings.policy.min_clients)
         self.models = Models(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
         self.own = LocalState(settings.workdir / "own")

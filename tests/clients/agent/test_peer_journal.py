@@ -194,3 +194,17 @@ def test_the_journal_does_not_grow_for_ever(tmp_path, monkeypatch):
     assert journal["joined"] == ["2", "3", "4"] and list(journal["summed"]) == ["r/3/train", "r/4/train", "r/5/train"]
     assert len(journal["computed"]) == 3
     assert sorted(p.name for p in tmp_path.iterdir()) == ["journal.json"]
+
+
+def test_all_analyses_of_a_study_have_the_same_sites_until_three_more_join(tmp_path):
+    def analysis(name: str, sha256: str, sites: str):
+        terms = SecureTerms(cohort=tuple(sites), threshold=3, min_clients=len(sites), clip_value=1)
+        custom = CustomAlgorithm(name=f"study.{name}", sha256=sha256 * 64, model=())
+        return assignment(run=sites, seed=len(sites), custom=custom, secure=terms), sites
+
+    PeerJournal(tmp_path).remember_sum(*analysis("statistics", "a", "abc"))
+    with pytest.raises(PrivacyRefusal, match="would reveal those of d:"):
+        PeerJournal(tmp_path).check_sum(*analysis("regression", "b", "abcd"))
+    PeerJournal(tmp_path).check_sum(*analysis("statistics", "a", "abcdef"))
+    with pytest.raises(PrivacyRefusal, match="groups of 4"):
+        PeerJournal(tmp_path, 4).check_sum(*analysis("statistics", "a", "abcdef"))
