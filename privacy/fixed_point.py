@@ -1,7 +1,7 @@
-"""Updates as integers: fixed-point numbers in a ring of 16, 24 or 32 bits, wide enough that a sum can't wrap.
+"""Updates as integers: fixed-point numbers in a ring of 16 to 48 bits, wide enough that a sum can't wrap.
 
 A value is clipped, multiplied by its client's weight and by a common scale, and rounded. Negative numbers use two's
-complement, so sums need no special treatment. Arithmetic is modulo 2^32 in every ring: 2^16 and 2^24 divide it, so the
+complement, so sums need no special treatment. Arithmetic is modulo 2^32 or 2^64. The ring's size divides that, so the
 top bytes can be dropped at any time, as they are in uploads. docs/secure-aggregation.md explains the scale.
 
     K = clients in the cohort, D = elements of the update, R = bits of the ring, B = bits of one value with its sign
@@ -17,10 +17,12 @@ import numpy as np
 from murmur.protocol.errors import BadUpdate, SumTooLarge
 from murmur.protocol.sections import ring_room
 from murmur.protocol.threads import in_order
+from murmur.protocol.wire import ring_dtype
 
-from .masks import CHUNK, RING, Array, Keystream
+from .masks import CHUNK, Array, Keystream
 
 RING_BITS = 32
+WIDE_BITS = 48  # while the clients' weights are unknown: 16 more bits make up for the default max_weight of 2^16
 EXACT_BITS = 20  # with this many bits per value, the error of rounding to nearest is negligible for training
 _NOISE = np.dtype("<u2")
 _ONE = 1 << 16  # scale of the random numbers for rounding
@@ -110,7 +112,7 @@ class Quantizer:
             self._random, self._drawn = np.empty(CHUNK, _NOISE), np.empty(CHUNK, np.float64)
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None:
-        """Write the words of a piece, (m,) float32 or float64, into `out`, (m,) uint32.
+        """Write the words of a piece, (m,) float32 or float64, into `out`, (m,) of `ring_dtype`.
 
         position: of the first value in the whole update.
         """
@@ -135,7 +137,7 @@ class Quantizer:
             np.multiply(drawn, 1 / _ONE, out=drawn)  # in (0, 1), with the mean 1/2
             np.add(work, drawn, out=work)
             np.floor(work, out=work)
-        out.view(np.int32)[...] = work
+        out.view(f"<i{out.itemsize}")[...] = work
 
 
 def needs_rounding(n: int, ring_bits: int) -> bool:
@@ -172,8 +174,8 @@ def _joined(parts: Sequence[Array]) -> Array:
 
 
 def quantize(values_D: Array, *, weight: int, rounding: bytes = b"", **bounds: Unpack[Bounds]) -> Array:
-    """One whole update as ring words: (D,) float32 or float64 to (D,) uint32; see `Quantizer`."""
-    words_D = np.empty(len(values_D), RING)
+    """One whole update as ring words: (D,) float32 or float64 to (D,) of `ring_dtype`; see `Quantizer`."""
+    words_D = np.empty(len(values_D), ring_dtype(bounds.get("ring_bits", RING_BITS)))
     Quantizer(weight=weight, rounding=rounding, **bounds).quantize(values_D, words_D)
     return words_D
 
@@ -190,12 +192,12 @@ def count_clipped(values: Array, clip_value: float, *, start: int = 0) -> int:
 def decode(
     sum_D: Array, *, clip_value: float, max_weight: int, n: int, ring_bits: int = RING_BITS, total_weight: int = 0
 ) -> Array:
-    """The sum of the weighted deltas, (D,) float64, from the unmasked sum of the ring words, (D,) uint32.
+    """The sum of the weighted deltas, (D,) float64, from the unmasked sum of the ring words, (D,).
 
     n: clients in the cohort, not in the sum. Bits above the ring's are ignored.
     """
-    unused = RING_BITS - ring_bits  # shifting left and back moves the sign to the ring's top bit
-    signed = (sum_D << np.uint32(unused)).view(np.int32) if unused else sum_D.view(np.int32)
+    unused = 8 * sum_D.itemsize - ring_bits  # shifting left and back moves the sign to the ring's top bit
+    signed = (sum_D << sum_D.dtype.type(unused) if unused else sum_D).view(f"<i{sum_D.itemsize}")
     return signed * (1.0 / (scale(clip_value, max_weight, n, ring_bits, total_weight) * (1 << unused)))
 
 
@@ -213,14 +215,16 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
             f"the weights add up to {weight}, {limit} were expected at most: the sum may have left the ring, and the "
             "next attempt is made without that bound"
         )
-    mean_D = sum_D.view(dtype) if dtype == np.float32 else np.empty(len(sum_D), dtype)
+    mean_D = sum_D.view(dtype)[: len(sum_D)] if dtype == np.float32 else np.empty(len(sum_D), dtype)
+    if len(sum_D) <= CHUNK or mean_D.itemsize < sum_D.itemsize:  # a narrower mean overwrites earlier pieces
+        threads = 1
 
     def work(first: int) -> None:
         piece = decode(sum_D[first : first + CHUNK], **bounds)
         np.divide(piece, weight, out=piece)
         mean_D[first : first + CHUNK] = piece
 
-    for _ in in_order(lambda: work, range(0, len(sum_D), CHUNK), threads=1 if len(sum_D) <= CHUNK else threads):
+    for _ in in_order(lambda: work, range(0, len(sum_D), CHUNK), threads=threads):
         pass
     return mean_D
 

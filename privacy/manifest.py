@@ -15,17 +15,17 @@ import json
 from collections.abc import Mapping
 from typing import Annotated, Literal
 
-import numpy as np
 from pydantic import Field, JsonValue, ValidationError
 
 from murmur.protocol.encoding import canonical_json, parse_json
 from murmur.protocol.errors import BadRequest
 from murmur.protocol.messages import Digest, Kind, Message, Ref, Total
 from murmur.protocol.sections import Name
+from murmur.protocol.wire import ring_dtype
 
 from . import bodies
 from .context import Context
-from .masks import Array
+from .masks import CHUNK, Array
 
 FORMAT = "murmur manifest 1"
 LIMIT_BYTES = 64 << 20  # of one manifest; a masked sum takes half a kilobyte per client
@@ -151,12 +151,12 @@ def masked_sum(
 
 
 def sum_digest(ring_sum: Array, aux_sum: Array, ring_bits: int = 32) -> str:
-    """SHA-256 of an unmasked sum: the (A,) auxiliary block as uint64, then the (D,) ring vector as uint32.
+    """SHA-256 of an unmasked sum: the (A,) auxiliary block as uint64, then the (D,) ring vector as `ring_dtype`.
 
-    Both little-endian, in the order of an upload (`tensors.masked_layout`). In a smaller ring, the high bits of its
-    words are 0.
+    Both little-endian, in the order of an upload (`tensors.masked_layout`). Bits above the ring's are 0.
     """
     digest = hashlib.sha256(aux_sum.astype("<u8", copy=False).data)
-    words = ring_sum.astype("<u4", copy=False)
-    digest.update((words if ring_bits == 32 else words & np.uint32((1 << ring_bits) - 1)).data)
+    words = ring_sum.astype(ring_dtype(ring_bits), copy=False)
+    for first in range(0, len(words), CHUNK):
+        digest.update((words[first : first + CHUNK] & words.dtype.type((1 << ring_bits) - 1)).data)
     return digest.hexdigest()

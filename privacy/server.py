@@ -16,12 +16,13 @@ from functools import lru_cache
 
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, PrivacyRefusal
+from murmur.protocol.wire import ring_dtype
 
 from . import bodies, keys, shamir
 from .bodies import Advert, Shares, Shown, Survivors
 from .context import Context, refusal
 from .graph import Near, neighbours, short, standing
-from .masks import AUX, RING, Array, apply
+from .masks import AUX, Array, apply
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -163,13 +164,14 @@ class ServerSession:
     ) -> tuple[Fault, ...]:
         """Remove the masks from the sum over U3, in place.
 
-        ring_sum: (D,) uint32, a memory-mapped file if it is large. aux_sum: (A,) uint64. Both are summed over exactly
+        ring_sum: (D,) words, a memory-mapped file if it is large. aux_sum: (A,) uint64. Both are summed over exactly
         the clients in `survivors`. In a smaller ring, the bits above its own are ignored.
         Returns the clients whose reveal was unusable. Raises PrivacyRefusal, without changing the sums, if fewer than t
         valid shares of a secret were revealed ("too_few") or a dealer's shares do not match its commitment
         ("bad_dealer"); the fact `clients` names those responsible.
         """
-        for vector, size, dtype in ((ring_sum, self._context.dim, RING), (aux_sum, self._context.aux, AUX)):
+        words = ring_dtype(self._context.ring_bits)
+        for vector, size, dtype in ((ring_sum, self._context.dim, words), (aux_sum, self._context.aux, AUX)):
             if vector.shape != (size,) or vector.dtype != dtype or not vector.flags.writeable:
                 raise ValueError(f"a writeable ({size},) {dtype} was asked for, got {vector.shape} {vector.dtype}")
         read = self._round(adverts, shares, survivors)

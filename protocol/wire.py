@@ -49,17 +49,22 @@ def narrow(update: Path, model: Layout, to: Path) -> None:
         write_chunks(file, wire, pieces())
 
 
+def ring_dtype(ring_bits: int) -> np.dtype[Any]:
+    """The words in which a ring is computed: uint32, or uint64 for more than 32 bits."""
+    return np.dtype("<u4" if ring_bits <= 32 else "<u8")
+
+
 def pack_ring(words: Array, ring_bits: int) -> Array:
-    """Ring words, (m,) uint32, in upload format: the lowest 16, 24 or 32 bits of each, (bytes,) uint8."""
-    if ring_bits == 24:
-        return words.view(np.uint8).reshape(-1, 4)[:, :3].reshape(-1)
+    """Ring words, (m,) of `ring_dtype`, in upload format: the lowest `ring_bits` of each, (bytes,) uint8."""
+    if ring_bits in (24, 48):
+        return words.view(f"<u{ring_bits // 24}").reshape(-1, 4)[:, :3].reshape(-1).view(np.uint8)
     return words.astype(np.uint16 if ring_bits == 16 else np.uint32, copy=False).view(np.uint8)
 
 
-def unpack_24(packed: Array, out: Array) -> Array:
-    """Write words of three bytes, (3 m,) uint8, to the first m elements of `out`, uint32, and return these."""
+def unpack_ring(packed: Array, out: Array) -> Array:
+    """Write words of 24 or 48 bits, (3 m,) uint8 or uint16, to the first m elements of `out`, and return these."""
     words = out[: len(packed) // 3]
-    pairs = words.view(np.uint8).reshape(-1, 4)
-    pairs[:, :3] = packed.reshape(-1, 3)
-    pairs[:, 3] = 0
+    quarters = words.view(packed.dtype).reshape(-1, 4)
+    quarters[:, :3] = packed.reshape(-1, 3)
+    quarters[:, 3] = 0
     return words

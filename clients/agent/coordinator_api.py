@@ -21,6 +21,7 @@ from murmur.protocol.messages import (
     POLL_HEADER,
     ROUNDS,
     TOTAL_WEIGHT,
+    WIDE_RING,
     Accepted,
     AnswerKind,
     AskStudy,
@@ -98,7 +99,7 @@ class Link(Channel):
             headers = {"Prefer": f"wait={wait_s}"}  # RFC 7240; other servers ignore it
             headers |= {
                 POLL_HEADER: f"{self._instance}.{self._polls}",
-                KNOWS_HEADER: f"{MODEL},{ROUNDS},{TOTAL_WEIGHT}",
+                KNOWS_HEADER: f"{MODEL},{ROUNDS},{TOTAL_WEIGHT},{WIDE_RING}",
             }
             headers |= {ALGORITHMS_HEADER: self.algorithms} if self.algorithms else {}
             try:

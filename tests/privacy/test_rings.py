@@ -18,17 +18,17 @@ from murmur.privacy.fixed_point import (
 )
 from murmur.privacy.masks import CHUNK, apply
 from murmur.protocol.errors import PrivacyRefusal, SumTooLarge
-from murmur.protocol.wire import pack_ring, unpack_24
+from murmur.protocol.wire import pack_ring, ring_dtype, unpack_ring
 
-RINGS = (16, 24, 32)
+RINGS = (16, 24, 32, 48)
 KEY = b"r" * 32
 
 
 def unpacked(body, context):
     """The words of an upload's ring, read byte by byte."""
     width = context.ring_bits // 8
-    raw = np.frombuffer(body[8 * context.aux :], np.uint8).reshape(-1, width).astype(np.uint32)
-    return sum((raw[:, i] << np.uint32(8 * i) for i in range(width)), start=np.zeros(len(raw), np.uint32))
+    raw = np.frombuffer(body[8 * context.aux :], np.uint8).reshape(-1, width).astype(ring_dtype(context.ring_bits))
+    return sum((raw[:, i] << np.uint32(8 * i) for i in range(width)), start=np.zeros(len(raw), raw.dtype))
 
 
 def ring_sums(fleet):
@@ -72,12 +72,13 @@ def test_the_sum_is_that_of_numpy_to_a_unit_of_each_client(fleet, ring_bits, n, 
     for u in staying:
         exact += np.clip(round_.values(u).astype(np.float64), -1, 1) * round_.weights[u]
     found = decode(ring, **bounds) * scale(**bounds)
-    assert np.abs(found - np.rint(found)).max(initial=0) < 1e-6  # integers
+    slack = max(1e-6, 2.0 ** (ring_bits - 52))  # of this test's float64
+    assert np.abs(found - np.rint(found)).max(initial=0) < slack  # integers
     worst = 1.0 if needs_rounding(n, ring_bits) else 0.5
-    assert np.abs(found - exact * scale(**bounds)).max(initial=0) <= worst * len(staying) + 1e-6
+    assert np.abs(found - exact * scale(**bounds)).max(initial=0) <= worst * len(staying) + slack
     if not needs_rounding(n, ring_bits):
         words = sum(quantize(round_.values(u), weight=round_.weights[u], **bounds) for u in staying)
-        low = np.uint32((1 << ring_bits) - 1)
+        low = (1 << ring_bits) - 1
         assert np.array_equal(ring & low, words & low)
 
 
@@ -128,7 +129,7 @@ def test_one_upload_is_uniform_in_every_ring(fleet, ring_bits, monkeypatch):
     round_.until_upload()
     words = unpacked(round_.uploads["c02"], round_.context)
     for shift in range(0, ring_bits, 8):
-        counts = np.bincount((words >> np.uint32(shift)) & 255, minlength=256)
+        counts = np.bincount((words >> shift).astype(np.uint8), minlength=256)
         chi2 = float(((counts - dim / 256) ** 2 / (dim / 256)).sum())
         assert abs(chi2 - 255) < 5 * np.sqrt(2 * 255), (shift, chi2)
     for bit in range(ring_bits):
@@ -139,11 +140,11 @@ def test_one_upload_is_uniform_in_every_ring(fleet, ring_bits, monkeypatch):
 
 @pytest.mark.parametrize("ring_bits", RINGS)
 def test_words_are_packed_lowest_byte_first(ring_bits):
-    words = np.array([0x04030201, 0xFFFFFFFF, 0, 0x80000080], np.uint32)
+    words = np.array([0x0807060504030201, 2**64 - 1, 0, 0x80000080], np.uint64).astype(ring_dtype(ring_bits))
     width = ring_bits // 8
     assert pack_ring(words, ring_bits).tobytes() == b"".join(w.tobytes()[:width] for w in words)
     if ring_bits == 24:
-        assert unpack_24(pack_ring(words, 24), np.empty(9, np.uint32)).tolist() == (words & 0xFFFFFF).tolist()
+        assert unpack_ring(pack_ring(words, 24), np.empty(9, np.uint32)).tolist() == (words & 0xFFFFFF).tolist()
 
 
 def test_random_rounding_has_the_right_mean_and_is_repeatable():
@@ -178,7 +179,7 @@ def test_values_are_rounded_at_random_below_twenty_bits_only():
 def test_the_largest_updates_within_a_total_weight_do_not_wrap(ring_bits, clip, weights, sign):
     total, n = max(sum(weights), 1), len(weights)
     bounds = {"clip_value": clip, "max_weight": 1 << 20, "n": n, "ring_bits": ring_bits, "total_weight": total}
-    ring = np.zeros(2, np.uint32)
+    ring = np.zeros(2, ring_dtype(ring_bits))
     for i, w in enumerate(weights):
         ring += quantize(np.full(2, sign * 2 * clip), weight=w, rounding=bytes([i]) * 32, **bounds)
     found = decode(ring, **bounds)
@@ -272,3 +273,12 @@ def test_a_ring_too_small_for_the_cohort_is_refused(context):
     assert refused.value.reason == "bad_terms"
     with pytest.raises(PrivacyRefusal, match="a ring of 20 bits"):
         context(4, ring_bits=20)
+
+
+def test_a_float32_mean_overwrites_a_wide_sum_of_several_pieces():
+    bounds = {"clip_value": 8.0, "max_weight": 65536, "n": 3, "ring_bits": 48}
+    values = np.linspace(-8, 8, 5 * CHUNK + 3, dtype=np.float32)
+    words = quantize(values, weight=20, **bounds)
+    found = mean(words, weight=20, dtype=np.float32, threads=4, **bounds)
+    assert np.shares_memory(found, words)
+    np.testing.assert_allclose(found, values, rtol=0, atol=2e-9)

@@ -37,7 +37,7 @@ def quiet_and_tidy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def recipe(**values: Any) -> Recipe:
     given: dict[str, Any] = {"name": "t", "task": "t", "rounds": 3, "metrics": METRICS, "secure": {"on": False}}
-    return parse_recipe(given | {"train": {"lr": 0.1, "batch_size": 16}, "strategy": {"max_weight": 64}} | values)
+    return parse_recipe(given | {"train": {"lr": 0.1, "batch_size": 16}} | values)
 
 
 @pytest.fixture(scope="module")

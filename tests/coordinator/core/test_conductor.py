@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -135,15 +134,27 @@ def test_the_bound_outlives_a_restart(world: World, agents: list[Agent]):
 
 
 @SLOW_ON_POSTGRES
-def test_the_first_round_is_bounded_by_the_last_run_of_the_task(world: World, agents: list[Agent]):
-    terms: dict[str, Any] = {"rounds": 1, "secure": {"on": True, "clip_value": 4.0}}
-    bounds: list[int] = []
-    for more in ({}, {}, {"strategy": {"max_weight": 100}}):
-        world.start(**terms, **more)
-        masked_round(world, agents, [1.0] * 4, [20] * 4)
-        bounds.append(agents[0].context().total_weight)
-        masked_round(world, agents, [0.0] * 4, [0] * 4)  # measures the final version
-    assert bounds == [0, 128, 0]
+def test_attempts_without_a_known_sum_of_weights_use_the_wide_ring(world: World, agents: list[Agent]):
+    for agent in agents:
+        agent.knows += (messages.WIDE_RING,)
+        agent.poll()
+    run = world.start(rounds=2, secure={"on": True})
+    rings: list[int] = []
+    for weight in (10, 100, 100):  # the second round outgrows its bound and is repeated
+        masked_round(world, agents, [1e-5] * 4, [weight] * 4)
+        rings.append(agents[0].context().ring_bits)
+    assert rings == [48, 32, 48]
+    np.testing.assert_allclose(world.model(run)["w"], 2e-5, atol=2e-9)  # 32 bits round the first update to 0
+
+
+@SLOW_ON_POSTGRES
+def test_one_older_agent_keeps_the_cohort_in_the_usual_ring(world: World, agents: list[Agent]):
+    for agent in agents[1:]:
+        agent.knows += (messages.WIDE_RING,)
+        agent.poll()
+    world.start(secure={"on": True})
+    masked_round(world, agents, [1.0] * 4, [10] * 4)
+    assert {agent.context().ring_bits for agent in agents} == {32}
 
 
 @SLOW_ON_POSTGRES
