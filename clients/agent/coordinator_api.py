@@ -68,6 +68,7 @@ class Link(Channel):
     _polls = 0
     _cloned = False
     algorithms = ""  # of this site, in the format of `ALGORITHMS_HEADER`
+    allows: tuple[str, ...] = ()  # words of `KNOWS_HEADER` that depend on the site's policy
     inline_bytes = 0  # `Complete` may contain updates of up to this size, as last announced by the coordinator
     _piece_bytes = 0  # per PATCH; 0: PIECE_BYTES. Halved for the lifetime of this process if a proxy refuses it
     # requested duration of a poll. Halved for the lifetime of this process if a proxy interrupts it
@@ -101,6 +102,7 @@ class Link(Channel):
                 POLL_HEADER: f"{self._instance}.{self._polls}",
                 KNOWS_HEADER: f"{MODEL},{ROUNDS},{TOTAL_WEIGHT},{WIDE_RING}",
             }
+            headers[KNOWS_HEADER] += "".join(f",{word}" for word in self.allows)
             headers |= {ALGORITHMS_HEADER: self.algorithms} if self.algorithms else {}
             try:
                 with self.open(
