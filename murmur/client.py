@@ -300,6 +300,10 @@ class Client:
         """Publish a study's dictionary. values: of study.toml."""
         return StudyView.model_validate(self._json("PUT", f"/studies/{quote(name, safe='')}", json=values))
 
+    def release_study(self, name: str, sites: list[str]) -> StudyView:
+        """Freeze the list of sites for a study's further runs."""
+        return StudyView.model_validate(self._json("POST", f"/studies/{quote(name, safe='')}/releases", json=sites))
+
     def users(self) -> list[UserView]:
         return self._many(UserView, "/users")
 

@@ -1,17 +1,18 @@
-"""Dictionaries of studies; all published versions are kept."""
+"""Dictionaries and releases of studies; all versions are kept."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
-from sqlalchemy import RowMapping, func, insert, select, update
+from sqlalchemy import Connection, RowMapping, Select, func, insert, select, update
 
-from murmur.protocol.errors import NotFound
-from murmur.protocol.studies import StudyView
+from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, exposed
 
 from .audit import note
 from .database import Database
-from .tables import study
+from .tables import study, study_release
 from .times import utc
 
 
@@ -31,15 +32,35 @@ class Studies:
             t.append("study", study=name, sha256=sha256, by=by)
             note(t, "study published", name, by=by, dictionary=sha256)
 
+    def release(self, name: str, sites: Collection[str], *, by: str) -> None:
+        """Freeze the list of sites for further runs; has no effect if it is the current one.
+
+        Raises Conflict if results of this release and earlier ones could together reveal a site's sums.
+        """
+        names = sorted({*sites})
+        with self._db.write() as t:
+            earlier = [row.sites for row in t.execute(_releases(name))]
+            if earlier[-1:] == [names]:
+                return
+            if len(names) < FEWEST_SITES:
+                raise Conflict(f"a release needs {FEWEST_SITES} sites: with fewer, a site could learn another's sums")
+            if few := exposed([*earlier, names]):
+                raise Conflict(
+                    f"subtracting the results of the releases would reveal the sums of {', '.join(few)}: sites can "
+                    f"only join or leave a study in groups of {FEWEST_SITES} or more"
+                )
+            n = len(earlier) + 1
+            t.execute(insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=t.now))
+            note(t, "study released", name, by=by, sites=", ".join(names))
+
     def get(self, name: str) -> StudyView:
         """The current version. Raises NotFound."""
         with self._db.read() as c:
             query = select(study).where(study.c.name == name).order_by(study.c.published_at.desc()).limit(1)
-            row = c.execute(query).mappings().first()
-        if row is None:
-            there = ", ".join(one.name for one in self.all()) or "none"
-            raise NotFound(f"no study {name!r} is published here; there are: {there}")
-        return _view(row)
+            if row := c.execute(query).mappings().first():
+                return _view(c, row)
+        there = ", ".join(one.name for one in self.all()) or "none"
+        raise NotFound(f"no study {name!r} is published here; there are: {there}")
 
     def all(self) -> list[StudyView]:
         """The current versions, by name."""
@@ -47,14 +68,22 @@ class Studies:
         same = (last.c.name == study.c.name) & (last.c.at == study.c.published_at)
         with self._db.read() as c:
             rows = c.execute(select(study).join(last, same).order_by(study.c.name)).mappings().all()
-        return [_view(row) for row in rows]
+            return [_view(c, row) for row in rows]
 
 
-def _view(row: RowMapping) -> StudyView:
+def _releases(name: str) -> Select[Any]:
+    return select(study_release).where(study_release.c.study == name).order_by(study_release.c.n)
+
+
+def _view(c: Connection, row: RowMapping) -> StudyView:
     return StudyView(
         name=row["name"],
         sha256=row["sha256"],
         values=row["dictionary"],
         by=row["published_by"],
         published_at=utc(row["published_at"]),
+        releases=tuple(
+            Release(n=one.n, sites=one.sites, by=one.created_by, created_at=utc(one.created_at))
+            for one in c.execute(_releases(row["name"]))
+        ),
     )

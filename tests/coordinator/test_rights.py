@@ -31,6 +31,7 @@ NEEDS = {
         "POST /runs/new",
         "PUT /v1/admin/models",
         "PUT /v1/admin/studies/{name}",
+        "POST /v1/admin/studies/{name}/releases",
         "POST /v1/admin/runs",
         "PUT /v1/admin/runs/{key}",
         "POST /v1/admin/uploads",

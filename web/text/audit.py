@@ -33,6 +33,7 @@ AUDITED = (
     "alias rolled back",
     "alias removed",
     "study published",
+    "study released",
 )
 AUDIT_DETAILS = (
     "account",
@@ -46,6 +47,7 @@ AUDIT_DETAILS = (
     "reason",
     "recipe",
     "role",
+    "sites",
     "tries",
     "until",
     "versions",
