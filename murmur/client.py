@@ -18,6 +18,7 @@ from pydantic import BaseModel, ValidationError
 
 from murmur.model_upload import UNKNOWN, send_model, until_done
 from murmur.notebook import Run, overview
+from murmur.protocol import environment
 from murmur.protocol.accounts import CredentialView, UserView
 from murmur.protocol.audit import AuditView, LogReport
 from murmur.protocol.budgets import RunBudget
@@ -81,7 +82,7 @@ def find_access(data: Path | None = None) -> Access:
     """
     url = os.environ.get("MURMUR_URL")
     if url and data is None:
-        token = os.environ.get("MURMUR_TOKEN")
+        token = environment.variable("MURMUR_TOKEN")
         if not token:
             raise OperatorError(
                 "MURMUR_URL is set, but MURMUR_TOKEN is not: create a token with `murmur coordinator token`"

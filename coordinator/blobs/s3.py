@@ -26,6 +26,7 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
 from obstore.store import S3Store
 
+from murmur.protocol import environment
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, OperatorError, TooLarge, Unavailable, WrongOffset
 from murmur.protocol.joining import without_credentials
@@ -60,7 +61,10 @@ class S3Blobs:
         try:
             # the library reads the other variables itself
             plain = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
-            self._store = S3Store.from_url(url, retry_config=RETRIES, client_options={**CLIENT, "allow_http": plain})
+            names = ("access_key_id", "secret_access_key", "session_token")  # these can also be files
+            keys: Any = {name: key for name in names if (key := environment.variable(f"AWS_{name.upper()}"))}
+            options: Any = {**CLIENT, "allow_http": plain}
+            self._store = S3Store.from_url(url, config=keys, retry_config=RETRIES, client_options=options)
         except (BaseError, ValueError) as error:
             raise OperatorError(
                 f"{without_credentials(url)} with the AWS_… environment variables as they are: {_first_line(error)}"
