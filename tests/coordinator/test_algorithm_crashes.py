@@ -12,8 +12,8 @@ from murmur.coordinator.store import Store
 from murmur.coordinator.store.tables import version
 from murmur.protocol.messages import Assignment, Kind
 
+from .crash_plan import TURNS, Plan
 from .schedules import Crash, memory_folder, stage
-from .test_crash_points import TURNS, Plan
 
 
 class Obedient(Plan):

@@ -5,36 +5,14 @@ Training is deterministic here, so the model must be bit-identical to that of an
 
 from __future__ import annotations
 
-import hashlib
 import random
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from murmur.protocol.messages import Assignment
-
-from .schedules import Chaos, Crash, check, memory_folder, stage
-
-TURNS = 400
-
-
-@dataclass
-class Plan(Chaos):
-    """Crashes at one failpoint, counted from 1; 0: never."""
-
-    at: int = 0
-    hits: int = 0
-
-    def failpoint(self, name: str) -> None:
-        self.hits += 1
-        if self.hits == self.at:
-            self.die(name)
-
-    def train(self, assignment: Assignment, client: str) -> tuple[float, float]:
-        drawn = hashlib.sha256(f"{assignment.round} {client}".encode()).digest()
-        return drawn[0] / 128 - 1, float(1 + drawn[1] % 9)
+from .crash_plan import TURNS, Plan
+from .schedules import Crash, check, memory_folder, stage
 
 
 def play(folder: Path, *, at: int, secure: bool) -> tuple[int, str]:

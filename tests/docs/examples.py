@@ -7,6 +7,9 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("examples/*/README.md"))]
@@ -53,3 +56,23 @@ def examples(language: str, *pages: Path) -> list[Example]:
             if match[1] == language
         ]
     return found
+
+
+def write_site(folder: Path) -> None:
+    """tasks.py as the docs print it, and a table for it."""
+    task = examples("python", ROOT / "docs" / "tasks.md")[0].text
+    assert task.startswith("# tasks.py\n")
+    (folder / "tasks.py").write_text(task)
+    draw = np.random.default_rng(0)
+    rows = draw.normal(size=(200, 13))
+    table = np.column_stack([rows, rows[:, 0] > 0])
+    np.savetxt(folder / "patients.csv", table, delimiter=",", header=",".join("abcdefghijklmn"), comments="")
+
+
+def run(example: Example, names: dict[str, Any], **replaced: str) -> None:
+    """Run a Python example, as a cell of a notebook whose variables are `names`."""
+    text = example.text
+    for old, new in replaced.items():
+        assert old in text
+        text = text.replace(old, new)
+    exec(compile(text, str(example), "exec", dont_inherit=True), names)

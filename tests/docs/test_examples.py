@@ -27,8 +27,8 @@ from murmur.simulation.worlds.settings import load_world
 from murmur.tables.study import Mapping, Study
 
 from ..command import COMMANDS, murmur
-from ..simulation.data.test_huggingface import Rows
-from .examples import PAGES, ROOT, Example, examples
+from ..simulation.data.fake_dataset import Rows
+from .examples import PAGES, ROOT, Example, examples, run, write_site
 
 Check = Callable[[list[str]], None]
 SHELL = [pytest.param(example, id=str(example)) for example in examples("sh")]
@@ -132,26 +132,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     np.savez("fashion_mnist.npz", x_train=images, y_train=classes, x_test=images[:500], y_test=classes[:500])
     yield tmp_path
     sys.modules.pop("tasks", None)
-
-
-def write_site(folder: Path) -> None:
-    """tasks.py as the docs print it, and a table for it."""
-    task = examples("python", ROOT / "docs" / "tasks.md")[0].text
-    assert task.startswith("# tasks.py\n")
-    (folder / "tasks.py").write_text(task)
-    draw = np.random.default_rng(0)
-    rows = draw.normal(size=(200, 13))
-    table = np.column_stack([rows, rows[:, 0] > 0])
-    np.savetxt(folder / "patients.csv", table, delimiter=",", header=",".join("abcdefghijklmn"), comments="")
-
-
-def run(example: Example, names: dict[str, Any], **replaced: str) -> None:
-    """Run a Python example, as a cell of a notebook whose variables are `names`."""
-    text = example.text
-    for old, new in replaced.items():
-        assert old in text
-        text = text.replace(old, new)
-    exec(compile(text, str(example), "exec", dont_inherit=True), names)
 
 
 def run_page(page: str, **names: Any) -> dict[str, Any]:

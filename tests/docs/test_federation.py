@@ -18,8 +18,7 @@ from murmur import Client
 
 from ..command import murmur
 from ..waiting import wait_until
-from .examples import ROOT, examples
-from .test_examples import run, write_site
+from .examples import ROOT, examples, run, write_site
 
 SITES = ("st-mary", "north", "south")
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests" / "simulation"))
 
 from alike import TRAININGS, assert_equal, both, recipe  # noqa: E402
-from test_vectorized import MODELS, federation  # noqa: E402
+from small_models import MODELS, federation  # noqa: E402
 
 from murmur.simulation.backends.batched import cuda_graph as replay  # noqa: E402
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tasks
-from test_storing import cut_in, recipe, stored_as
+from stored_runs import cut_in, recipe, stored_as
 
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import CentralTest, simulate

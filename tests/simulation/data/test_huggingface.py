@@ -16,6 +16,8 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import Federation, from_huggingface, simulate
 from murmur.simulation.partitioning import iid
 
+from .fake_dataset import Rows
+
 MISSING = [name for name in ("datasets", "flwr_datasets") if importlib.util.find_spec(name) is None]
 COLUMNS = {
     "age": [40.0, 50.0, 60.0, 70.0, 80.0, 90.0],
@@ -23,30 +25,6 @@ COLUMNS = {
     "ill": [0, 1, 0, 1, 1, 0],
     "ward": ["North 1", "South", "North 1", "South", "South", "North 1"],
 }
-
-
-class Rows:
-    """The used part of `datasets.Dataset`."""
-
-    def __init__(self, columns: dict[str, Any]) -> None:
-        self._columns = columns
-        self.column_names = list(columns)
-
-    def __len__(self) -> int:
-        return len(next(iter(self._columns.values())))
-
-    def select(self, indices: Any) -> Rows:
-        return Rows({name: [values[int(n)] for n in indices] for name, values in self._columns.items()})
-
-    def select_columns(self, names: list[str]) -> Rows:
-        return Rows({name: self._columns[name] for name in names})
-
-    def with_format(self, kind: str) -> Rows:
-        assert kind == "numpy"
-        return self
-
-    def __getitem__(self, part: slice) -> dict[str, Any]:
-        return {name: _array(values[part]) for name, values in self._columns.items()}
 
 
 class Partitioner:
@@ -71,13 +49,6 @@ class Divided:
 
     def load_partition(self, partition_id: int, split: str | None = None) -> Rows:
         return self.partitioners[split or ""].load_partition(partition_id)
-
-
-def _array(values: Any) -> np.ndarray[Any, Any]:
-    try:
-        return np.asarray(values)
-    except ValueError:  # rows of different lengths
-        return np.array(values, dtype=object)
 
 
 def _model() -> nn.Module:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tasks
-from test_storing import Headed, cut_in, stored_as
+from stored_runs import Headed, cut_in, stored_as
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Kind

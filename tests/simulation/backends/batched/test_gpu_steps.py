@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from alike import TRAININGS, Classes, assert_equal, both, recipe
-from test_vectorized import MODELS, federation, mlp, without_machine_code  # noqa: F401  # pyright: ignore[reportUnusedImport]: a fixture
+from small_models import MODELS, federation, mlp
 from torch import Tensor, nn
 from torch.func import functional_call
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -19,6 +19,8 @@ from murmur.simulation.backends.batched import cuda_graph as replay
 from murmur.simulation.backends.batched import model as routes
 from murmur.simulation.backends.batched.gpu_steps import Lockstep
 from murmur.simulation.backends.batched.layers import Copies, by_layers
+
+pytestmark = pytest.mark.usefixtures("without_machine_code")
 
 # operations that a CUDA graph can't record
 ASKS = {"_local_scalar_dense", "nonzero", "equal", "lift_fresh", "masked_select", "item"}
