@@ -15,6 +15,7 @@ from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import ContractViolated
 from murmur.protocol.sections import Train
+from murmur.simulation import simulate
 
 from .broken_tasks import SECRET
 
@@ -58,3 +59,13 @@ def test_a_task_cannot_send_words_as_a_broken_contract() -> None:
     with pytest.raises(ContractViolated) as caught:
         raise ContractViolated("Jane Doe", public="Jane Doe")
     assert public_text(caught.value).startswith(f"{ContractViolated.title} (test_contract.py")
+
+
+@pytest.mark.parametrize("backend", ["auto", "sequential", "processes"])
+def test_a_simulation_names_the_client_that_a_real_run_would_lose(backend: Any) -> None:
+    limits = {"a": 2 * SECRET, "b": 300, "c": 2 * SECRET}
+    clients = {
+        name: load_task(WARD, {"contract": COLUMNS | {"ranges": {"bp": [None, n]}}}) for name, n in limits.items()
+    }
+    with pytest.raises(ContractViolated, match=r"b: the site's data does not meet .* bp: above 300"):
+        simulate(clients, rounds=1, backend=backend, train={"lr": 1e-20})
