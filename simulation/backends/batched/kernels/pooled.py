@@ -39,7 +39,8 @@ def gradients(
     around, line, piece = wide + 2 * padding, (wide + 2 * padding) * i, k * i
     padded = np.zeros((b, high + 2 * padding, around, i), rows_BHWI.dtype)
     for n in range(b):
-        padded[n, padding : padding + high, padding : padding + wide] = rows_BHWI[n]
+        for y in range(high):
+            _copy(rows_BHWI[n, y], padded[n, padding + y][padding : padding + wide])
     wanted = len(by_row_BHWI) > 0
     by_padded = np.zeros_like(padded) if wanted else padded[:0]
     flat, by_flat, weights = padded.reshape(-1), by_padded.reshape(-1), weight_OkkI.reshape(-1)
@@ -78,7 +79,16 @@ def gradients(
         by_bias_O[m] += factor_O[m, : count_O[m]].sum()
     if wanted:
         for n in range(b):
-            by_row_BHWI[n] = by_padded[n, padding : padding + high, padding : padding + wide]
+            for y in range(high):
+                _copy(by_padded[n, padding + y][padding : padding + wide], by_row_BHWI[n, y])
+
+
+@compiled
+def _copy(source_WI: Array, to_WI: Array) -> None:
+    """to_WI[:] = source_WI; numba takes seconds to compile the error message of that assignment."""
+    for x in range(source_WI.shape[0]):
+        for i in range(source_WI.shape[1]):
+            to_WI[x, i] = source_WI[x, i]
 
 
 @compiled
