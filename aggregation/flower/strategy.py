@@ -111,7 +111,9 @@ def build(strategy: Strategy) -> FlowerStrategy:
     Raises OperatorError for a name that is not installed, invalid options, and objects that are not a Strategy of
     `flwr.serverapp.strategy`.
     """
-    known, name, given = _installed(), strategy.flower, strategy.given
+    known, name, given = _built_in(), strategy.flower, strategy.given
+    if given is None and name not in known:
+        known = _installed()
     from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
     if given is None and name not in known:
@@ -218,13 +220,17 @@ def _made(given: Any, options: Mapping[str, Any]) -> Any:
 
 
 def _installed() -> dict[str, Callable[[], Any]]:
-    """flwr's own strategies, and those of installed packages."""
+    """flwr's own strategies, and those of installed packages. Slow: it reads the metadata of every package."""
+    return {point.name: point.load for point in entry_points(group=GROUP)} | _built_in()
+
+
+def _built_in() -> dict[str, Callable[[], Any]]:
     telemetry_off()
     be_somebody()
     import flwr.serverapp.strategy as own
 
     kinds = ((name, getattr(own, name)) for name in own.__all__ if not name.startswith(_NOT_BY_NAME))
-    found: dict[str, Callable[[], Any]] = {point.name: point.load for point in entry_points(group=GROUP)}
+    found: dict[str, Callable[[], Any]] = {}
     for name, kind in kinds:
         if isinstance(kind, type) and issubclass(kind, own.Strategy) and not kind.__abstractmethods__:
             found[name.lower()] = lambda kind=kind: kind
