@@ -10,6 +10,7 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
+from .backup import DATABASE, SMALL
 from .settings import Settings
 from .store.copying import copy_to_file
 from .store.database import Database
@@ -21,18 +22,18 @@ FOLDER = "before-upgrade"
 
 
 def back_up_before_migration(settings: Settings) -> Path | None:
-    """Copy the database to the data folder if this release will migrate it; returns the copy's path.
+    """Write a backup to the data folder if this release will migrate the database; returns the backup's folder.
 
-    Files of models are not copied: a migration does not touch them. Raises OperatorError if there is no room.
+    Models and the CA are links, because a migration does not change them. Raises OperatorError if the disk is full.
     """
-    if not settings.database and not (settings.data / "murmur.db").exists():
+    if not settings.database and not (settings.data / DATABASE).exists():
         return None
     newest, known = revisions()
     with closing(Database(settings.database_url, clock=time.time)) as database:
         found = current(database.engine)
         if found == newest or found not in known:
             return None
-        path = settings.data / FOLDER / f"{found}-{dt.datetime.now(dt.UTC):%Y-%m-%dT%H%M%SZ}.db"
+        path = settings.data / FOLDER / f"{found}-{dt.datetime.now(dt.UTC):%Y-%m-%dT%H%M%SZ}"
         partial = path.with_suffix(".partial")
         path.parent.mkdir(mode=0o700, exist_ok=True)
         try:
@@ -43,6 +44,10 @@ def back_up_before_migration(settings: Settings) -> Path | None:
                 f"the database must be migrated, but cannot be backed up to {path.parent} first: {error}. Free some "
                 "space there, and start again"
             ) from error
-        partial.rename(path)
+        path.mkdir(exist_ok=True)
+        for name in ("blobs", *SMALL):
+            if (settings.data / name).exists() and not (path / name).exists():
+                (path / name).symlink_to(f"../../{name}")
+        partial.rename(path / DATABASE)
     log.info("database backed up before its migration", extra={"schema": found, "to": newest, "copy": str(path)})
     return path

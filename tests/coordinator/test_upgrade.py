@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, select, text
 
+from murmur.commands.coordinator.accounts import migrated
 from murmur.coordinator.backup import backup, restore
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store, tables
@@ -62,11 +63,20 @@ def test_an_older_database_is_copied_before_its_migration(tmp_path: Path, engine
     settings, newest = Settings(data=tmp_path), revisions()[0]
     assert back_up_before_migration(settings) is None  # nothing is there yet
     migrate(engine, to="0010")
+    (tmp_path / "tls").mkdir()
+    (tmp_path / "tls" / "ca.pem").write_text("the CA")
     copy = back_up_before_migration(settings)
     assert copy is not None and copy.parent == tmp_path / "before-upgrade" and copy.name.startswith("0010-")
     migrate(engine)
-    assert current(create_engine(f"sqlite:///{copy}", poolclass=NullPool)) == "0010" and current(engine) == newest
+    restore(copy, Settings(data=tmp_path / "old"))
+    assert current(create_engine(f"sqlite:///{tmp_path}/old/murmur.db", poolclass=NullPool)) == "0010"
+    assert (tmp_path / "old" / "tls" / "ca.pem").read_text() == "the CA" and current(engine) == newest
     assert back_up_before_migration(settings) is None
+
+
+def test_the_command_that_migrates_makes_a_backup_too(tmp_path: Path, engine: Engine):
+    migrate(engine, to="0010")
+    assert migrated(tmp_path)[0] == "0010" and len(list(tmp_path.glob("before-upgrade/0010-*/murmur.db"))) == 1
 
 
 def test_an_older_release_says_that_the_data_is_newer(tmp_path: Path, engine: Engine):

@@ -14,6 +14,7 @@ from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.database import Database
 from murmur.coordinator.store.migrate import current, migrate
+from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
 
 
@@ -54,4 +55,5 @@ def _there(data: Path | None) -> Settings:
     settings = Settings.read(data=data)
     if not settings.database and not (settings.data / "murmur.db").exists():
         raise OperatorError(f"there is no coordinator in {settings.data}: `murmur coordinator serve` creates one")
+    back_up_before_migration(settings)  # opening the database migrates it
     return settings
