@@ -2,6 +2,7 @@ image:
   repository: murmur-client
   tag: latest
   pullPolicy: IfNotPresent
+  pullSecret: ""  # for a private registry
 
 # The client's name, as in its invitation. Required.
 name: ""
@@ -12,14 +13,18 @@ join:
   value: ""
 
 # Where the site's data and tasks are, as a volume of a pod. The agent reads them in /site.
-data:
-  persistentVolumeClaim: {claimName: murmur-site, readOnly: true}
+# Empty: the claim murmur-site.
+data: {}
+#  nfs: {server: files.example, path: /exports/heart}
 
 # Keys of client.toml as variables: [tasks.heart] reference is TASKS__HEART__REFERENCE.
 settings: {}
 #  TASKS__HEART__REFERENCE: /site/tasks.py:Heart
 #  TASKS__HEART__OPTIONS__DATA: /site/patients.csv
-#  POLICY__MIN_CLIENTS: "5"
+#  POLICY__MIN_CLIENTS: 5
+#  STUDY: heart
+#  TABLE: /site/patients.xlsx
+settingsSecret: ""  # a secret with more variables, by their full names, such as MURMUR_CLIENT_PROXY
 
 gpus: 0  # the image needs PyTorch for CUDA
 sharedMemory: 2Gi
@@ -32,3 +37,5 @@ storage:
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 8Gi}
+nodeSelector: {}
+tolerations: []

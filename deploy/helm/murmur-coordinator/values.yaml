@@ -2,6 +2,7 @@ image:
   repository: murmur-coordinator
   tag: latest
   pullPolicy: IfNotPresent
+  pullSecret: ""  # for a private registry
 
 # The name by which agents reach the coordinator. Required.
 publicHost: ""
@@ -33,11 +34,23 @@ service:
 ingress:
   enabled: false
   className: nginx
-  annotations: {}
+  # Models and updates arrive in pieces of up to 16 MiB. Long polls wait for up to 280 s.
+  # Other controllers than ingress-nginx need annotations with the same meaning.
+  annotations:
+    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+    nginx.ingress.kubernetes.io/proxy-body-size: 17m
+    nginx.ingress.kubernetes.io/proxy-buffering: "off"
+    nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
+    nginx.ingress.kubernetes.io/proxy-read-timeout: "300"
+    nginx.ingress.kubernetes.io/proxy-send-timeout: "300"
+    nginx.ingress.kubernetes.io/proxy-next-upstream: "off"
 
 # Other settings as variables, for example MURMUR_SESSION_S: "3600"
 settings: {}
+settingsSecret: ""  # a secret with more variables, such as MURMUR_SINKS
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 4Gi}
+nodeSelector: {}
+tolerations: []

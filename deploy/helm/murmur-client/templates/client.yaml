@@ -27,6 +27,11 @@ spec:
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
+      {{- with .Values.image.pullSecret }}
+      imagePullSecrets: [{name: {{ . | quote }}}]
+      {{- end }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -46,9 +51,9 @@ spec:
           env:
             - {name: MURMUR_CLIENT_NAME, value: {{ $name | quote }}}
             - name: MURMUR_CLIENT_JOIN
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: join}}
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: join, optional: true}}  # only for the first start
             {{- range $key, $value := .Values.settings }}
-            - {name: MURMUR_CLIENT_{{ $key }}, value: {{ $value | quote }}}
+            - {name: MURMUR_CLIENT_{{ $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
           startupProbe:
             exec: {command: [murmur, client, health]}
@@ -59,14 +64,11 @@ spec:
             exec: {command: [murmur, client, health]}
             periodSeconds: 60
             timeoutSeconds: 20
-          resources:
-            requests:
-              {{- toYaml .Values.resources.requests | nindent 14 }}
-            limits:
-              {{- toYaml .Values.resources.limits | nindent 14 }}
-              {{- if .Values.gpus }}
-              nvidia.com/gpu: {{ .Values.gpus }}
-              {{- end }}
+          {{- with .Values.settingsSecret }}
+          envFrom: [{secretRef: {name: {{ . | quote }}}}]
+          {{- end }}
+          {{- $gpus := dict "limits" (dict "nvidia.com/gpu" .Values.gpus) }}
+          resources: {{ merge (empty .Values.gpus | ternary dict $gpus) .Values.resources | toJson }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: site, mountPath: /site, readOnly: true}
@@ -74,7 +76,7 @@ spec:
             - {name: shm, mountPath: /dev/shm}
       volumes:
         - name: site
-          {{- toYaml .Values.data | nindent 10 }}
+          {{- .Values.data | default (dict "persistentVolumeClaim" (dict "claimName" "murmur-site")) | toYaml | nindent 10 }}
         - {name: tmp, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}}
   volumeClaimTemplates:

@@ -24,6 +24,11 @@ spec:
     spec:
       enableServiceLinks: false  # variables such as MURMUR_PORT would be taken for settings
       automountServiceAccountToken: false
+      {{- with .Values.image.pullSecret }}
+      imagePullSecrets: [{name: {{ . | quote }}}]
+      {{- end }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -62,10 +67,13 @@ spec:
             - {name: MURMUR_TLS_KEY, value: /tls/tls.key}
             {{- end }}
             {{- range $name, $value := .Values.settings }}
-            - {name: {{ $name }}, value: {{ $value | quote }}}
+            - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
-          {{- with .Values.blobs.secret }}
-          envFrom: [{secretRef: {name: {{ . }}}}]
+          {{- with compact (list .Values.blobs.secret .Values.settingsSecret) }}
+          envFrom:
+            {{- range . }}
+            - secretRef: {name: {{ . | quote }}}
+            {{- end }}
           {{- end }}
           startupProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
@@ -76,7 +84,8 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /healthz/ready, port: https, scheme: HTTPS}
+            # A single replica stays reachable when it has trouble: its dashboard shows the cause.
+            httpGet: {path: /healthz{{ if gt (int .Values.replicas) 1 }}/ready{{ end }}, port: https, scheme: HTTPS}
             timeoutSeconds: 10
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
@@ -113,20 +122,12 @@ spec:
   ports: [{name: https, port: {{ $port }}, targetPort: https}]
 {{- if .Values.ingress.enabled }}
 ---
-# Updates arrive in pieces of 8 MiB, a first model in one request, and long polls wait for up to 280 s.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ .Release.Name }}
   labels: {{ $labels }}
   annotations:
-    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
-    nginx.ingress.kubernetes.io/proxy-body-size: "0"
-    nginx.ingress.kubernetes.io/proxy-buffering: "off"
-    nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
-    nginx.ingress.kubernetes.io/proxy-read-timeout: "300"
-    nginx.ingress.kubernetes.io/proxy-send-timeout: "300"
-    nginx.ingress.kubernetes.io/proxy-next-upstream: "off"
     {{- if not .Values.tls.secret }}
     nginx.ingress.kubernetes.io/ssl-passthrough: "true"
     {{- end }}
