@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 from urllib.parse import unquote, urlsplit
 
-from packaging.requirements import Requirement
+from packaging.requirements import InvalidRequirement, Requirement
 from packaging.tags import parse_tag
 from packaging.utils import canonicalize_name
 
@@ -25,10 +25,14 @@ NOT_SOURCE = (".*", "__pycache__", "build", "dist", "*.egg-info", "tests", "benc
 OF_THE_INSTALLER = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json"}
 
 
-def required(name: str, extras: Collection[str] = ()) -> list[Distribution]:
-    """A distribution and all that it needs, as installed here. Raises OperatorError for one that is missing."""
+def required(*names: str) -> list[Distribution]:
+    """Distributions, such as "httpx[http2]", and all that they need. Raises OperatorError if one is not installed."""
     found: dict[str, Distribution] = {}
-    waiting, seen = [(name, frozenset(extras))], set[tuple[str, frozenset[str]]]()
+    seen = set[tuple[str, frozenset[str]]]()
+    try:
+        waiting = [(wanted.name, frozenset(wanted.extras)) for wanted in map(Requirement, names)]
+    except InvalidRequirement as error:
+        raise OperatorError(f"not the name of a package: {str(error).splitlines()[1].strip()!r}") from None
     while waiting:
         item = waiting.pop()
         if item in seen:
@@ -49,7 +53,7 @@ def installed_extras(name: str, wanted: Collection[str]) -> list[str]:
 
     def is_here(extra: str) -> bool:
         try:
-            return bool(required(name, [extra]))
+            return bool(required(f"{name}[{extra}]"))
         except OperatorError:
             return False
 
@@ -70,8 +74,8 @@ def make_wheel(one: Distribution, folder: Path) -> Path:
             wheel.writestr(zipfile.ZipInfo.from_file(file, inside), data, zipfile.ZIP_DEFLATED, 1)
             digest = base64.urlsafe_b64encode(hashlib.sha256(data).digest()).rstrip(b"=").decode()
             record.append(f'"{inside}",sha256={digest},{len(data)}')
-        name = next(line.split('"')[1] for line in record if line.split('"')[1].endswith(".dist-info/METADATA"))
-        name = name.replace("METADATA", "RECORD")
+        tops = (inside.partition("/")[0] for inside in wheel.namelist())  # vendored packages have metadata, too
+        name = next(top for top in tops if top.endswith(".dist-info")) + "/RECORD"
         wheel.writestr(name, "\n".join([*record, f"{name},,"]) + "\n")
     return path
 

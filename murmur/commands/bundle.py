@@ -4,37 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-import sys
+import subprocess
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
 
-from murmur.output import exit_on_error, out, plain, shell_command
+from murmur.output import err, exit_on_error, out, plain, shell_command
 from murmur.protocol.errors import OperatorError
+from murmur.task_files import copy_readable, task_files
 
 EXTRAS = {"client": ("tables", "dp"), "coordinator": ("postgres", "s3")}
-WEIGHTS = ["*.json", "*.txt", "*.model", "*.safetensors"]  # of a model hub: nothing that is code or a pickle
-INSTALL = """\
-#!/bin/sh
-# Install Murmur from this folder, without a network: sh install.sh [FOLDER]
-set -eu
-to=${1:-$PWD/murmur}
-cd "$(dirname "$0")"
-fail() { echo "error: $1" >&2; exit 1; }
-sha256sum --quiet --check SHA256SUMS || fail "files are damaged or missing: copy the bundle again"
-python=$(command -v pythonVERSION || command -v python3) || fail "no Python: apt install pythonVERSION-venv"
-"$python" -c 'import sys; sys.exit("%d.%d" % sys.version_info[:2] != "VERSION")' || fail \\
-    "this bundle is for Python VERSION: apt install pythonVERSION-venv"
-[ "$(uname -m)" = MACHINE ] || fail "this bundle is for MACHINE processors"
-[ ! -e "$to/bin/murmur" ] || fail "$to has Murmur already: name another folder, sh install.sh FOLDER"
-"$python" -m venv "$to" || fail "$python cannot create virtual environments: apt install pythonVERSION-venv"
-"$to/bin/python" -m pip install --quiet --disable-pip-version-check --no-index --no-deps wheels/*.whl
-for extra in site models; do [ ! -d $extra ] || cp -R $extra "$to/"; done
-echo "installed. Next: $to/bin/murmur NEXT"
-"""
+WEIGHTS = ["*.json", "*.txt", "*.model", "*.jinja", "*.safetensors"]  # of a model hub: no Python and no pickles
 
 
 def bundle(
@@ -44,64 +28,97 @@ def bundle(
     model: Annotated[
         list[str] | None, typer.Option(help="base model: a folder, or a name on Hugging Face; repeatable")
     ] = None,
+    package: Annotated[
+        list[str] | None, typer.Option(help="installed package that the task needs, such as transformers; repeatable")
+    ] = None,
+    image: Annotated[
+        list[str] | None, typer.Option(help="container image to pack instead of wheels, repeatable")
+    ] = None,
 ) -> None:
-    """Pack Murmur as installed here, with tasks and base models, for a machine without internet."""
+    """Pack Murmur as installed here, or its image, with tasks and base models, for a machine without internet."""
     if for_ not in EXTRAS:
         raise typer.BadParameter("client or coordinator", param_hint="--for")
-    with exit_on_error():
-        size = pack(to, for_, task or [], model or [])
-    folder = f"murmur-{for_}"
-    out.print(f"[bold]{plain(to)}[/] has {size / 1e6:,.0f} MB. On the other machine, this installs it:", soft_wrap=True)
-    out.print(f"{shell_command('tar', 'xf', to.name)} && sh {folder}/install.sh", soft_wrap=True)
+    if image and package:
+        raise typer.BadParameter("build packages into the image, with --build-arg PACKAGES=…", param_hint="--package")
+    with exit_on_error(), err.status("packing"):
+        size = pack(to, for_, task or [], model or [], packages=package or [], images=image or [])
+    out.print(f"[bold]{plain(to)}[/] has {size / 1e6:,.0f} MB, SHA-256 {_sha256(to)}", soft_wrap=True)
+    out.print("On the other machine, this installs it:")
+    folder = " FOLDER_OF_THE_INVITATION" if image and for_ == "client" else ""
+    out.print(f"{shell_command('tar', 'xf', to.name)} && sh murmur-{for_}/install.sh{folder}", soft_wrap=True)
 
 
-def pack(to: Path, kind: str, tasks: list[Path], models: list[str]) -> int:
-    """Write the bundle; returns its bytes. Raises OperatorError if a file is there already, or one is missing."""
-    from murmur.installed_wheels import installed_extras, make_wheel, required
+def pack(
+    to: Path,
+    kind: str,
+    tasks: Sequence[Path],
+    models: Sequence[str],
+    *,
+    packages: Sequence[str] = (),
+    images: Sequence[str] = (),
+) -> int:
+    """Write the bundle; returns its size in bytes. Raises OperatorError if it exists, or a part is missing."""
+    from murmur.commands.bundle_script import install_script
 
     if to.exists():
         raise OperatorError(f"{to} already exists: delete it, or choose another name")
-    if missing := [path for path in tasks if not path.exists()]:
-        raise OperatorError(f"there is no {missing[0]}")
-    partial = to.with_name(f"{to.name}.partial")
+    if not to.parent.is_dir():
+        raise OperatorError(f"there is no folder {to.parent}")
+    parts = {"tasks": task_files(tasks), "models": task_files(Path(name) for name in models if Path(name).exists())}
     with TemporaryDirectory(dir=to.absolute().parent, prefix="murmur-bundle-") as place:
-        folder = Path(place)
-        for name in models:
-            source = _model(name)
-            shutil.copytree(source, folder / "models" / Path(name).name)
-        for path in tasks:
-            (folder / "site").mkdir(exist_ok=True)
-            copy = shutil.copytree if path.is_dir() else shutil.copy
-            copy(path, folder / "site" / path.absolute().name)
-        (folder / "wheels").mkdir()
-        for one in required("murmur-fl", installed_extras("murmur-fl", EXTRAS[kind])):
-            make_wheel(one, folder / "wheels")
-        (folder / "install.sh").write_text(_script(kind))
-        files = sorted(path for path in folder.rglob("*") if path.is_file())
-        sums = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in files)
-        (folder / "SHA256SUMS").write_text("".join(sums))
-        try:
-            with tarfile.open(partial, "w") as tar:
-                tar.add(folder, f"murmur-{kind}")
-            partial.rename(to)
-        finally:
-            partial.unlink(missing_ok=True)
+        folder, partial = Path(place, f"murmur-{kind}"), Path(place, "partial.tar")
+        for name, files in parts.items():
+            if files:
+                copy_readable(files, folder / name)
+        for name in dict.fromkeys(models):
+            if not Path(name).exists():
+                _download_model(name, folder / "models" / "hub")
+        if images:
+            _save_images(images, folder / "images")
+        else:
+            _make_wheels(kind, packages, folder / "wheels")
+        (folder / "install.sh").write_text(install_script(kind, images), encoding="utf-8")
+        packed = sorted(path for path in folder.rglob("*") if path.is_file())
+        sums = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in packed)
+        (folder / "SHA256SUMS").write_text("".join(sums), encoding="utf-8", errors="surrogateescape")
+        with tarfile.open(partial, "w") as tar:
+            tar.add(folder, folder.name)
+        partial.rename(to)
     return to.stat().st_size
 
 
-def _script(kind: str) -> str:
-    """install.sh for this Python and this kind of processor, which the compiled packages are for."""
-    import platform
+def _make_wheels(kind: str, packages: Sequence[str], folder: Path) -> None:
+    from murmur.installed_wheels import installed_extras, make_wheel, required
 
-    command = "client enroll 'murmur://…' --name NAME" if kind == "client" else "coordinator serve"
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    return INSTALL.replace("VERSION", python).replace("MACHINE", platform.machine()).replace("NEXT", command)
+    extras = installed_extras("murmur-fl", EXTRAS[kind])
+    if missing := ",".join(extra for extra in EXTRAS[kind] if extra not in extras):
+        err.print(plain(f"Left out, because they are not installed here: the extras {missing}"), style="yellow")
+    folder.mkdir(parents=True)
+    for one in required(f"murmur-fl[{','.join(extras)}]", "pip", *packages):
+        make_wheel(one, folder)
 
 
-def _model(name: str) -> Path:
-    """The folder of a base model; one on Hugging Face is downloaded, without code."""
-    if Path(name).is_dir():
-        return Path(name)
+def _save_images(images: Sequence[str], folder: Path) -> None:
+    """Save each image from the first engine that has it."""
+    engines = [engine for engine in ("podman", "docker") if shutil.which(engine)]
+    if not engines:
+        raise OperatorError("--image needs Docker or Podman")
+    folder.mkdir(parents=True)
+    for number, image in enumerate(images):
+        tagged = image if ":" in image.rpartition("/")[2] else f"{image}:latest"  # or Docker saves every tag
+        reasons: list[str] = []
+        for engine in engines:
+            command = [engine, "save", "--output", str(folder / f"{number}.tar"), "--", tagged]
+            done = subprocess.run(command, capture_output=True, text=True)
+            if not done.returncode:
+                break
+            reasons.append(f"{engine}: " + done.stderr.strip().rpartition("\n")[2])
+        else:
+            raise OperatorError(f"cannot save the image {image}; build or pull it first ({'; '.join(reasons)})")
+
+
+def _download_model(name: str, cache: Path) -> None:
+    """Write a model of Hugging Face in the layout of its cache, so that tasks can load it by name."""
     try:
         from huggingface_hub import snapshot_download
         from huggingface_hub.errors import HfHubHTTPError, HFValidationError
@@ -110,9 +127,18 @@ def _model(name: str) -> Path:
             f"there is no folder {name}; for models on Hugging Face: pip install huggingface_hub"
         ) from None
     try:
-        return Path(snapshot_download(name, allow_patterns=WEIGHTS))
-    except (HfHubHTTPError, HFValidationError, OSError) as error:
+        snapshot = Path(snapshot_download(name, allow_patterns=WEIGHTS))
+    except HFValidationError:
+        raise OperatorError(f"there is no folder {name}") from None
+    except (HfHubHTTPError, OSError) as error:
         raise OperatorError(f"cannot download the model {name}: {str(error).splitlines()[0]}") from None
+    if not any(snapshot.rglob("*.safetensors")):
+        raise OperatorError(f"{name} has no safetensors weights: convert them, and name their folder with --model")
+    files = {file.relative_to(snapshot): file for pattern in WEIGHTS for file in snapshot.rglob(pattern)}
+    model = cache / snapshot.parents[1].name
+    copy_readable(files, model / "snapshots" / snapshot.name)
+    (model / "refs").mkdir()
+    (model / "refs" / "main").write_text(snapshot.name)
 
 
 def _sha256(path: Path) -> str:
