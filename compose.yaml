@@ -5,7 +5,9 @@
 name: murmur
 
 x-confined: &confined
+  pull_policy: never  # built here
   restart: unless-stopped
+  init: true
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -14,22 +16,22 @@ x-confined: &confined
 x-coordinator: &coordinator
   <<: *confined
   image: murmur-coordinator
-  build: &build
-    context: .
-    dockerfile: deploy/Containerfile
-    target: coordinator
+  environment:
+    MURMUR_DATABASE: postgresql://murmur@database/murmur
+    MURMUR_DATABASE_PASSWORD_FILE: /secrets/database
+    MURMUR_PUBLIC_HOST: ${MURMUR_PUBLIC_HOST:-localhost}
+    MURMUR_PORT: ${MURMUR_PORT:-8443}
+  volumes: ["data:/data", "backups:/backups", "secrets:/secrets:ro"]
 
 x-hospital: &hospital
   <<: *confined
   image: murmur-client
-  build:
-    <<: *build
-    target: client
   profiles: [demo]
   shm_size: 512m
-  depends_on:
-    demo-invitations: {condition: service_completed_successfully}
-  healthcheck: &client-health
+  depends_on: [coordinator]
+  entrypoint: [sh, -c]
+  command: ['until test -s "$$MURMUR_CLIENT_JOIN_FILE"; do sleep 1; done; exec murmur client join']
+  healthcheck:
     test: [CMD, murmur, client, health]
     interval: 30s
     timeout: 20s
@@ -38,14 +40,9 @@ x-hospital: &hospital
 services:
   coordinator:
     <<: *coordinator
+    build: {context: ., dockerfile: deploy/Containerfile, target: coordinator}
     hostname: coordinator  # a name in its certificate, which the hospitals of the demo use
-    environment: &settings
-      MURMUR_DATABASE: postgresql://murmur@database/murmur
-      MURMUR_DATABASE_PASSWORD_FILE: /secrets/database
-      MURMUR_PUBLIC_HOST: ${MURMUR_PUBLIC_HOST:-localhost}
-      MURMUR_PORT: ${MURMUR_PORT:-8443}
     ports: ["${MURMUR_PORT:-8443}:${MURMUR_PORT:-8443}"]
-    volumes: ["data:/data", "secrets:/secrets:ro"]
     shm_size: 1g
     stop_grace_period: 20s
     depends_on:
@@ -57,7 +54,7 @@ services:
       start_period: 120s
 
   database:
-    image: postgres:17
+    image: docker.io/library/postgres:17
     restart: unless-stopped
     environment:
       POSTGRES_USER: murmur
@@ -76,52 +73,41 @@ services:
       timeout: 5s
       retries: 24
 
-  # One a day in the volume `backups`, of which seven stay: database, models and CA. Copy them to another machine.
+  # One backup a day in the volume `backups`, of which seven are kept. A failed one is repeated after a minute.
   backup:
     <<: *coordinator
-    environment:
-      <<: *settings
-      MURMUR_DATA: /coordinator
-    volumes: ["backups:/data", "data:/coordinator", "secrets:/secrets:ro"]
-    depends_on:
-      coordinator: {condition: service_healthy}
+    depends_on: [coordinator]
     entrypoint: [sh, -c]
     command:
       - |
+        trap 'exit 0' TERM
+        until test -e /data/operator.json; do sleep 1; done  # the coordinator's first start
         while :; do
-          murmur coordinator backup "/data/$$(date +%Y-%m-%dT%H%M%S)"
-          ls -d /data/20*T?????? | head -n -7 | xargs -r rm -r
-          sleep 86400 & wait $$!
+          today=/backups/daily-$$(date +%F)
+          rm -rf /backups/daily-*.partial
+          test -d "$$today" || { murmur coordinator backup "$$today" & wait $$!; }
+          find /backups -maxdepth 1 -name 'daily-????-??-??' | sort | head -n -7 | xargs -r rm -r
+          sleep 60 & wait $$!
         done
-    healthcheck: {disable: true}
+    healthcheck:  # a complete backup is less than 25 hours old
+      test: [CMD-SHELL, "find /backups/daily-????-??-?? -maxdepth 0 -mmin -1500 | grep -q ."]
+      interval: 30s
+      start_period: 10m
 
-  # The demo: `demo-invitations` writes what each hospital gets, `demo` approves them and starts the run.
-  demo-invitations:
-    <<: *coordinator
-    restart: "no"
-    profiles: [demo]
-    environment: &demo
-      <<: *settings
-      MURMUR_DATA: /coordinator
-    volumes: &demo-volumes ["demo:/data", "data:/coordinator", "secrets:/secrets:ro"]
-    depends_on:
-      coordinator: {condition: service_healthy}
-    entrypoint: [python, -m, murmur.commands.demo_containers]
-    command: [invite, coordinator, /data]
-    healthcheck: {disable: true}
+  # Invites and approves the hospitals, starts their run, and ends with it.
   demo:
     <<: *coordinator
     restart: "no"
     profiles: [demo]
-    environment: *demo
-    volumes: *demo-volumes
-    depends_on:
-      demo-invitations: {condition: service_completed_successfully}
+    environment: {MURMUR_DATA: /coordinator, MURMUR_PORT: "${MURMUR_PORT:-8443}"}
+    volumes: ["demo:/data", "data:/coordinator:ro"]
+    depends_on: [coordinator]
     entrypoint: [python, -m, murmur.commands.demo_containers]
-    command: [train, coordinator, /data]
+    command: [coordinator, /data]
     healthcheck: {disable: true}
   cleveland:
     <<: *hospital
+    build: {context: ., dockerfile: deploy/Containerfile, target: client}
     environment:
       MURMUR_CLIENT_NAME: cleveland
       MURMUR_CLIENT_JOIN_FILE: /site/cleveland/join

@@ -1,6 +1,6 @@
 """The demo of compose.yaml, whose hospitals are containers: invite them, then approve them and start the run.
 
-    python -m murmur.commands.demo_containers invite|train HOST FOLDER
+    python -m murmur.commands.demo_containers HOST FOLDER
 
 HOST is the coordinator as the hospitals reach it, FOLDER what they read: each one's invitation and data, and the task.
 """
@@ -14,27 +14,40 @@ from pathlib import Path
 
 import typer
 
-from murmur.client import Client, find_access
+from murmur.client import Access, Client, find_access
 from murmur.commands.demo import HOSPITALS, example_folder
+from murmur.coordinator.settings import Settings
 from murmur.output import exit_on_error, out, plain
+from murmur.protocol.errors import MurmurError
 from murmur.protocol.joining import parse_join
 from murmur.protocol.recipe import load_recipe
 
+START_S = 300.0  # for the first start of the database and the coordinator
 PAUSE_S = 1.0  # between two looks at the hospitals
 
 
-def main(step: str, host: str, folder: Path) -> None:
-    """Do one of the two steps."""
-    from murmur.coordinator.settings import Settings
-
-    with exit_on_error():
-        settings = Settings.read()
-        access = find_access(settings.data)  # its paths and addresses are those in the coordinator's container
-        ca = str(settings.data / "tls" / "ca.pem")
-        client = Client(dataclasses.replace(access, local=f"https://{host}:{settings.port}", ca=ca))
-        if step == "invite":
-            return invite(client, host, folder)
+def main(host: str, folder: Path) -> None:
+    """Run the demo. A second start shows the same run."""
+    with exit_on_error(), connect(host) as client:
+        invite(client, host, folder)
         raise typer.Exit(train(client, folder))
+
+
+def connect(host: str) -> Client:
+    """Wait until the coordinator answers; raises the last error if it does not."""
+    settings, deadline = Settings.read(), time.monotonic() + START_S
+    ca = str(settings.data / "tls" / "ca.pem")
+    while True:
+        try:
+            # operator.json has the paths and addresses of the coordinator's container
+            access = Access(url=f"https://{host}:{settings.port}", token=find_access(settings.data).token, ca=ca)
+            with Client(access) as client:
+                client.clients()
+            return Client(access)
+        except MurmurError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(PAUSE_S)
 
 
 def invite(client: Client, host: str, folder: Path) -> None:
@@ -64,7 +77,7 @@ def train(client: Client, folder: Path) -> int:
             out.print(f"{plain(view.id)} is approved")
     while not all(view.online for view in client.clients() if view.id in HOSPITALS):
         time.sleep(PAUSE_S)
-    if found := client.runs():
+    if found := client.runs(search="heart"):
         return watch(client, found[0].id, as_json=False)
     options = {"data": str(folder / HOSPITALS[0] / "patients.csv")}
     with beginning(f"{folder}/task.py:Heart", options, load_recipe(folder / "recipe.toml"), None) as (model, recipe):
