@@ -73,6 +73,8 @@ These override [client.toml](client-toml.md). Two underscores separate a table f
 |---|---|---|
 | `MURMUR_CLIENT_DIR` | `murmur-client` | Folder of the client's key and settings |
 | `MURMUR_CLIENT_JOIN` | | Invitation, murmur://…, with which `murmur client join` enrolls at its first start |
+| `MURMUR_CLIENT_STUDY` | | Study that `murmur client join` adds, like `murmur client enroll --study` |
+| `MURMUR_CLIENT_TABLE` | | The site's table for that study |
 """
 OTHERS = """
 ## Both

@@ -24,24 +24,12 @@ def variables(environ: Mapping[str, str] | None = None) -> dict[str, str]:
     Raises OperatorError for a file that cannot be read, and for a variable that is set both ways.
     """
     given = {name.upper(): text for name, text in (os.environ if environ is None else environ).items()}
-    given = {name: text for name, text in given.items() if name.startswith(PREFIX)}
-    found = {name: text for name, text in given.items() if not name.endswith(FILE)}
-    for name, path in given.items():
-        if name in found or not path:
-            continue
-        meant = name[: -len(FILE)]
-        if found.get(meant):
-            raise OperatorError(f"{meant} and {name} are both set: remove one of them")
-        try:
-            found[meant] = Path(path).read_text(encoding="utf-8").strip()
-        except (OSError, ValueError) as error:
-            raise OperatorError(f"{name}: cannot read {path}: {getattr(error, 'strerror', error)}") from None
-    return found
+    return _with_files({name: text for name, text in given.items() if name.startswith(PREFIX)})
 
 
 def variable(name: str) -> str:
     """One variable, or the text of the file that NAME_FILE names; empty if neither is set."""
-    return variables({key: os.environ[key] for key in (name, name + FILE) if key in os.environ}).get(name, "")
+    return _with_files({key: os.environ[key] for key in (name, name + FILE) if key in os.environ}).get(name, "")
 
 
 def settings(prefix: str, *, besides: Collection[str], environ: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -71,6 +59,21 @@ def merged(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]
         both = isinstance(before, Mapping) and isinstance(value, Mapping)
         result[key] = merged(cast(Mapping[str, Any], before), cast(Mapping[str, Any], value)) if both else value
     return result
+
+
+def _with_files(given: Mapping[str, str]) -> dict[str, str]:
+    found = {name: text for name, text in given.items() if not name.endswith(FILE)}
+    for name, path in given.items():
+        if name in found or not path:
+            continue
+        meant = name[: -len(FILE)]
+        if found.get(meant):
+            raise OperatorError(f"{meant} and {name} are both set: remove one of them")
+        try:
+            found[meant] = Path(path).read_text(encoding="utf-8-sig").strip()
+        except (OSError, ValueError) as error:
+            raise OperatorError(f"{name}: cannot read {path}: {getattr(error, 'strerror', error)}") from None
+    return found
 
 
 def _value(name: str, text: str, *, is_option: bool) -> Any:

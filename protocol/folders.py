@@ -11,6 +11,7 @@ from tempfile import TemporaryFile
 from .errors import OperatorError
 
 SHARED_MEMORY = Path("/dev/shm")
+LOCKS = ("lock", "agent.lock")  # everyone can write to a new volume; these files show who has used it before
 
 
 def require_shared_memory(what: str, folder: Path = SHARED_MEMORY) -> None:
@@ -21,10 +22,12 @@ def require_shared_memory(what: str, folder: Path = SHARED_MEMORY) -> None:
 
 def require_writable(folder: Path) -> None:
     """Make the folder if there is none; raises OperatorError with the command that lets this user write there."""
+    checked = folder
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with TemporaryFile(dir=folder):
-            return
+        TemporaryFile(dir=folder).close()
+        for checked in filter(Path.exists, (folder / name for name in LOCKS)):
+            checked.open("a").close()
     except OSError as error:
         if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise
@@ -33,7 +36,7 @@ def require_writable(folder: Path) -> None:
             raise OperatorError(f"cannot write to {folder}: {helps}") from None
         user, name = os.geteuid(), shlex.quote(str(folder.absolute()))
         if folder.exists():
-            said = f"it belongs to user {folder.stat().st_uid}, this process runs as user {user}"
+            said = f"it belongs to user {checked.stat().st_uid}, this process runs as user {user}"
             helps = f"`sudo chown -R {user} {name}`; for a container, with the mounted folder's path on its host"
         else:  # never a command that gives away the folder above
             said, helps = f"user {user} cannot create it", f"`sudo install -d -o {user} -m 700 {name}`"

@@ -49,7 +49,7 @@ class SitePage:
             self._socket.close()
             raise OperatorError(
                 f"this site's page cannot have port {port}: {error.strerror}. Give [site] port another one, 0 for any, "
-                'or "off"'
+                f"or \"off\", or see who has it with `ss -ltnp 'sport = :{port}'`"
             ) from None
         self._socket.listen(64)
         self.port: int = self._socket.getsockname()[1]

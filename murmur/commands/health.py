@@ -45,7 +45,9 @@ def ready(data: Path | None) -> str:
     url = access.local or access.url
     try:
         context = ssl.create_default_context(cafile=access.ca or None)
-        answer = httpx.get(f"{url}/healthz/ready", verify=context, timeout=ANSWER_S, trust_env=False)
+        with httpx.Client(verify=context, timeout=ANSWER_S, trust_env=False) as http:
+            # an operator's own certificate has only the public name
+            answer = http.get(f"{url}/healthz/ready", extensions={"sni_hostname": httpx.URL(access.url).host})
         troubles = answer.json()["troubles"]
     except (httpx.HTTPError, OSError, ValueError, KeyError, TypeError) as error:
         raise Unavailable(f"{url} cannot be reached: {error or type(error).__name__}") from None

@@ -13,7 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from murmur.client import Access, Client, find_access
 from murmur.commands.run.report import first_model
 from murmur.output import FAILED, out, plain, print_json, print_table
-from murmur.protocol import toml
+from murmur.protocol import environment, toml
 from murmur.protocol.errors import OperatorError
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS
 from murmur.simulation.search.search import Search, Trial
@@ -80,7 +80,7 @@ def _access(federation: str) -> Access:
 
     if "://" not in federation:
         return find_access(Path(federation))
-    token = os.environ.get("MURMUR_TOKEN")
+    token = environment.variable("MURMUR_TOKEN")
     if not token:
         raise OperatorError(
             "--federation with an address needs MURMUR_TOKEN: create a token with `murmur coordinator token`"

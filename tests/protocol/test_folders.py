@@ -41,6 +41,16 @@ def test_the_owner_of_the_folder_above_is_never_changed(tmp_path: Path, monkeypa
     assert "chown" not in caught.value.detail
 
 
+def test_a_volume_that_another_user_has_used_needs_the_same_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    def fail(self: Path, mode: str) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    (tmp_path / "agent.lock").touch()
+    with monkeypatch.context() as patched, pytest.raises(OperatorError, match="sudo chown -R"):
+        patched.setattr(Path, "open", fail)
+        require_writable(tmp_path)
+
+
 def test_a_read_only_folder_needs_a_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     refuse(monkeypatch, errno.EROFS)
     with pytest.raises(OperatorError, match=f"read-only\\. Mount a volume there, with `--volume murmur:{tmp_path}`"):

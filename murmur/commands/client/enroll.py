@@ -6,9 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from murmur.clients.agent.enrolment import enrol
-from murmur.clients.settings import TaskEntry
+from murmur.clients.agent.first_start import enrol_once
+from murmur.clients.settings import TaskEntry, load_settings
 from murmur.clients.task import FLOWER
+from murmur.protocol import environment
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.folders import require_writable
 
 
 def enroll_here(
@@ -34,6 +37,30 @@ def enroll_here(
         raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
     done = enrol(join, directory, name=name, tasks=entries, processes=processes, new_key=new_key, proxy=proxy)
     return done.model_dump(mode="json")
+
+
+def study_from_variables(directory: Path) -> None:
+    """Take part in MURMUR_CLIENT_STUDY with MURMUR_CLIENT_TABLE, if set. A later start only updates the table's path.
+
+    The columns are not mapped here: a person at the site has to look at the proposal.
+    """
+    study, table = environment.variable("MURMUR_CLIENT_STUDY"), environment.variable("MURMUR_CLIENT_TABLE")
+    if not study:
+        return
+    from murmur.commands.client.study import add_study
+    from murmur.tables.study import load_mapping, mapping_text
+
+    if "://" not in table:
+        if not Path(table).is_file():  # before the invitation is used up
+            raise OperatorError(f"there is no table {table!r}: put it there, or set MURMUR_CLIENT_TABLE to its path")
+        table = str(Path(table).absolute())
+    require_writable(directory)
+    enrol_once(directory)
+    path = load_settings(directory).studies.get(study) or add_study(directory, study, table)
+    mapping = load_mapping(path)
+    if mapping.table != table:
+        changed = mapping.model_copy(update={"table": table})
+        path.write_text(mapping_text(changed, {}), encoding="utf-8")
 
 
 def task_entry(reference: str, options: dict[str, Any]) -> TaskEntry:

@@ -98,10 +98,11 @@ def join(
 ) -> None:
     """Run the agent, which takes part in runs until you stop it."""
     from murmur.clients.agent.agent import main as run_agent
-    from murmur.commands.client.enroll import flower_tasks
+    from murmur.commands.client.enroll import flower_tasks, study_from_variables
 
     with exit_on_error():
         tasks = flower_tasks(flower or [], _values(node_config), _values(run_config))
+        study_from_variables(directory)
         raise typer.Exit(run_agent(["--dir", str(directory)], tasks=tasks))
 
 

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-import os
+import json
 import re
-import shutil
+import shlex
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.folders import require_writable
 from murmur.protocol.views import InvitationView
+from murmur.task_files import copy_readable, task_files
 
-_IN_VARIABLES = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
+_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
+_IN_VARIABLES = re.compile(r"(?!(.*_)?file$)[a-z0-9]+(_[a-z0-9]+)*")  # …_FILE would be replaced by the file's text
+_EXTENSION = re.compile(r"\.[A-Za-z][A-Za-z0-9]*")
 COMPOSE = """\
 # The agent of this organization. Its settings are in .env, its key stays in the volume `agent`.
-#   docker compose up -d                      starts it; it enrolls at the first start
-#   docker compose logs                       shows the fingerprint of its key, for the coordinator's admin
+#   docker compose up -d                            starts it; it enrolls at the first start
+#   docker compose logs                             shows the fingerprint of its key, for the coordinator's admin
 #   docker compose exec agent murmur client site    prints a link to your own page on this machine
+#   docker compose exec agent murmur client map     for a study: finds the columns, codes and units of your table
+#   docker compose exec agent murmur client check   checks your data
 services:
   agent:
     image: ${AGENT_IMAGE}
@@ -26,9 +33,12 @@ services:
     env_file: .env
     environment:
       MURMUR_CLIENT_SITE__HOST: 0.0.0.0  # in the container; `ports` publishes it on this machine only
-      MURMUR_CLIENT_SITE__PORT: 8470
-    ports: ["127.0.0.1:8470:8470"]
-    volumes: ["agent:/data", "${DATA_FOLDER}:/site:ro"]
+      MURMUR_CLIENT_SITE__PORT: ${PAGE_PORT}
+    ports: ["127.0.0.1:${PAGE_PORT}:${PAGE_PORT}"]
+    volumes: ["agent:/data", "${DATA_FOLDER}:/site:ro", "./tasks:/tasks:ro", "./models:/models:ro"]
+    # For NVIDIA GPUs, with an image that was built for them:
+    # deploy: {resources: {reservations: {devices: [{driver: nvidia, count: all, capabilities: [gpu]}]}}}
+    init: true
     shm_size: 2g
     restart: unless-stopped
     read_only: true
@@ -45,72 +55,103 @@ volumes: {agent: }
 """
 
 
-def write_folder(
-    view: InvitationView, folder: Path, *, image: str, tasks: Mapping[str, str], options: Mapping[str, Any]
-) -> None:
-    """Write compose.yaml, .env and the folder `site` with the tasks' files, for an invitation.
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ClientFolder:
+    """What an organization receives. Relative paths in `options` and `table` start at its data folder."""
 
-    tasks: references by name; their files are on this machine. options: named `task.key`; relative paths of files start
-    at the site's data folder.
-    """
-    site = folder / "site"
-    site.mkdir(parents=True)
-    for reference in tasks.values():
-        source = Path(reference.rpartition(":")[0])
-        if source.suffix == ".py":
-            shutil.copy(source, site)
-    (folder / "compose.yaml").write_text(COMPOSE, encoding="utf-8")
-    with os.fdopen(os.open(folder / ".env", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write("\n".join(_variables(view, image, tasks, options)) + "\n")
+    path: Path
+    image: str = "murmur-client"
+    tasks: Mapping[str, str] = field(default_factory=dict)  # references by name; their files are on this machine
+    options: Mapping[str, Any] = field(default_factory=dict)  # named `task.key`
+    study: str = ""
+    table: str = ""
+
+    def check(self) -> None:
+        """Raise OperatorError for what `write` cannot write. Call it before the invitation is created."""
+        if self.path.exists():
+            raise OperatorError(f"{self.path} already exists: delete it, or name another folder with --to")
+        if self.table and not self.study:
+            raise OperatorError("--table needs --study")
+        if self.study in self.tasks:
+            raise OperatorError(f"a task and the study are both called {self.study!r}: rename the task")
+        if stray := [key for key in self.options if key.partition(".")[0] not in self.tasks]:
+            raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
+        for name in self.tasks:
+            if not _NAME.fullmatch(name):
+                raise OperatorError(f"{name!r} is not a task's name: use a-z, 0-9, '_', '.' and '-'")
+        self._files()
+        list(self._settings())
+        require_writable(self.path.parent)
+
+    def write(self, view: InvitationView) -> None:
+        """Write compose.yaml, .env with the invitation, the tasks' files, and empty folders for data and models."""
+        for name, files in (("tasks", self._files()), ("site", {}), ("models", {})):
+            copy_readable(files, self.path / name)
+        # The project's name selects the volume with the key. By default it would change with the folder's name.
+        project = f"name: murmur-{view.name.replace('.', '_')}\n"
+        (self.path / "compose.yaml").write_text(COMPOSE + project, encoding="utf-8")
+        lines = (
+            f"# With this file, anyone can enroll as {view.name}, once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.",
+            f"MURMUR_CLIENT_NAME={view.name}",
+            f"MURMUR_CLIENT_JOIN={view.join}",
+            *self._settings(),
+        )
+        (self.path / ".env").touch(0o600)
+        (self.path / ".env").write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+    def _files(self) -> dict[Path, Path]:
+        sources = (Path(reference.rpartition(":")[0]) for reference in self.tasks.values())
+        return task_files(source for source in sources if source.suffix == ".py")
+
+    def _settings(self) -> Iterator[str]:
+        yield "\n# Your data: a folder on this machine, which the agent can only read, and a user id that may read it."
+        yield "# Choose the user before the first start. In the agent, the folder is /site."
+        yield "DATA_FOLDER=./site"
+        yield "AGENT_USER=10001"
+        yield "\n# The image, and the port of your own page on this machine."
+        yield _line("AGENT_IMAGE", self.image)
+        yield "PAGE_PORT=8470"
+        if self.study:
+            yield "\n# The study, and your table for it: CSV, Excel or Parquet."
+            yield _line("MURMUR_CLIENT_STUDY", self.study)
+            yield _line("MURMUR_CLIENT_TABLE", _inside(self.table or "table.csv"))
+        if self.tasks or not self.study:
+            yield "\n# What may run here. In the agent, the folder `tasks` is /tasks."
+            yield from self._tasks()
+        yield "\n# What this site takes part in; no coordinator can change it. Every key of client.toml works here."
+        yield "#MURMUR_CLIENT_POLICY__MIN_CLIENTS=3"
+
+    def _tasks(self) -> Iterator[str]:
+        if not self.tasks:
+            yield "#MURMUR_CLIENT_TASKS__HEART__REFERENCE=/tasks/tasks.py:Heart"
+            yield "#MURMUR_CLIENT_TASKS__HEART__OPTIONS__DATA=/site/patients.csv"
+        as_json: dict[str, Any] = {}
+        for name, reference in self.tasks.items():
+            source, _, kind = reference.rpartition(":")
+            inside = f"/tasks/{Path(source).name}:{kind}" if source.endswith(".py") else reference
+            own = f"{name}."
+            options = {key[len(own) :]: _inside(value) for key, value in self.options.items() if key.startswith(own)}
+            if not all(map(_IN_VARIABLES.fullmatch, (name, *options))):
+                as_json[name] = {"reference": inside, "options": options}
+                continue
+            yield _line(f"MURMUR_CLIENT_TASKS__{name.upper()}__REFERENCE", inside)
+            for key, value in options.items():
+                text = value if isinstance(value, str) and value.startswith("/") else toml.value(value)
+                yield _line(f"MURMUR_CLIENT_TASKS__{name.upper()}__OPTIONS__{key.upper()}", text)
+        if as_json:
+            yield _line("MURMUR_CLIENT_TASKS", json.dumps(as_json, ensure_ascii=False, default=str))
 
 
-def _inside(value: Any) -> str:
-    """An option's value as the agent reads it."""
-    if not isinstance(value, str):
-        return toml.value(value)
-    is_file = bool(Path(value).suffix) and not Path(value).is_absolute() and "://" not in value
-    return f"/site/{value}" if is_file else value
+def _inside(value: Any) -> Any:
+    """A value as the agent needs it: the name of a file, or a path that starts with ./, is in /site."""
+    if not isinstance(value, str) or "://" in value:
+        return value
+    is_path = value.startswith("./") or _EXTENSION.fullmatch(Path(value).suffix)
+    return str(Path("/site", value)) if is_path else value
 
 
-def check_folder(folder: Path, tasks: Mapping[str, str], options: Mapping[str, Any]) -> None:
-    """Raise OperatorError for what `write_folder` cannot write, before an invitation is made for it."""
-    if folder.exists():
-        raise OperatorError(f"{folder} already exists: delete it, or name another folder with --to")
-    for reference in tasks.values():
-        source = Path(reference.rpartition(":")[0])
-        if source.suffix == ".py" and not source.is_file():
-            raise OperatorError(f"there is no file {source} (looked in {Path.cwd()})")
-    if stray := [key for key in options if key.partition(".")[0] not in tasks]:
-        raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
-    for name in (*tasks, *(key.partition(".")[2] for key in options)):
-        if not _IN_VARIABLES.fullmatch(name):
-            raise OperatorError(f"{name!r} cannot be in a variable's name: use a-z, 0-9 and single underscores")
-    for text in (*tasks.values(), *map(str, options.values())):
-        if not text.isprintable() or set(text) & set("$#'\"`\\"):
-            raise OperatorError(f"{text!r} has a character with a special meaning in .env files")
-
-
-def _variables(view: InvitationView, image: str, tasks: Mapping[str, str], options: Mapping[str, Any]) -> Iterator[str]:
-    yield f"# With this file, anybody can enroll as {view.name}, once, until {view.expires_at:%Y-%m-%d %H:%M} UTC."
-    yield f"MURMUR_CLIENT_NAME={view.name}"
-    yield f"MURMUR_CLIENT_JOIN={view.join}"
-    yield ""
-    yield "# Your data: a folder on this machine, which the agent can only read, and the id of a user who may read it."
-    yield "DATA_FOLDER=./site"
-    yield "AGENT_USER=10001"
-    yield f"AGENT_IMAGE={image}"
-    yield ""
-    yield "# What may run here. In the agent, your data folder is /site."
-    if not tasks:
-        yield "#MURMUR_CLIENT_TASKS__HEART__REFERENCE=/site/tasks.py:Heart"
-        yield "#MURMUR_CLIENT_TASKS__HEART__OPTIONS__DATA=/site/patients.csv"
-    for name, reference in tasks.items():
-        source, _, kind = reference.rpartition(":")
-        inside = f"/site/{Path(source).name}:{kind}" if source.endswith(".py") else reference
-        yield f"MURMUR_CLIENT_TASKS__{name.upper()}__REFERENCE={inside}"
-        for key, value in options.items():
-            if key.startswith(f"{name}."):
-                yield f"MURMUR_CLIENT_TASKS__{name.upper()}__OPTIONS__{key.partition('.')[2].upper()}={_inside(value)}"
-    yield ""
-    yield "# What this site takes part in; no coordinator can change it. Any key of client.toml can stand here."
-    yield "#MURMUR_CLIENT_POLICY__MIN_CLIENTS=3"
+def _line(name: str, text: str) -> str:
+    """A line of .env that Docker and Podman read alike."""
+    if not text.isprintable() or set(text) & set("$'\\"):
+        raise OperatorError(f"{text!r} has a character with a special meaning in .env files")
+    return f"{name}={shlex.quote(text)}"

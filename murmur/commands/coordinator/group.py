@@ -114,36 +114,40 @@ def invite(
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
     ] = None,
+    table: Annotated[str, typer.Option(metavar="FILE", help="name of the site's table for --study, if known")] = "",
     image: Annotated[str, typer.Option(help="image for --compose")] = "murmur-client",
     data: Data = None,
     json_: Json = False,
 ) -> None:
     """Create an invitation. The organization runs the printed command once."""
-    from murmur.commands.coordinator.client_folder import check_folder, write_folder
+    from murmur.commands.coordinator.client_folder import ClientFolder
     from murmur.options import pairs, values
 
-    folder, tasks, options = folder or Path(name), pairs(task), values(option)
-    if compose and study:
-        raise typer.BadParameter("an agent for a study is set up with `murmur client enroll`", param_hint="--compose")
+    if not compose and (folder or task or option):
+        raise typer.BadParameter("--to, --task and --option need --compose")
+    folder = folder or Path(name)
+    to_send = ClientFolder(
+        path=folder, image=image, tasks=pairs(task), options=values(option), study=study, table=table
+    )
     with exit_on_error():
         if compose:
-            check_folder(folder, tasks, options)
+            to_send.check()
         with connected(data) as c:
             view = c.invite(name)
         if view.only_here:
             err.print(
-                "[yellow]This invitation works only on this machine, because the coordinator listens on 127.0.0.1. For "
-                "other machines, restart it with --host 0.0.0.0 --public-host NAME and invite again.[/]"
+                "[yellow]This invitation works only on this machine, and not in a container. For others, restart the "
+                "coordinator with --host 0.0.0.0 --public-host NAME (or MURMUR_PUBLIC_HOST) and invite again.[/]"
             )
         if compose:
-            write_folder(view, folder, image=image, tasks=tasks, options=options)
+            to_send.write(view)
     if compose and not json_:
         out.print(f"Send the folder {plain(folder)} to {name}. There, `docker compose up -d` starts the agent.")
         err.print(f"[dim]It has an invitation, which works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
     elif json_:
         print_json(view.model_dump(mode="json"))
     else:
-        more = f" --study {plain(study)} --table YOUR_TABLE" if study else ""
+        more = f" --study {plain(study)} --table {shell_command(table or 'YOUR_TABLE')}" if study else ""
         out.print(f"murmur client enroll '{view.join}' --name {name}{more}", soft_wrap=True)
         err.print(f"[dim]Send this command to {name}. It works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
 
