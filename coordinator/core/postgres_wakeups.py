@@ -1,7 +1,7 @@
 """Wakes requests in other coordinators on the same PostgreSQL, with LISTEN and NOTIFY.
 
 As in the hub, a notification is only a hint: if one is lost, waiting requests read the database again after a while.
-After a lost connection, all are woken.
+After a lost connection, all are woken. Coordinators also share who has polled, so that they all detect cloned agents.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ import logging
 import queue
 import threading
 import time
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
-from sqlalchemy import text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import func, select
+from sqlalchemy.exc import SQLAlchemyError
 
 from ..store.database import Database
+from .cloned_agents import ClonedAgents
 from .wakeups import ALL, Hub, Notice
 
 log = logging.getLogger(__name__)
@@ -29,8 +32,8 @@ AGAIN_S = 1.0
 class Bus:
     """Two threads: one sends notifications, one listens."""
 
-    def __init__(self, db: Database, hub: Hub, *, me: str) -> None:
-        self._db, self._hub, self._me = db, hub, me
+    def __init__(self, db: Database, hub: Hub, cloned: ClonedAgents, *, me: str) -> None:
+        self._db, self._hub, self._cloned, self._me = db, hub, cloned, me
         self._queue: queue.SimpleQueue[Notice | None] = queue.SimpleQueue()
         self._stopping = False
         self._threads = [
@@ -48,22 +51,32 @@ class Bus:
             thread.join()
 
     def _send(self) -> None:
-        while (notice := self._queue.get()) is not None:
-            notices = [notice]
-            while not self._queue.empty() and (more := self._queue.get()) is not None:
-                notices.append(more)
-            try:
-                with self._db.engine.begin() as connection:
-                    values = {"channel": CHANNEL, "payload": self._payload(notices)}
-                    connection.execute(text("SELECT pg_notify(:channel, :payload)"), values)
-            except DBAPIError as error:
-                log.warning("other coordinators not notified", extra={"why": str(error.orig)})
+        news_at = 0.0
+        while not (self._stopping and self._queue.empty()):
+            if notices := self._gather():
+                names = {name for n in notices for name in n.wake}
+                wake = tuple(sorted(names)) if len(names) <= NAMES else (ALL,)
+                self._notify(Notice(wake, max(n.newest_event for n in notices), any(n.work for n in notices)), {})
+            if time.monotonic() >= news_at + AGAIN_S:
+                news_at, news = time.monotonic(), iter(self._cloned.news().items())
+                while polls := dict(islice(news, NAMES // 2)):
+                    self._notify(Notice(), polls)
 
-    def _payload(self, notices: list[Notice]) -> str:
-        names = {name for n in notices for name in n.wake}
-        wake = sorted(names) if len(names) <= NAMES else [ALL]
-        newest = max(n.newest_event for n in notices)
-        return json.dumps({"by": self._me, "wake": wake, "event": newest, "work": any(n.work for n in notices)})
+    def _gather(self) -> list[Notice]:
+        """All waiting notices; waits a while for the first."""
+        notices: list[Notice] = []
+        with suppress(queue.Empty):
+            while (notice := self._queue.get(not notices, AGAIN_S)) is not None:
+                notices.append(notice)
+        return notices
+
+    def _notify(self, notice: Notice, polls: dict[str, str]) -> None:
+        said = {"by": self._me, "wake": notice.wake, "event": notice.newest_event, "work": notice.work, "polls": polls}
+        try:
+            with self._db.engine.begin() as connection:
+                connection.execute(select(func.pg_notify(CHANNEL, json.dumps(said))))
+        except SQLAlchemyError as error:  # includes an exhausted pool
+            log.warning("other coordinators not notified", extra={"why": str(getattr(error, "orig", error))})
 
     def _listen(self) -> None:
         while not self._stopping:
@@ -87,5 +100,6 @@ class Bus:
                 said = json.loads(notify.payload)
                 if said["by"] != self._me:
                     self._hub.hear(Notice(tuple(said["wake"]), said["event"], said["work"]))
+                    self._cloned.hear(said.get("polls", {}))
                 if self._stopping:
                     return

@@ -2,7 +2,7 @@
 
 import pytest
 
-from murmur.coordinator.service.cloned_agents import ALIVE_S, ClonedAgents
+from murmur.coordinator.core.cloned_agents import ALIVE_S, ClonedAgents
 from murmur.protocol.errors import Conflict
 
 
