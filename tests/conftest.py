@@ -40,6 +40,7 @@ def pytest_collection() -> Generator[None, object, object]:
         # with later versions, Hypothesis considers random generators in frozen modules garbage
         if sys.version_info < (3, 14):
             gc.freeze()
+        gc.set_threshold(50_000, 20, 100)  # as in a coordinator
         gc.enable()
 
 

@@ -18,10 +18,11 @@ from .examples import ROOT, examples
 pytestmark = pytest.mark.filterwarnings("ignore")  # other libraries' own
 
 TASKS = {"Classifier": "transformers", "Blobs": "lightning", "Gan": "torch", "Linear": "sklearn"}
+SLOW_IMPORTS = "Classifier", "Blobs"
 CODE = dict(zip(TASKS, (e.text for e in examples("python", ROOT / "docs" / "custom-loops.md")), strict=True))
 
 
-@pytest.fixture(params=TASKS)
+@pytest.fixture(params=[pytest.param(t, marks=pytest.mark.slow) if t in SLOW_IMPORTS else t for t in TASKS])
 def reference(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """A task of the page in a file of its own."""
     pytest.importorskip(TASKS[request.param])

@@ -96,6 +96,7 @@ def restarting() -> Iterator[postgres.Server]:
 
 
 @pytest.mark.parametrize("times", [1, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_a_restarted_postgresql_is_waited_for(
     restarting: postgres.Server,
     coordinator: Callable[..., Coordinator],

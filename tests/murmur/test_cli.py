@@ -252,6 +252,7 @@ def test_manifests_are_fetched_by_those_who_may_read_them(data: Path, run: str, 
     assert refused.code == 4 and "no run that you were asked to take part in" in refused.err
 
 
+@pytest.mark.slow
 def test_models_are_in_the_folder_set_by_blobs(tmp_path: Path):
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE)

@@ -171,6 +171,7 @@ class Late(Wire):
 
 
 @BOTH
+@pytest.mark.slow
 def test_old_requests_in_between_change_nothing(which: str, undisturbed: dict[str, Any]):
     with played(which, Late) as (_, parts, _):
         assert facts(parts) == undisturbed

@@ -290,24 +290,29 @@ def races(world: World) -> Races:
 
 
 PARTS = sorted({name.split(".")[0] for name in OPERATIONS})
-WENT_WRONG = {  # before PostgreSQL's transactions used a lock; others failed within one part
+WENT_WRONG = [  # before PostgreSQL's transactions used a lock
     ("rounds.publish", "runs.stop ready"),
-    ("runs.stop ready", "rounds.publish"),
     ("rounds.drop", "assignments.accept_update"),
-    ("assignments.accept_update", "rounds.drop"),
-}
+    ("clients.decide approve", "clients.decide revoke"),
+    ("credentials.redeem", "credentials.redeem elsewhere"),
+    ("accounts.set_role ada", "accounts.set_role bob"),
+]
 
 
-@pytest.mark.parametrize(  # SQLite has one writer at a time
-    "database", [pytest.param("sqlite", marks=pytest.mark.slow), "postgres"], indirect=True
-)
-@pytest.mark.parametrize("every", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["some pairs", "all pairs"])
+def test_each_write_beside_itself_and_the_known_races_end_as_in_sequence(races: Races):
+    check(races, [*((name, name) for name in OPERATIONS), *WENT_WRONG, *((b, a) for a, b in WENT_WRONG)])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
-def test_two_writes_at_once_end_as_if_one_had_followed_the_other(races: Races, part: str, every: bool):
+def test_two_writes_at_once_end_as_if_one_had_followed_the_other(races: Races, part: str):
+    check(races, [pair for pair in product(OPERATIONS, repeat=2) if pair[1].startswith(f"{part}.")])
+
+
+def check(races: Races, pairs: list[tuple[str, str]]) -> None:
     wrong: list[str] = []
-    for first, second in product(OPERATIONS, repeat=2):
-        chosen = every or first.startswith(f"{part}.") or (first, second) in WENT_WRONG
-        if not (second.startswith(f"{part}.") and chosen and races.meet(first, second)):
+    for first, second in pairs:
+        if not races.meet(first, second):
             continue
         ended = races.at_once(first, second)
         after = races.in_turn(second, first)

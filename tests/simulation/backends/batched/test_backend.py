@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
 import tasks
 import torch
-from alike import SIZES, TRAININGS, Classes, assert_equal, both, recipe
+from alike import SIZES, TRAININGS, Classes, assert_equal, both, grid, recipe
 from small_models import (
     MODELS,
     Scaled,
@@ -37,13 +38,12 @@ EVERY, SOME = ("logistic", "mlp", "cnn", "vmap"), ("sgd", "nesterov", "adamw")
 GRID = [(model, training) for model in MODELS for training in TRAININGS if model in EVERY or training in SOME]
 
 
-@pytest.mark.parametrize(("model", "training"), GRID)
+@pytest.mark.parametrize(("model", "training"), grid(GRID))
 def test_clients_together_end_where_each_would_end_alone(model: str, training: str) -> None:
     assert_equal(*both(federation(model), recipe(TRAININGS[training])))
 
 
-@pytest.mark.parametrize("training", ["sgd", "nesterov", "clipped", "adam"])
-@pytest.mark.parametrize("model", ["logistic", "mlp", "cnn", "vmap"])
+@pytest.mark.parametrize(("model", "training"), grid(product(EVERY, ["sgd", "nesterov", "clipped", "adam"])))
 def test_the_proximal_pull_is_the_same(model: str, training: str) -> None:
     settled = recipe(TRAININGS[training])
     pulled = both(federation(model), settled, strategy=fedprox(0.5))

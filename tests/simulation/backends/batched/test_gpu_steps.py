@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from alike import TRAININGS, Classes, assert_equal, both, recipe
+from alike import TRAININGS, Classes, assert_equal, both, grid, recipe
 from small_models import MODELS, federation, mlp
 from torch import Tensor, nn
 from torch.func import functional_call
@@ -80,7 +80,7 @@ def like_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 TRAINED = [(m, t) for m in MODELS for t in TRAININGS if m == "mlp" or t in ("sgd", "nesterov")]
 
 
-@pytest.mark.parametrize(("model", "training"), TRAINED)
+@pytest.mark.parametrize(("model", "training"), grid(TRAINED))
 def test_clients_in_lockstep_end_where_each_would_end_alone(model: str, training: str) -> None:
     near = 1e-5 if "adam" in training else 1e-11  # on a GPU, its corrections are float32
     assert_equal(*both(federation(model), recipe(TRAININGS[training], rounds=3)), near=near)
