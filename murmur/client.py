@@ -27,7 +27,6 @@ from murmur.protocol.errors import (
     MurmurError,
     NotAllowed,
     NotAuthenticated,
-    NotFound,
     OperatorError,
     TooLarge,
     Unavailable,
@@ -38,7 +37,7 @@ from murmur.protocol.joining import without_credentials
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.proxies import proxy_options, tls_hint
 from murmur.protocol.recipe import Recipe, changed, parse_recipe
-from murmur.protocol.registry import AliasView, LineageView
+from murmur.protocol.registry import AliasView, LineageView, Retention
 from murmur.protocol.roles import Role
 from murmur.protocol.run_lists import MOST, PAGE, RunPage, RunQuery
 from murmur.protocol.studies import StudyView
@@ -205,21 +204,22 @@ class Client:
         params = {name: n for name, n in (("rounds", rounds), ("before", before)) if n is not None}
         return Run.model_validate(self._json("GET", f"/runs/{run}", params=params))
 
-    def estimate(self, recipe: Recipe, model: Path) -> RunEstimate:
+    def estimate(self, recipe: Recipe, model: Path | None = None) -> RunEstimate:
         """Estimate a run without starting it: bytes per client, clients needed, epsilon.
 
-        model: safetensors file of the first model, which is uploaded.
+        model: safetensors file of the first model, which is uploaded. Without it, the bytes are unknown.
         """
-        wanted = {"recipe": recipe.model_dump(mode="json"), "model": send_model(self._answer, model)}
+        wanted = {"recipe": recipe.model_dump(mode="json"), "model": model and send_model(self._answer, model)}
         return RunEstimate.model_validate(self._json("POST", "/runs/estimate", json=wanted))
 
-    def start_run(self, recipe: Recipe, model: Path, *, code: str = "") -> str:
+    def start_run(self, recipe: Recipe, model: Path | None = None, *, code: str = "") -> str:
         """Upload the model that the run starts from, a canonical safetensors file, and start; returns the run's id.
 
+        Without a model, one client creates it from its installed task and the recipe's seed.
         code: SHA-256 of the task's file that made the model, which its versions' lineage will name.
         If the recipe doesn't set a seed, the coordinator chooses a new one for a repeated masked run.
         """
-        return self._start(recipe, send_model(self._answer, model), code)
+        return self._start(recipe, model and send_model(self._answer, model), code)
 
     def clone_run(self, run: str, **changes: Any) -> str:
         """Start a run with the recipe and the first model of another; returns its id.
@@ -229,12 +229,10 @@ class Client:
         before = self.run(run, rounds=0).run.recipe
         values = before.model_dump(mode="json", exclude={"seed"} if before.secure.on else set())
         recipe = parse_recipe(changed(values, changes), where=f"run {run}")
-        first = next((v.sha256 for v in self.versions(run) if v.n == 0), None)
-        if first is None:
-            raise NotFound(f"run {run!r} has no first model")
+        first = next((v.sha256 for v in self.versions(run, n=0) if v.n == 0), None)
         return self._start(recipe, first)
 
-    def _start(self, recipe: Recipe, sha256: str, code: str = "") -> str:
+    def _start(self, recipe: Recipe, sha256: str | None, code: str = "") -> str:
         unset = set[str]() if "seed" in recipe.model_fields_set else {"seed"}
         wanted = {"recipe": recipe.model_dump(mode="json", exclude=unset), "model": sha256}
         key, params = secrets.token_hex(16), {"code": code} if code else {}
@@ -266,6 +264,29 @@ class Client:
     def delete_run(self, run: str) -> None:
         """Delete an ended run with its model files. Its privacy budget and audit log stay."""
         self._answer("DELETE", f"/runs/{run}")
+
+    def delete_version(self, run: str, n: int) -> None:
+        """Delete the file of a version. Its metrics and lineage stay."""
+        self._answer("DELETE", f"/runs/{run}/versions/{n}")
+
+    def retention(self) -> list[Retention]:
+        """The rules by which the coordinator deletes model files once an hour."""
+        return self._many(Retention, "/retention")
+
+    def set_retention(
+        self, model: str | None = None, *, every: int = 10, days: float = 30, dry_run: bool = False
+    ) -> tuple[int, int]:
+        """Prune versions once they are `days` old, like `prune_run`; returns number and bytes of the files now due.
+
+        model: by default all that have no rule. dry_run: only count.
+        """
+        rule = {"model": model, "every": every, "days": days}
+        found = self._json("PUT", "/retention", json=rule, params={"dry_run": dry_run})
+        return found["versions"], found["bytes"]
+
+    def remove_retention(self, model: str | None = None) -> None:
+        """Remove a model's rule, or the one for all models."""
+        self._answer("DELETE", "/retention", params={"model": model} if model else {})
 
     def manifests(self, run: str) -> list[ManifestView]:
         """The manifests of a run's committed rounds, oldest first."""
@@ -357,9 +378,15 @@ class Client:
     def revoke(self, client: str) -> None:
         self._json("POST", f"/clients/{client}/revoke")
 
-    def versions(self, run: str | None = None, *, limit: int | None = None) -> list[VersionView]:
-        """Versions, newest first, at most `limit`. Participants are listed only for a single run."""
-        params = {name: value for name, value in (("run", run), ("limit", limit)) if value is not None}
+    def versions(
+        self, run: str | None = None, *, limit: int | None = None, n: int | None = None, sha256: str | None = None
+    ) -> list[VersionView]:
+        """Versions, newest first, at most `limit`. Participants are listed only for a single run.
+
+        n, sha256: only the version of `run` with this number, or the one whose hash starts with these digits.
+        """
+        asked = {"run": run, "limit": limit, "n": n, "sha256": sha256}
+        params = {name: value for name, value in asked.items() if value is not None}
         return self._many(VersionView, "/models", params=params)
 
     def aliases(self, model: str | None = None) -> list[AliasView]:

@@ -37,36 +37,26 @@ class RunBudget(View):
         return self.spent.value / self.budget
 
 
+class BudgetPage(View):
+    """The budgets of a page of runs; the other fields are those of `RunPage`."""
+
+    budgets: tuple[RunBudget, ...]
+    total: int
+    after: str = ""
+    before: str = ""
+
+
 class OwnerBudget(View):
     """A data owner over all runs. epsilon, delta: the sums over the runs that protect whole clients.
 
     By basic composition (Dwork and Roth 2014, theorem 3.16) they bound what all these models together reveal about the
-    owner. None if one of them is infinite. unbounded: runs without differential privacy, which have no bound.
+    owner. None if one of them is infinite. counted: the number of these runs. unbounded: of runs without differential
+    privacy, which have no bound. local: of runs that the owner accounts for itself.
     """
 
     client: str
     epsilon: float | None
     delta: float
-    counted: tuple[str, ...] = ()
-    unbounded: tuple[str, ...] = ()
-    local: tuple[str, ...] = ()
-
-
-def owners(runs: tuple[RunBudget, ...] | list[RunBudget]) -> list[OwnerBudget]:
-    """The data owners of real runs, by name."""
-    found: list[OwnerBudget] = []
-    for client in sorted({name for r in runs if not r.simulated for name in r.rounds}):
-        mine = [r for r in runs if client in r.rounds and not r.simulated]
-        spent = [(r, r.spent) for r in mine if r.spent is not None and r.spent.unit == "client"]
-        values = [s.value for _, s in spent]
-        found.append(
-            OwnerBudget(
-                client=client,
-                epsilon=None if None in values else sum(v for v in values if v is not None),
-                delta=sum(s.delta for _, s in spent),
-                counted=tuple(r.run for r, _ in spent),
-                unbounded=tuple(r.run for r in mine if r.mode == "off"),
-                local=tuple(r.run for r in mine if r.mode == "local"),
-            )
-        )
-    return found
+    counted: int = 0
+    unbounded: int = 0
+    local: int = 0

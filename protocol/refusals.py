@@ -18,6 +18,7 @@ REASONS: dict[str, str] = {
     "policy_plain": "its policy requires secure aggregation",
     "policy_dp": "its policy requires local differential privacy",
     "policy_epsilon": "its privacy budget is spent",
+    "policy_create": "its policy does not let it create first models",
     "policy_ask": "the run was denied there",
     "policy_stopped": "it was stopped by its users until they resume it",
     "policy_min_clients": "its policy requires more clients in a sum",

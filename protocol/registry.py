@@ -10,8 +10,9 @@ import re
 from datetime import datetime
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, WithJsonSchema
+from pydantic import AfterValidator, ConfigDict, Field, WithJsonSchema
 
+from .sections import Name
 from .views import MetricPoint, PrivacyView, RunView, VersionView, View
 
 Action = Literal["promoted", "rolled_back", "removed"]
@@ -65,6 +66,15 @@ class ModelView(View):
     newest: RunView
 
 
+class Retention(View):
+    """A rule that deletes model files. The first, the three newest, the best and all aliased versions of a run stay."""
+
+    model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+    model: Name | None = Field(default=None, description="a name of runs; none: all models without their own rule")
+    every: int = Field(default=10, ge=0, le=1_000_000, description="also keep multiples of this number; 0: none")
+    days: float = Field(default=30, ge=0, le=36_500, description="also keep versions that are younger than this")
+
+
 class LineageView(View):
     """The origin of a version.
 
@@ -73,6 +83,7 @@ class LineageView(View):
     code: SHA-256 of the task's file when the run was started, empty if unknown.
     recipe: SHA-256 of the run's recipe. manifest: SHA-256 of the round's manifest, empty if there is none.
     origin: the version of another run from which its run started.
+    creator: the client that created the run's first model; empty if it was uploaded.
     metrics: measured by clients on this version.
     privacy: what the run had spent when this version was created; None if no epsilon is accounted for.
     """
@@ -85,5 +96,6 @@ class LineageView(View):
     recipe: str
     manifest: str = ""
     origin: VersionRef | None = None
+    creator: str = ""
     metrics: tuple[MetricPoint, ...] = ()
     privacy: PrivacyView | None = None

@@ -45,6 +45,7 @@ class RunQuery(BaseModel):
     """Which runs, in which order, and where the page begins.
 
     search: text in the name or the id. name: exactly this one. state: one state, or `going` or `over` for several.
+    dp: only runs with differential privacy.
     sort: created, name, task, state, `metric.NAME` or `best.NAME`; a minus sign reverses the order.
     after, before: a cursor of `RunPage`.
     """
@@ -54,6 +55,7 @@ class RunQuery(BaseModel):
     name: str = Field(default="", max_length=64)
     state: State = ""
     task: str = Field(default="", max_length=64)
+    dp: bool = False
     sort: Sort = "-created"
     after: str = Field(default="", max_length=400)
     before: str = Field(default="", max_length=400)

@@ -140,11 +140,12 @@ class WorldRound(View):
 class RoundView(View):
     """The latest attempt of a round. `state` is a value of coordinator.rounds.State.
 
+    kind: "create" is round 0, in which one client creates the first model. It is in no list of rounds.
     world: only for rounds in a simulated world; the clients' times are then simulated, counted from `opened_at`.
     """
 
     n: int
-    kind: Literal["train", "evaluate"]
+    kind: Literal["train", "evaluate", "create"]
     attempt: int
     state: str
     reason: str = ""
@@ -216,6 +217,7 @@ class Best(View):
 class RunView(View):
     """A run as a row of a list. `round` is the number of completed rounds, `version` the newest model.
 
+    has_model: false until a client has created version 0, if the run was started without a model.
     latest, best: by metric, the newest value and the best one.
     cause: of a failed run, the first client that its last round lost, and why.
 
@@ -232,6 +234,7 @@ class RunView(View):
     round: int
     rounds: int
     version: int
+    has_model: bool = True
     created_at: datetime
     finished_at: datetime | None
     created_by: str = ""
@@ -268,6 +271,7 @@ class RunEstimate(View):
 
     needed: minimum number of clients for a round. asked: clients per round, 0 for all that are online.
     online: clients that are available now. privacy: after all rounds, if the run protects whole clients.
+    creators: for a run without a model, how many of the available clients can create one. Bytes are then 0.
     """
 
     rounds: int
@@ -276,6 +280,7 @@ class RunEstimate(View):
     needed: int
     asked: int
     online: int
+    creators: int | None = None
     privacy: PrivacyView | None = None
 
     @property
@@ -285,7 +290,7 @@ class RunEstimate(View):
 
 
 class SiteReport(View):
-    """What a client reported in a plain round: its weight, and the means of its metrics."""
+    """What a client reported in a plain round: its weight, and the means of its metrics if its policy shows them."""
 
     client: str
     version: int

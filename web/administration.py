@@ -7,8 +7,9 @@ from typing import Protocol
 
 from murmur.protocol.accounts import CredentialView, UserView
 from murmur.protocol.audit import AuditView, LogReport
-from murmur.protocol.budgets import RunBudget
+from murmur.protocol.budgets import BudgetPage, OwnerBudget
 from murmur.protocol.roles import Account, Owner, Role
+from murmur.protocol.run_lists import RunQuery
 
 
 class Administration(Protocol):
@@ -75,6 +76,10 @@ class Administration(Protocol):
         """Check that every entry of the log is unchanged and follows from the previous one."""
         ...
 
-    def budgets(self) -> list[RunBudget]:
-        """Each run's spent and expected privacy cost, newest run first."""
+    def budgets(self, query: RunQuery) -> BudgetPage:
+        """The spent and expected privacy cost of a page of runs, including deleted ones."""
+        ...
+
+    def owners(self) -> list[OwnerBudget]:
+        """What all runs together have spent of each client's privacy, by name."""
         ...

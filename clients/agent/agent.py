@@ -35,7 +35,7 @@ from murmur.protocol.errors import (
     Unavailable,
 )
 from murmur.protocol.folders import require_writable
-from murmur.protocol.messages import AgentInfo, Assignment, Poll
+from murmur.protocol.messages import COMPARE, CREATE, AgentInfo, Assignment, Poll
 
 from .. import logs
 from ..identity import load_identity
@@ -97,6 +97,8 @@ class Agent:
         self._link.before_sending = self._site.before_sending
         files = installed(settings.algorithms)
         self._link.algorithms = ",".join(stated(name, digest(file)) for name, file in files.items())
+        allowed = {COMPARE: settings.policy.compare_metrics, CREATE: settings.policy.create_models}
+        self._link.allows = tuple(word for word, on in allowed.items() if on)
         make = make_trainer or self._make_trainer
         self._trainers: Mapping[str, Keeps] = {name: make(name, entry) for name, entry in settings.tasks.items()}
         self._info = agent_info(settings)

@@ -22,12 +22,13 @@ from murmur.protocol.errors import MurmurError, PrivacyRefusal
 from murmur.protocol.threads import processors
 
 from ..error_text import headline, public_text, traceback_text
-from ..job import Cancelled, Job
+from ..job import Cancelled, Job, Result
 from ..logs import by_lines, to_stderr
-from ..task import load_task
+from ..task import Task, load_task
 from .loop import run_job
 from .parallel.ranks import Ranks, out_of_memory
 from .session import Session
+from .state import initial_model
 
 TRACEBACK_CHARS = 3000  # the end, which has the relevant line; a message's limit is 4096
 
@@ -54,6 +55,9 @@ def main(
         while True:
             job = inbox.jobs.get()
             inbox.send({"begun": True, "job": job.id})
+            if job.kind == "create":
+                inbox.send({"done": _create(task, job, rank).to_json(), "job": job.id})
+                continue
             try:
                 result = run_job(
                     task,
@@ -71,6 +75,13 @@ def main(
         # ranks.
         inbox.send({"failed": failure(error, world)})
         os._exit(1)  # a normal exit would wait for collectives without other ranks
+
+
+def _create(task: Task, job: Job, rank: int) -> Result:
+    """Write the first model of a run; the other ranks have nothing to do."""
+    if rank == 0:
+        initial_model(task, job.seed, job.update)
+    return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
 
 
 class _Inbox:

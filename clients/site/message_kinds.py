@@ -14,11 +14,12 @@ from typing import Any
 
 import httpx
 
-UPDATE, PIECE, RESULT, INFO, OTHER = "update", "piece", "result", "info", "other"
+UPDATE, MODEL, PIECE, RESULT, INFO, OTHER = "update", "model", "piece", "result", "info", "other"
 
 # Kind, name for users, and content.
 KINDS = {
     UPDATE: ("Update", "changes to the model, or metrics of an evaluation"),
+    MODEL: ("First model", "the model that a run starts from, created from the task's code and the run's seed"),
     RESULT: ("Result", "hash of the update; in plain rounds also its weight and metrics"),
     "advert": ("Keys", "public keys for one round"),
     "shares": ("Key shares", "encrypted shares of this round's secrets, one for each client"),
@@ -81,6 +82,7 @@ def describe(request: httpx.Request) -> Outgoing:
         values = _json(body)
         inside = "data" in values
         said = {key: values[key] for key in ("sha256", "weight", "metrics") if key in values}
+        said |= {"code_sha256": values["code"]} if "code" in values else {}
         sha256 = str(values["sha256"]) if inside else _sha256(body)
         return Outgoing(kind=UPDATE if inside else RESULT, assignment=assignment, body_bytes=length, size=length,
                         sha256=sha256, said=said, numbers=inside or "weight" in values)  # fmt: skip

@@ -30,14 +30,18 @@ def check_assignment(
         here = ", ".join(sorted(tasks)) or "none"
         said = f"the task {assignment.task!r} is not installed at this site (installed: {here})"
         raise NotAllowed(said, public=said)  # the coordinator knows these names
-    _check_algorithm(assignment, policy, installed(algorithms or {}))
+    creates = assignment.kind is Kind.CREATE
+    if creates and not policy.create_models:
+        raise PrivacyRefusal("policy_create", "this site does not create first models")
+    if not creates:  # a run's own algorithm is only known once it has seen the model
+        _check_algorithm(assignment, policy, installed(algorithms or {}))
     if (policy.require_dp or policy.epsilon) and assignment.dp.mode != "local":
         why = "requires it" if policy.require_dp else f"allows its data an epsilon of {policy.epsilon:g}"
         raise PrivacyRefusal("policy_dp", f"the run trains without local differential privacy, and this site {why}")
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
     elif policy.require_secure:
-        what = "a single update" if assignment.kind is Kind.TRAIN else "a single site's metrics"
+        what = "a single site's metrics" if assignment.kind is Kind.EVALUATE else "a single update"
         raise PrivacyRefusal(
             "policy_plain",
             f"this site needs secure aggregation, and in this round the coordinator would see {what}",

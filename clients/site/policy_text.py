@@ -64,6 +64,16 @@ def in_words(policy: Policy) -> list[str]:
         else _("It reports no metrics in runs with local differential privacy, which would not protect them.")
     )
     said.append(
+        _("In runs without secure aggregation, the dashboard may show its metrics next to those of other sites.")
+        if p.compare_metrics
+        else _("The dashboard does not show its metrics next to those of other sites.")
+    )
+    said.append(
+        _("It may create the first model of a run from the task's code, and sends that model unmasked.")
+        if p.create_models
+        else _("It does not create the first model of a run.")
+    )
+    said.append(
         {
             True: _("The coordinator receives the last lines of errors, which may quote data."),
             "place": _("The coordinator receives only the type of an error and the line of code."),

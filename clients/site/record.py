@@ -12,7 +12,7 @@ import sqlite3
 import threading
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Literal
@@ -22,9 +22,9 @@ from pydantic import ValidationError
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
-from murmur.protocol.messages import Assignment
+from murmur.protocol.messages import Assignment, Kind
 
-from .message_kinds import PIECE, UPDATE, Outgoing, describe, info_of
+from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
 
 FILE = "record.sqlite"
 Decision = Literal["waiting", "approved", "denied"]
@@ -233,7 +233,10 @@ class Record:
             masked = None
             if out.numbers:
                 row = sql.execute("SELECT about FROM asked WHERE assignment = ?", (out.assignment,)).fetchone()
-                masked = row is not None and self._assignment(row[0]).secure is not None
+                about = self._assignment(row[0]) if row else None
+                masked = about is not None and about.secure is not None
+                if about is not None and about.kind is Kind.CREATE:
+                    out, masked = replace(out, kind=MODEL), False
             sql.execute(
                 "INSERT OR IGNORE INTO sent (kind, assignment, sha256, size, masked, said, at, last_at) "
                 "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
@@ -249,8 +252,8 @@ class Record:
         with self._write(durable=False) as sql:
             added = sql.execute(
                 "UPDATE sent SET bytes = bytes + ?, last_at = ? WHERE id = "
-                "(SELECT max(id) FROM sent WHERE kind = ? AND assignment = ?)",
-                (out.body_bytes, _now(), UPDATE, out.assignment),
+                "(SELECT max(id) FROM sent WHERE kind IN (?, ?) AND assignment = ?)",
+                (out.body_bytes, _now(), UPDATE, MODEL, out.assignment),
             ).rowcount
         if not added:
             raise OperatorError(

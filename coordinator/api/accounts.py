@@ -10,7 +10,6 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from murmur.protocol.accounts import CredentialView, UserView
 from murmur.protocol.audit import AuditView, LogReport
-from murmur.protocol.budgets import RunBudget
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.roles import Account, Role
 
@@ -116,9 +115,3 @@ def audit_log(p: WithParts, by: Part = "", what: Part = "", after: Count = 0) ->
 def check_audit(p: WithParts) -> LogReport:
     """Check that every entry is unchanged and follows from the previous one."""
     return p.service.check_audit()
-
-
-@router.get("/privacy")
-def budgets(p: WithParts) -> list[RunBudget]:
-    """Each run's spent and expected privacy cost."""
-    return p.service.budgets()

@@ -1,4 +1,4 @@
-"""The model registry's API under `/v1/admin`: aliases, their history, lineage of versions, and model cards."""
+"""The model registry's API under `/v1/admin`: aliases, their history, lineage, model cards, and retention."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from murmur.protocol.registry import Alias, AliasView, LineageView
+from murmur.protocol.registry import Alias, AliasView, LineageView, Retention
+from murmur.protocol.sections import Name
 
 from .http import Admin, WithParts, person
 
@@ -58,7 +59,7 @@ def remove(
 def promote(run: str, n: Number, wanted: Promote, who: Admin, p: WithParts) -> AliasView:
     """Set an alias of the run's model to a version."""
     p.service.promote(run, n, wanted.alias, who.name)
-    model = p.service.run(run).run.name
+    model = p.service.run(run, rounds=0).run.name
     return next(a for a in p.service.aliases(model) if a.alias == wanted.alias)
 
 
@@ -72,3 +73,30 @@ def lineage(run: str, n: Number, p: WithParts) -> LineageView:
 def card(run: str, n: Number, p: WithParts, license: Annotated[str, Query(max_length=64)] = "") -> Response:
     """The model card of a version, in Markdown."""
     return Response(p.service.card(run, n, license), media_type="text/markdown; charset=utf-8")
+
+
+@router.delete("/runs/{run}/versions/{n}", status_code=204)
+def delete_version(run: str, n: Number, who: Admin, p: WithParts) -> None:
+    """Delete the file of a version. Its metrics and lineage stay."""
+    p.service.delete_version(run, n, who.name)
+
+
+@router.get("/retention")
+def retention(p: WithParts) -> list[Retention]:
+    """The rules by which model files are deleted once an hour."""
+    return p.service.retention()
+
+
+@router.put("/retention")
+def set_retention(rule: Retention, who: Admin, p: WithParts, dry_run: bool = False) -> dict[str, int]:
+    """Set a rule, unless `dry_run`. The response has the number and bytes of the files that are due under it."""
+    if not dry_run:
+        p.service.set_retention(rule, who.name)
+    count, size = p.service.retention_due(rule)
+    return {"versions": count, "bytes": size}
+
+
+@router.delete("/retention", status_code=204)
+def remove_retention(who: Admin, p: WithParts, model: Name | None = None) -> None:
+    """Remove a model's rule, or the one for all models."""
+    p.service.remove_retention(model, who.name)

@@ -15,10 +15,10 @@ from murmur.protocol.messages import Digest, UploadState
 from murmur.protocol.roles import Account
 from murmur.protocol.tensors import read_layout
 
+from ..core.first_model import MAX_MODEL_BYTES
 from .http import Parts, Starter, WithParts, chunks_of, person
 
 router = APIRouter(prefix="/v1/admin/uploads", dependencies=[Depends(person)])
-MAX_MODEL_BYTES = 64 << 30
 PIECE_BYTES = 16 << 20  # maximum per request
 Size = Annotated[int, Query(ge=1, le=MAX_MODEL_BYTES)]
 Offset = Annotated[int, Header(ge=0)]

@@ -58,6 +58,10 @@ class Blobs(Protocol):
         """Current size of an upload; 0 if it has not started."""
         ...
 
+    def part_sha256(self, part: str) -> str:
+        """The hash of an upload as it is now; empty if it has not started."""
+        ...
+
     def append(self, part: str, offset: int, data: bytes, *, limit_bytes: int) -> int:
         """Append bytes to an upload at `offset` and return its new size.
 

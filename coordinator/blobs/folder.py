@@ -105,6 +105,10 @@ class FolderBlobs:
         if hasher:
             self._digests.put(part, file, hasher)
 
+    def part_sha256(self, part: str) -> str:
+        with self._opened(part) as file:
+            return "" if file is None else hash_file(self._part(part))
+
     def finish(self, part: str, sha256: str) -> Path:
         if found := self._find_again(sha256):
             self.discard(part)

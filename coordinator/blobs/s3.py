@@ -115,6 +115,14 @@ class S3Blobs:
         self.failpoint("after append")
         return size + len(data)
 
+    def part_sha256(self, part: str) -> str:
+        pieces = self._pieces(part)
+        with self._cache.new(sum(size for _, size in pieces)) as path:
+            try:
+                return self._gather(part, pieces, path)
+            except FileNotFoundError:
+                return ""
+
     def finish(self, part: str, sha256: str) -> Path:
         if self.has(sha256):
             path = self.keep(sha256)

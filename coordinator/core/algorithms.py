@@ -21,6 +21,7 @@ from murmur.rounds.steps import Mean
 
 from ..blobs import Blobs
 from ..store.attempts import Attempt
+from .first_model import Start, algorithm_file
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -34,29 +35,12 @@ class Algorithms:
     limit_s: float = 600.0
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Begun:
-    """Initial state of a run with an installed algorithm: blobs of version 0 and the server's state, and round 1."""
-
-    recipe: Recipe
-    sha256: str
-    bytes: int
-    state: str
-    plan: RoundPlan
-
-
-def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, algorithms: Algorithms) -> Begun:
+def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, algorithms: Algorithms) -> Start:
     """Let the algorithm plan round 1. model: blob of the initial model. clients: all approved ones.
 
     Raises OperatorError if the algorithm is not installed here, or does not support this recipe or model.
     """
-    files = installed(algorithms.files)
-    if recipe.strategy.name not in files:
-        raise OperatorError(
-            f"this coordinator has no algorithm {recipe.strategy.name!r}, only {', '.join(sorted(files))}: name its "
-            "file in murmur.toml, in the table [coordinator.algorithms]"
-        )
-    file = files[recipe.strategy.name]
+    files, file = installed(algorithms.files), algorithm_file(recipe, algorithms.files)
     with _within(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
         algorithm = make(file, recipe.strategy.options, sha256=recipe.strategy.sha256)
         strategy = with_weighting(algorithm, recipe.strategy.model_copy(update={"sha256": digest(file)}))
@@ -64,7 +48,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
         trains = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
         plan = _server(recipe, files, clients, trains=trains).begin(blobs.path(model), version, state)
         size = version.stat().st_size
-        return Begun(recipe=recipe, sha256=blobs.adopt(version), bytes=size, state=blobs.adopt(state), plan=plan)
+        return Start(recipe=recipe, sha256=blobs.adopt(version), bytes=size, state=blobs.adopt(state), plan=plan)
 
 
 class OwnStep:

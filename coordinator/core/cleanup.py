@@ -1,4 +1,4 @@
-"""Periodic maintenance: unreferenced files, full disks, killed simulations."""
+"""Periodic maintenance: retention rules, sums over ended runs, unreferenced files, full disks, killed simulations."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 SWEEP_S = 3600.0
 FIRST_S = 60.0  # after the start, to serve waiting agents first
 GRACE_S = 86_400.0  # a model may be uploaded one day and its run started the next
+TALLY_S = 0.2  # at a time: after an upgrade, all earlier runs are waiting
 ROOM_S = 2.0  # between two checks for free space
 
 
@@ -36,6 +37,8 @@ class Janitor:
             self._let_go_on()
             self._hold()
             self._clear()
+            while self._store.tallies.add_ended() and time.monotonic() - now < TALLY_S:
+                pass
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
             self._sweep()
@@ -69,6 +72,7 @@ class Janitor:
                 shutil.rmtree(place, ignore_errors=True)
 
     def _sweep(self) -> None:
+        self._store.deletion.apply_rules()
         live = self._store.assignments.parts_under_way()
         swept = self._blobs.sweep(self._store.rounds.named_blobs, live, grace_s=GRACE_S, now=time.time())
         if swept.blobs or swept.parts:

@@ -35,6 +35,7 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         recipe=origin.recipe,
         manifest=origin.manifest,
         origin=origin.version,
+        creator=origin.creator,
         metrics=store.runs.metrics(run, n, n),
         privacy=_privacy(store, view, n),
     )

@@ -6,17 +6,20 @@ from dataclasses import replace
 from functools import lru_cache
 
 from murmur.privacy.dp.plan import event_of, view_of
-from murmur.protocol.budgets import RunBudget
+from murmur.protocol.budgets import BudgetPage, RunBudget
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.run_lists import RunQuery
 from murmur.protocol.views import RunView
 
 from ..store import Store
 
 
-def budgets(store: Store) -> list[RunBudget]:
-    """Every run with its spent and expected privacy cost, newest first."""
-    rounds = store.ledger.rounds()
-    return [_budget(run, rounds.get(run.id, {})) for run in store.runs.all(deleted=True)]
+def budgets(store: Store, query: RunQuery) -> BudgetPage:
+    """A page of runs with their spent and expected privacy cost. Deleted runs have spent theirs, too."""
+    page = store.runs.page(query, deleted=True)
+    rounds = store.ledger.rounds([run.id for run in page.runs])
+    found = tuple(_budget(run, rounds.get(run.id, {})) for run in page.runs)
+    return BudgetPage(budgets=found, total=page.total, after=page.after, before=page.before)
 
 
 def _budget(run: RunView, rounds: dict[str, int]) -> RunBudget:

@@ -10,10 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from murmur.protocol.errors import BadRequest, MurmurError, Unavailable
+from murmur.protocol.errors import BadRequest, MurmurError, NotFound, Unavailable
 from murmur.protocol.files import write_json
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.views import OVER, EventView, RunDetail, RunView, VersionView
@@ -49,7 +50,7 @@ class Sink(Protocol):
 
     def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None: ...
 
-    def ended(self, run: RunView, version: VersionView, model: Callable[[Path], None]) -> None: ...
+    def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None: ...
 
     def flush(self) -> None:
         """All previous events are durable when this returns."""
@@ -77,7 +78,7 @@ def tell(sink: Sink, source: Source, pull: Pull, events: Sequence[EventView]) ->
     for event in events:
         try:
             _tell(sink, source, pull, event, known)
-        except BadRequest as error:
+        except (BadRequest, NotFound) as error:  # NotFound: the run or its file was deleted meanwhile
             rejected.append(f"event {event.id}: {error.detail}")
     sink.flush()
     return rejected
@@ -94,13 +95,13 @@ def _tell(sink: Sink, source: Source, pull: Pull, event: EventView, known: _Runs
         detail = known.run(event.run, event.data["round"])
         for version, values in _numbers(detail, event.data["round"]).items():
             sink.measured(detail.run, version, event.at, values)
-    elif event.kind == "model":
+    elif event.kind == "model" and event.data["version"]:
         detail = known.run(event.run)
         values = {n: float(event.data[n]) for n in ("contributors", "clipped", "rounding") if n in event.data}
         sink.measured(detail.run, event.data["version"], event.at, values)
     elif event.kind == "run" and state in OVER:
-        newest = source.versions(event.run)[0]
-        sink.ended(known.run(event.run).run, newest, lambda to, newest=newest: pull(newest.sha256, to))
+        newest = next(iter(source.versions(event.run)), None)  # none if no client has created the first model
+        sink.ended(known.run(event.run).run, newest, partial(pull, newest.sha256 if newest else ""))
 
 
 class _Runs:

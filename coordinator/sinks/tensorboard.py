@@ -62,7 +62,7 @@ class TensorboardSink:
         for name, value in sorted(values.items()):
             self._add(run.id, self._summary.scalar(name, value), version, at)
 
-    def ended(self, run: RunView, version: VersionView, model: Callable[[Path], None]) -> None: ...
+    def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None: ...
 
     def flush(self) -> None:
         new, self._new = self._new, {}  # after an error, the events are repeated

@@ -70,7 +70,7 @@ class WebhookSink:
             self._post(f"budget-{run.id}", said, "warn", run.id, None)
             self._warned.add(run.id)
 
-    def ended(self, run: RunView, version: VersionView, model: Callable[[Path], None]) -> None:
+    def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None:
         self._planned.pop(run.id, None)
 
     def flush(self) -> None: ...

@@ -24,6 +24,7 @@ from .rounds import Rounds
 from .runs import Runs
 from .simulations import Simulations
 from .studies import Studies
+from .tallies import Tallies
 
 
 class Store:
@@ -45,6 +46,7 @@ class Store:
         self.manifests = Manifests(self.db)
         self.registry = Registry(self.db)
         self.records = Records(self.db)
+        self.tallies = Tallies(self.db)
         self.signs = HeartbeatStore(self.db)
         self.deletion = Deletion(self.db)
         self.simulations = Simulations(self.db)

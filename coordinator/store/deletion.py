@@ -1,19 +1,22 @@
-"""Deleting files of versions, and runs. Rows stay: budgets, manifests and the audit log refer to them.
+"""Deleting runs and model files, by hand or by rule. Rows stay: budgets, manifests and the audit log need them.
 
 The files themselves are deleted by the next sweep, if nothing else needs them.
 """
 
 from __future__ import annotations
 
-from sqlalchemy import ColumnElement, func, select, update
+from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.registry import Retention
 
 from .audit import note
 from .database import Database, Transaction
-from .tables import alias, result, run, version
+from .tables import alias, result, retention, run, version
 
 NEWEST = 3  # versions that a running run still needs
+BATCH = 500  # runs whose files a rule gives up in one transaction
+ALL = "*"  # in the audit log, the subject of the rule for all models
 
 
 class Deletion:
@@ -27,14 +30,60 @@ class Deletion:
         that an alias points or pointed to.
         """
         with self._db.write() as t:
-            newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
-            if newest is None:
+            if t.scalar(select(run.c.id).where(run.c.id == run_id)) is None:
                 raise NotFound(f"no run {run_id!r}")
-            best = select(result.c.best_version).where(result.c.run == run_id)
-            fits: list[ColumnElement[bool]] = [version.c.n.between(1, newest - NEWEST), version.c.n.not_in(best)]
-            if every:
-                fits.append(version.c.n % every != 0)
-            return _give_up(t, run_id, *fits, by=by)
+            return _give_up(t, run_id, version.c.run == run_id, *_spare(every), by=by)
+
+    def rules(self) -> list[Retention]:
+        """The retention rules, the one for all models first."""
+        with self._db.read() as c:
+            rows = c.execute(select(retention).order_by(retention.c.model))
+            return [Retention(model=row.model or None, every=row.every, days=row.days) for row in rows]
+
+    def set_rule(self, rule: Retention, *, by: str) -> None:
+        """Add a rule, or replace that of its model. Raises NotFound for a model without runs, which may be a typo."""
+        with self._db.write() as t:
+            if rule.model and t.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
+                raise NotFound(f"no run is named {rule.model!r}, so there is no such model")
+            t.execute(delete(retention).where(retention.c.model == (rule.model or "")))
+            t.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
+            note(t, "retention rule set", rule.model or ALL, by=by, every=str(rule.every), days=f"{rule.days:g}")
+
+    def remove_rule(self, model: str | None, *, by: str) -> None:
+        """Remove a model's rule, or the one for all models. Raises NotFound."""
+        with self._db.write() as t:
+            if not t.execute(delete(retention).where(retention.c.model == (model or ""))).rowcount:
+                raise NotFound("there is no such retention rule")
+            note(t, "retention rule removed", model or ALL, by=by)
+
+    def due(self, rule: Retention) -> tuple[int, int]:
+        """Number and bytes of the files that a rule would delete now."""
+        with self._db.read() as c:
+            count, size = c.execute(_FILES.where(*_due(rule, self._db.clock()))).one()
+        return count, int(size)
+
+    def apply_rules(self) -> None:
+        """Give up the files that the retention rules don't keep."""
+        for rule in self.rules():
+            due = _due(rule, self._db.clock())
+            with self._db.read() as c:
+                runs = c.scalars(select(version.c.run).distinct().where(*_UNNAMED, *due)).all()
+            for at in range(0, len(runs), BATCH):
+                with self._db.write() as t:
+                    _give_up(t, rule.model or ALL, version.c.run.in_(runs[at : at + BATCH]), *due, by="coordinator")
+
+    def delete_version(self, run_id: str, n: int, *, by: str) -> None:
+        """Give up the file of one version. Raises NotFound, and Conflict if it is needed."""
+        this = (version.c.run == run_id, version.c.n == n)
+        with self._db.write() as t:
+            query = select(run.c.state, version.c.deleted_at, _OLD.label("old")).join_from(version, run)
+            row = t.execute(query.where(*this)).first()
+            if row is None:
+                raise NotFound(f"there is no version {n} of a run {run_id!r}")
+            if row.state == "running" and not row.old:
+                raise Conflict("the run still needs this version")
+            if row.deleted_at is None and not _give_up(t, f"{run_id}@{n}", *this, by=by)[0]:
+                raise Conflict("an alias points or pointed to this version, so its file is kept for rollbacks")
 
     def delete(self, run_id: str, *, by: str) -> None:
         """Remove an ended run from all lists and give up its files. Raises NotFound, and Conflict if it is needed."""
@@ -49,17 +98,37 @@ class Deletion:
             points = select(alias.c.alias).where(alias.c.run == run_id, alias.c.action != "removed")
             if name := t.scalar(points.where(alias.c.n == last.scalar_subquery()).limit(1)):
                 raise Conflict(f"the alias {name} points to a version of this run: move or remove it first")
-            _give_up(t, run_id, by=by)
+            kept = (version.c.run == run_id, version.c.deleted_at.is_(None))
+            t.execute(update(version).where(*kept).values(deleted_at=t.now))
             t.execute(update(run).where(run.c.id == run_id).values(deleted_at=t.now))
             t.append("run", run_id, state="deleted", by=by)
             note(t, "run deleted", run_id, by=by)
 
 
-def _give_up(t: Transaction, run_id: str, *fits: ColumnElement[bool], by: str) -> tuple[int, int]:
-    named = select(alias.c.version).where(alias.c.run == run_id)
-    which = (version.c.run == run_id, version.c.deleted_at.is_(None), version.c.n.not_in(named), *fits)
-    count, size = t.execute(select(func.count(), func.coalesce(func.sum(version.c.bytes), 0)).where(*which)).one()
+_later = version.alias("later")
+_OLD = select(_later.c.n).where(_later.c.run == version.c.run, _later.c.n >= version.c.n + NEWEST).exists()
+_UNNAMED = (
+    version.c.deleted_at.is_(None),
+    tuple_(version.c.run, version.c.n).not_in(select(alias.c.run, alias.c.version)),
+)
+_FILES = select(func.count(), func.coalesce(func.sum(version.c.bytes), 0)).where(*_UNNAMED)
+
+
+def _spare(every: int) -> list[ColumnElement[bool]]:
+    """Versions that are neither the first, the newest or the best of their run, nor a multiple of `every`."""
+    best = select(result.c.name).where(result.c.run == version.c.run, result.c.best_version == version.c.n)
+    return [version.c.n % every != 0 if every else version.c.n > 0, _OLD, ~best.exists()]
+
+
+def _due(rule: Retention, now: float) -> list[ColumnElement[bool]]:
+    named = run.c.name == rule.model if rule.model else run.c.name.not_in(select(retention.c.model))
+    real = select(run.c.id).where(run.c.id == version.c.run, named, run.c.simulation.is_(None))  # simulations keep two
+    return [version.c.created_at <= now - rule.days * 86_400, *_spare(rule.every), real.exists()]
+
+
+def _give_up(t: Transaction, subject: str, *fits: ColumnElement[bool], by: str) -> tuple[int, int]:
+    count, size = t.execute(_FILES.where(*fits)).one()
     if count:
-        t.execute(update(version).where(*which).values(deleted_at=t.now))
-        note(t, "model files deleted", run_id, by=by, versions=str(count))
+        t.execute(update(version).where(*_UNNAMED, *fits).values(deleted_at=t.now))
+        note(t, "model files deleted", subject, by=by, versions=str(count))
     return count, int(size)

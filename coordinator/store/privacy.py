@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from sqlalchemy import and_, distinct, func, insert, select
+from sqlalchemy import and_, distinct, false, func, insert, select
 from sqlalchemy import update as change
 
 from murmur.privacy.dp.accounting import Event
@@ -33,11 +34,12 @@ class Ledger:
         with self._db.read() as c:
             return [Event.from_json(row) for row in c.scalars(query.order_by(privacy_event.c.at))]
 
-    def rounds(self) -> dict[str, dict[str, int]]:
+    def rounds(self, runs: Sequence[str]) -> dict[str, dict[str, int]]:
         """Number of training rounds by run and client in which the client's update was accepted."""
         of_round = and_(round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train")
         query = select(assignment.c.run, assignment.c.client, func.count(distinct(assignment.c.round)))
         query = query.join(update, update.c.assignment == assignment.c.id).join(round_, of_round)
+        query = query.where(assignment.c.run.in_(runs))
         found: dict[str, dict[str, int]] = {}
         with self._db.read() as c:
             for run_id, name, count in c.execute(query.group_by(assignment.c.run, assignment.c.client)):
@@ -47,6 +49,7 @@ class Ledger:
     def unreported(self) -> list[str]:
         """Ended runs whose final epsilon has not been computed yet."""
         query = select(run.c.id, run.c.epsilon).where(run.c.state != "running", run.c.epsilon.is_not(None))
+        query = query.where(run.c.tallied == false())
         with self._db.read() as c:
             return [name for name, shown in c.execute(query) if shown["accountant"] != "pld"]
 

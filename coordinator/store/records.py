@@ -6,13 +6,14 @@ import time
 from statistics import median
 from typing import Any
 
-from sqlalchemy import and_, case, func, or_, select
+from sqlalchemy import select
 
-from murmur.protocol.views import LATE, Track
+from murmur.protocol.views import Track
 
 from .attempts import SENT
 from .database import Database
 from .tables import assignment, update
+from .tallies import Tallies
 
 FRESH_S = 10.0  # seconds; pages ask at every event, but the result changes once per round
 MEASURED = 400  # number of the newest updates
@@ -31,16 +32,6 @@ class Records:
         return self._found[1]
 
     def _read(self) -> dict[str, Track]:
-        done = case((assignment.c.state.in_(("uploaded", "counted")), 1), else_=0)
-        lost = case((assignment.c.state.in_(("failed", "dropped")), 1), else_=0)
-        on_time = or_(assignment.c.state != "dropped", assignment.c.reason != LATE)  # late is no failure
-        place = (assignment.c.run, assignment.c.round, assignment.c.attempt)
-        # If several clients failed and none delivered, the recipe was wrong, not a client.
-        failed = case((assignment.c.state == "failed", 1), else_=0)
-        wrong = select(*place).group_by(*place).having(func.sum(done) == 0, func.sum(failed) > 1).subquery()
-        counts = select(assignment.c.client, func.sum(done), func.sum(lost)).where(on_time)
-        counts = counts.outerjoin(wrong, and_(*(column == wrong.c[column.name] for column in place)))
-        counts = counts.where(or_(wrong.c.run.is_(None), assignment.c.state != "failed"))
         newest = select(assignment.c.client, assignment.c.phases, update.c.bytes)
         newest = newest.join(update, update.c.assignment == assignment.c.id).order_by(update.c.received_at.desc())
         speeds: dict[str, list[float]] = {}
@@ -48,10 +39,9 @@ class Records:
             for name, phases, size in c.execute(newest.limit(MEASURED)):
                 if speed := _speed(phases, size):
                     speeds.setdefault(name, []).append(speed)
-            rows = c.execute(counts.group_by(assignment.c.client)).all()
         return {
-            name: Track(done=int(done), lost=int(lost), upload_bytes_s=median(speeds[name]) if name in speeds else None)
-            for name, done, lost in rows
+            name: Track(done=done, lost=lost, upload_bytes_s=median(speeds[name]) if name in speeds else None)
+            for name, (done, lost) in Tallies(self._db).assignments().items()
         }
 
 

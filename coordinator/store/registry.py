@@ -12,7 +12,7 @@ from murmur.protocol.registry import Action, AliasView, VersionRef
 
 from .audit import note
 from .database import Database, Transaction
-from .tables import alias, event, manifest, run, version
+from .tables import alias, assignment, event, manifest, run, version
 from .times import utc
 
 _under = alias.alias("under")
@@ -27,12 +27,13 @@ _moves = (
 
 
 class Origin(NamedTuple):
-    """Digests of a run's recipe and code and of a version's manifest, and the version the run started from."""
+    """Digests of a run's recipe and code and of a version's manifest, and where its first model came from."""
 
     recipe: str
     code: str
     manifest: str
     version: VersionRef | None
+    creator: str
 
 
 class Registry:
@@ -126,6 +127,7 @@ class Registry:
         first = select(version.c.sha256).where(version.c.run == run_id, version.c.n == 0).scalar_subquery()
         trained = (version.c.sha256 == first, version.c.run != run_id, version.c.n > 0)
         made = select(manifest.c.sha256).where(manifest.c.run == run_id, manifest.c.round == n)
+        created = (assignment.c.run == run_id, assignment.c.round == 0, assignment.c.state == "counted")
         with self._db.read() as c:
             row = c.execute(select(run.c.recipe, run.c.code).where(run.c.id == run_id)).first()
             if row is None:
@@ -138,6 +140,7 @@ class Registry:
                 code=row.code,
                 manifest=c.scalar(made) or "",
                 version=VersionRef(run=source.run, n=source.n) if source else None,
+                creator=c.scalar(select(assignment.c.client).where(*created)) or "",
             )
 
     def _views(self, query: Select[Any]) -> list[AliasView]:
@@ -174,6 +177,9 @@ def _move(
     action: Action,
     by: str,
 ) -> None:
+    deleted = select(version.c.deleted_at).where(version.c.run == to.run, version.c.n == to.n)
+    if action != "removed" and t.scalar(deleted) is not None:
+        raise Conflict(f"the file of {to} was deleted")
     key = {"model": model, "alias": name, "n": now["n"] + 1 if now else 1}
     t.execute(insert(alias).values(**key, run=to.run, version=to.n, before=before, action=action, at=t.now, by=by))
     t.append("alias", to.run, state=action, model=model, alias=name, version=to.n, by=by)

@@ -11,12 +11,13 @@ from typing import Any
 
 from sqlalchemy import Connection, RowMapping, and_, func, select
 
+from murmur.protocol.messages import COMPARE
 from murmur.protocol.views import AssignmentView, MetricPoint, Phase, RoundView, SiteReport
 
 from . import worlds
 from .attempts import WANTS
 from .outlines import point_of
-from .tables import answer, assignment, attempt, metric, round_, upload, version
+from .tables import answer, assignment, attempt, client, metric, round_, upload, version
 from .tables import update as arrived
 from .times import utc
 
@@ -63,10 +64,14 @@ def metrics_between(c: Connection, run_id: str, first: int, last: int) -> tuple[
 
 
 def site_reports(c: Connection, run_id: str) -> tuple[SiteReport, ...]:
-    """What the clients of the newest committed round said of themselves; it measured the version before it."""
+    """What the clients of the newest committed round said of themselves; it measured the version before it.
+
+    A client has metrics only while its policy allows showing them.
+    """
     committed = (attempt.c.run == run_id, attempt.c.state == "committed")
     newest = c.scalar(select(attempt.c.round).where(*committed).order_by(attempt.c.round.desc()).limit(1)) or 0
-    query = select(assignment.c.client, arrived.c.weight, arrived.c.metrics)
+    query = select(assignment.c.client, arrived.c.weight, arrived.c.metrics, client.c.info)
+    query = query.select_from(assignment).join(client)
     query = query.join(arrived, arrived.c.assignment == assignment.c.id).order_by(assignment.c.client)
     query = query.where(assignment.c.run == run_id, assignment.c.round == newest)
     return tuple(
@@ -74,7 +79,9 @@ def site_reports(c: Connection, run_id: str) -> tuple[SiteReport, ...]:
             client=row.client,
             version=newest - 1,
             weight=row.weight,
-            metrics={n: m["sum"] / m["count"] for n, m in (row.metrics or {}).items() if m["count"]},
+            metrics={n: m["sum"] / m["count"] for n, m in (row.metrics or {}).items() if m["count"]}
+            if COMPARE in row.info.get("knows", ())
+            else {},
         )
         for row in c.execute(query.where(assignment.c.state == "counted", arrived.c.weight.is_not(None)))
     )
@@ -118,7 +125,7 @@ def _round(a: RowMapping, parts: Sequence[RowMapping], *, timed: bool) -> RoundV
         assignments = worlds.parts(a["world"], opened_at) if a["world"] else tuple(map(_virtual, contributors))
     return RoundView(
         n=a["round"],
-        kind=a["kind"],
+        kind=a["kind"] if a["round"] else "create",
         attempt=a["n"],
         state=state,
         reason=a["reason"],

@@ -5,7 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Float, RowMapping, and_, case, func, literal, or_, select, tuple_
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Float,
+    RowMapping,
+    and_,
+    case,
+    func,
+    literal,
+    or_,
+    select,
+    true,
+    tuple_,
+)
 
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, place
@@ -78,11 +91,7 @@ def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[R
         .scalar_subquery()
     )
     query = select(run, newest.label("version"), done.label("done")).where(run.c.id.in_(ids))
-    rows = {
-        r["id"]: r
-        for r in c.execute(query).mappings()
-        if r["version"] is not None and (deleted or r["deleted_at"] is None)
-    }
+    rows = {r["id"]: r for r in c.execute(query).mappings() if deleted or r["deleted_at"] is None}
     latest: dict[str, dict[str, float]] = {}
     best: dict[str, dict[str, Best]] = {}
     for m in c.execute(select(result).where(result.c.run.in_(ids)).order_by(result.c.run, result.c.name)):
@@ -115,6 +124,8 @@ def _fits(query: RunQuery) -> list[ColumnElement[bool]]:
         found.append(or_(run.c.name.icontains(said, autoescape=True), run.c.id.icontains(said, autoescape=True)))
     if query.name:
         found.append(run.c.name == query.name)
+    if query.dp:
+        found.append(run.c.dp == true())
     if query.task:
         found.append(run.c.task == query.task)
     return found
@@ -144,7 +155,8 @@ def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cau
         recipe=recipe,
         round=r["done"] or 0,
         rounds=recipe.rounds,
-        version=r["version"],
+        version=r["version"] or 0,
+        has_model=r["version"] is not None,
         created_at=utc(r["created_at"]),
         finished_at=utc(r["finished_at"]),
         created_by=r["created_by"],

@@ -231,6 +231,17 @@ def test_an_alias_is_promoted_pulled_by_name_and_rolled_back(data: Path, run: st
         murmur("run", "stop", id, "--data", data)
 
 
+def test_a_retention_rule_is_tried_set_and_removed(data: Path):
+    def retention(*options: str) -> object:
+        return json.loads(murmur("model", "retention", *options, "--data", data, "--json").out)
+
+    assert retention("--days", "7", "--dry-run") == {"versions": 0, "bytes": 0} and retention() == []
+    retention("--days", "7", "--every", "0")
+    assert retention() == [{"model": None, "every": 0, "days": 7}]
+    assert retention("--remove") == []
+    assert murmur("model", "retention", "--every", "5", "--data", data).code == 2
+
+
 def test_a_card_is_printed_or_written(data: Path, run: str, tmp_path: Path):
     printed = murmur("model", "card", f"{run}@0", "--license", "mit", "--data", data)
     assert printed.code == 0 and printed.out.startswith("---\nlicense: mit\n")

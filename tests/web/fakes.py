@@ -14,11 +14,11 @@ from typing import Any
 from murmur.protocol.account_names import account_name
 from murmur.protocol.accounts import CredentialView, UserView
 from murmur.protocol.audit import AuditView, LogReport, verify_log
-from murmur.protocol.budgets import RunBudget
+from murmur.protocol.budgets import BudgetPage, OwnerBudget, RunBudget
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.registry import AliasView, LineageView, ModelView, VersionRef
+from murmur.protocol.registry import AliasView, LineageView, ModelView, Retention, VersionRef
 from murmur.protocol.roles import Account, Owner, least
 from murmur.protocol.run_lists import RunPage, RunQuery
 from murmur.protocol.sections import Cohort, Secure, Strategy, Train
@@ -322,8 +322,8 @@ class FakeConsole:
         self.emit("audit", action="invited", client=name, by=by)
         return made.model_copy(update={"join": f"murmur://one-time-{name}@murmur.example:8440?ca={sha(name, 0)}"})
 
-    def estimate(self, recipe: Recipe, sha256: str) -> RunEstimate:
-        if not any(v.sha256 == sha256 for v in self.version_views):
+    def estimate(self, recipe: Recipe, sha256: str | None) -> RunEstimate:
+        if sha256 and not any(v.sha256 == sha256 for v in self.version_views):
             raise NotFound("There is no such model.")
         if recipe.dp.budget:
             raise OperatorError(f"dp.budget is {recipe.dp.budget:g}: 3 rounds would fit")
@@ -335,6 +335,7 @@ class FakeConsole:
             needed=recipe.cohort.min,
             asked=recipe.cohort.asked,
             online=online,
+            creators=None if sha256 else online,
         )
 
     def start_run(self, recipe: Recipe, sha256: str, *, by: str, owner: str | None = None) -> str:
@@ -411,8 +412,16 @@ class FakeConsole:
     def check_audit(self) -> LogReport:
         return verify_log(self.entries)
 
-    def budgets(self) -> list[RunBudget]:
-        return self.run_budgets
+    def budgets(self, query: RunQuery) -> BudgetPage:
+        found = tuple(r for r in self.run_budgets if r.mode != "off" or not query.dp)
+        return BudgetPage(budgets=found, total=len(found))
+
+    def owners(self) -> list[OwnerBudget]:
+        names = sorted({name for r in self.run_budgets for name in r.rounds})
+        return [OwnerBudget(client=name, epsilon=3.2, delta=1e-5, counted=1, unbounded=1) for name in names]
+
+    def retention(self) -> list[Retention]:
+        return [Retention(), Retention(model="heart-disease", every=1)]
 
     def login(self, user: str, password: str, address: str) -> str | None:
         return self.session(user) if (user, password) in (("ada", "right"), ("vera", "right")) else None

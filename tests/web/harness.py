@@ -90,6 +90,7 @@ PAGES = [
     "/models?run=heart-disease",
     "/models/named/heart-disease",
     "/models/difference?old=heart-disease@16&new=heart-disease@17",
+    "/models/retention",
     "/privacy",
     "/audit?check=true",
     "/settings",

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
-from murmur.protocol.budgets import OwnerBudget, RunBudget, owners
+from murmur.protocol.budgets import BudgetPage, OwnerBudget
 from murmur.protocol.registry import AliasView, ModelView
 from murmur.protocol.run_lists import RunPage, RunQuery
 from murmur.protocol.views import (
@@ -39,6 +39,7 @@ LOG_LINES = 40
 LOG_READ = 400  # number of events to read for them
 PAGE_ROWS = 50
 ENDED_SHOWN = 6
+BUDGETS_SHOWN = 10
 MODELS_SHOWN = 20
 RUNNING_SHOWN = 6  # maximum number of runs in progress on the overview, including paused ones
 
@@ -106,6 +107,8 @@ class Run:
     @property
     def shown(self) -> RoundView | None:
         """The current attempt; if there is none, the newest one. For a simulation, the last completed one."""
+        if not self.run.has_model:
+            return None
         if self.run.simulation:  # virtual clients are only known after their round
             return next((r for r in reversed(self.detail.rounds) if r.assignments), None)
         return self.detail.current or (self.detail.rounds[-1] if self.detail.rounds else None)
@@ -195,15 +198,8 @@ class Models:
 class Privacy:
     """Runs with differential privacy; for others, the page only shows whose data they used."""
 
-    budgets: list[RunBudget]
-
-    @property
-    def bounded(self) -> list[RunBudget]:
-        return [r for r in self.budgets if r.mode != "off"]
-
-    @property
-    def owners(self) -> list[OwnerBudget]:
-        return owners(self.budgets)
+    page: BudgetPage
+    owners: list[OwnerBudget]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -277,8 +273,9 @@ def models(console: Console, run: str, page: int = 1) -> Models:
     )
 
 
-def privacy(console: Console, _: str) -> Privacy:
-    return Privacy(budgets=console.budgets())
+def privacy(console: Console, _: str, *, after: str = "", before: str = "") -> Privacy:
+    query = RunQuery(dp=True, limit=BUDGETS_SHOWN, after=after, before=before)
+    return Privacy(page=console.budgets(query), owners=console.owners())
 
 
 def audit(console: Console, _: str) -> Audit:

@@ -12,13 +12,15 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.errors import BadRequest, NotFound
-from murmur.protocol.registry import ALIAS_RULE, Alias, AliasView, LineageView, VersionRef
+from murmur.protocol.mistakes import in_one_line
+from murmur.protocol.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
 from murmur.protocol.run_lists import RunQuery
 
 from ..console import Console
 from ..run import summary
 from ..text.language import _
 from . import recipe_form
+from .start_run import Fields
 
 ALIAS: TypeAdapter[str] = TypeAdapter(Alias)
 ALIAS_SENTENCE = f"{ALIAS_RULE[0].upper()}{ALIAS_RULE[1:]}."
@@ -39,6 +41,10 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
     yield "/runs/{id}/versions/{n:int}", pages.version, "GET"
     yield "/runs/{id}/versions/{n:int}/card.md", pages.card, "GET"
     yield "/runs/{id}/versions/{n:int}/promote", pages.promote, "POST"
+    yield "/runs/{id}/versions/{n:int}/delete", pages.delete, "POST"
+    yield "/models/retention", pages.retention, "GET"
+    yield "/models/retention", pages.set_retention, "POST"
+    yield "/models/retention/remove", pages.remove_retention, "POST"
     yield "/models/named/{name}", pages.model, "GET"
     yield "/models/difference", pages.difference, "GET"
     yield "/models/named/{name}/rollback", pages.rollback, "POST"
@@ -79,6 +85,32 @@ class Registry:
         self._console.promote(id, _number(id, n), name, request.state.account.name)
         return _to_model(self._console.run(id, rounds=0).run.name)
 
+    def delete(self, request: Request, id: str, n: int) -> Response:
+        self._console.delete_version(id, _number(id, n), request.state.account.name)
+        return RedirectResponse(f"/runs/{quote(id, safe='')}/versions/{n}", 303)
+
+    def retention(self, request: Request) -> Response:
+        return self._rules(request, Retention())
+
+    def set_retention(self, request: Request, given: Fields) -> Response:
+        """Show what a rule would delete; once that is confirmed, set it."""
+        try:
+            rule = Retention.model_validate({key: given.get(key, "").strip() or None for key in Retention.model_fields})
+        except ValidationError as error:
+            raise BadRequest(in_one_line(error.errors())) from None
+        if "confirmed" not in given:
+            return self._rules(request, rule, self._console.retention_due(rule))
+        self._console.set_retention(rule, request.state.account.name)
+        return RedirectResponse("/models/retention", 303)
+
+    def remove_retention(self, request: Request, model: Named = "") -> Response:
+        self._console.remove_retention(model or None, request.state.account.name)
+        return RedirectResponse("/models/retention", 303)
+
+    def _rules(self, request: Request, draft: Retention, due: tuple[int, int] | None = None) -> Response:
+        rules, models = self._console.retention(), self._console.models()[0]
+        return self._html(request, "retention.html", rules=rules, models=models, draft=draft, due=due)
+
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
         moves = self._console.alias_history(name)
@@ -88,7 +120,7 @@ class Registry:
             "moves": moves,
             "undo": _undo(moves),
             "most": MOST_MOVES,
-            "runs": self._console.run_page(RunQuery(name=name)).runs,
+            "runs": self._console.run_page(RunQuery(name=name)),
         }
         return self._html(request, "model.html", **values)
 

@@ -19,6 +19,8 @@ from ..text.form_errors import corrected
 from ..text.labels import heading
 
 OPEN = ("basic",)  # sections that are initially open
+# Empty at first, and kept even with their default value: a Flower app has its own for those that a recipe leaves out.
+OF_APPS = ("train.lr", "train.epochs", "train.batch_size")
 TITLES = {
     "": "Run",
     "cohort": "Clients",
@@ -73,6 +75,11 @@ class Field:
     choices: tuple[str, ...] = ()
     raw: bool = False
     required: bool = False
+
+    @property
+    def unset(self) -> str:
+        """The content of the field if the recipe leaves it out."""
+        return "" if self.key in OF_APPS else self.default
 
     @property
     def title(self) -> str:
@@ -185,7 +192,7 @@ def filled(values: Mapping[str, Any]) -> dict[str, str]:
         for name in field.path:
             at = at.get(name) if isinstance(at, Mapping) else None
         if at is None:
-            found[field.key] = field.default
+            found[field.key] = field.unset
         else:
             found[field.key] = ", ".join(at) if field.kind == "list" else _shown(at, raw=field.raw)
     return found
@@ -196,7 +203,7 @@ def values_of(given: Mapping[str, str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for field in _fields():
         text = given.get(field.key, "").strip()
-        if not text or text == field.default:
+        if not text or text == field.unset:
             continue
         table = values
         for name in field.path[:-1]:

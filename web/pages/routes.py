@@ -44,6 +44,8 @@ KEPT_EVERY = 10  # of the versions whose files are deleted from the run page, ev
 NO_STORE = {"cache-control": "no-store"}
 SIGNED_OUT = b"event: signed-out\ndata: -\n\n"  # the last message of a live page's stream
 MOST_ID = (1 << 63) - 1  # the range of SQL integers
+Cursor = Annotated[str, Query(max_length=400)]
+PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
 CLIENT_NAME: TypeAdapter[str] = TypeAdapter(Name)
 
 
@@ -232,7 +234,7 @@ class Pages:
         board = boards.run(self.console, id, log_scale=log)
         return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)
 
-    def rounds(self, request: Request, id: str, page: Annotated[int, Query(ge=1)] = 1) -> Response:
+    def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
         current = self.console.run(id, rounds=0).current
         total = current.n if current else 0
         before = total - (page - 1) * boards.PAGE_ROWS + 1
@@ -249,7 +251,7 @@ class Pages:
 
     def round(self, request: Request, id: str, n: int) -> Response:
         """One round with its timeline."""
-        if n > MOST_ID:
+        if not 0 < n <= MOST_ID:
             raise NotFound(_("Run {run} has no round {n}.", run=id, n=n))
         return self._html(request, "round.html", run=self.console.run(id, rounds=0).run, r=self.console.round(id, n))
 
@@ -284,7 +286,7 @@ class Pages:
             raise NotFound(_("There is no client {client}.", client=id))
         return self._html(request, "client.html", client=client)
 
-    def models(self, request: Request, run: str = "", page: Annotated[int, Query(ge=1)] = 1) -> Response:
+    def models(self, request: Request, run: str = "", page: PageNumber = 1) -> Response:
         at = self._at()
         board = boards.models(self.console, run, page)
         runs = self.console.run_page(RunQuery()).runs
@@ -349,7 +351,9 @@ class Pages:
         self.console.withdraw_invitation(name, request.state.account.name)
         return RedirectResponse("/clients#invitations", 303)
 
-    def privacy(self, request: Request) -> Response:
+    def privacy(self, request: Request, after: Cursor = "", before: Cursor = "") -> Response:
+        if after or before:  # only the newest runs are live
+            return self._html(request, "privacy.html", b=boards.privacy(self.console, "", after=after, before=before))
         return self._live_now(request, "privacy", "privacy.html")
 
     # Live updates

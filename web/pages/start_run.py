@@ -65,11 +65,13 @@ class Starting:
             values = run.recipe.model_dump(mode="json")
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
-            first = [v.sha256 for v in self._console.versions(source, n=0)]
+            first = [v.sha256 for v in self._console.versions(source, n=0) if not v.deleted]
             model = first[0] if first else ""
         known = {f.key for s in recipe_form.sections() for f in s.fields}
         changes = {key: value for key, value in request.query_params.items() if key in known}  # train.lr=0.01
         fields = recipe_form.filled(values) | changes
+        if not fields["task"] and len(tasks := self._tasks()) == 1:
+            (fields["task"],) = tasks
         values = recipe_form.values_of(fields)
         draft = Draft(fields=fields, model=model, text=recipe_form.as_toml(values) if text else None)
         return self._page(request, draft)
@@ -90,7 +92,7 @@ class Starting:
         if action == "start":
             try:
                 who: Account = request.state.account
-                run = self._console.start_run(draft.recipe, draft.model, by=who.name, owner=who.id)
+                run = self._console.start_run(draft.recipe, draft.model or None, by=who.name, owner=who.id)
                 return RedirectResponse(f"/runs/{quote(run, safe='')}", 303)
             except MurmurError as error:
                 draft.wrong, draft.estimate = _by_field(error), None
@@ -114,14 +116,14 @@ class Starting:
         """Add the recipe and its estimate, or the errors."""
         draft.recipe, found = recipe_form.checked(values)
         draft.wrong = recipe_form.by_field(found)
-        if not DIGEST.fullmatch(draft.model):
+        if draft.model and not DIGEST.fullmatch(draft.model):
             draft.wrong.setdefault("model", []).append(
                 _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
             )
         if draft.recipe is None or draft.wrong:
             return
         try:
-            draft.estimate = self._console.estimate(draft.recipe, draft.model)
+            draft.estimate = self._console.estimate(draft.recipe, draft.model or None)
         except MurmurError as error:
             if isinstance(error, NotFound):
                 draft.wrong = {
@@ -160,7 +162,7 @@ class Starting:
                 newest[v.run] = v
             if v.n == 0:
                 first[v.run] = v
-        unique = {v.sha256: v for run, v in newest.items() for v in (v, first.get(run, v))}
+        unique = {v.sha256: v for run, v in newest.items() for v in (v, first.get(run, v)) if not v.deleted}
         return list(unique.values())[:MOST_MODELS]
 
 

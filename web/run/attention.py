@@ -57,6 +57,8 @@ def _heard(a: AssignmentView, round: RoundView) -> datetime:
 
 def _after_loss(round: RoundView, silent: int) -> str:
     """What happens if the silent clients do not come back, and what to do."""
+    if round.kind == "create":
+        return _("Another client is then asked for the first model.")
     count = summary.cohort(round)
     left = count.left - silent
     if count.needed and left < count.needed:

@@ -1,6 +1,7 @@
 """How well a version works for each client, from their own reports, and which client has the largest weight.
 
 Only for plain runs: with secure aggregation, data of individual clients is unknown.
+Reports have metrics only if the policy of their site allows it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from murmur.protocol.run_lists import falls
 from murmur.protocol.views import RunDetail
 
 from ..text import labels
@@ -24,6 +26,7 @@ class Fairness:
     """One metric of the clients for the newest evaluated version.
 
     worst, best: (client, value). largest: the client with the largest weight, with its share; None if all are equal.
+    hidden: number of clients without a value.
     """
 
     metric: str
@@ -32,6 +35,7 @@ class Fairness:
     worst: tuple[str, float]
     best: tuple[str, float]
     largest: tuple[str, float] | None
+    hidden: int
 
     @property
     def gap(self) -> float:
@@ -44,18 +48,17 @@ class Fairness:
 
 def fairness(detail: RunDetail) -> Fairness | None:
     """None if there is no data on individual clients, or only one client."""
-    if not detail.reports:
-        return None
-    known = [n for n in ("accuracy", *detail.run.recipe.metrics) if all(n in r.metrics for r in detail.reports)]
-    if not known or len(detail.reports) < 2:
+    shown = [r for r in detail.reports if r.metrics]
+    known = [n for n in ("accuracy", *detail.run.recipe.metrics) if all(n in r.metrics for r in shown)]
+    if not known:
         return None
     metric = known[0]
     values = sorted(
-        ((r.client, r.metrics[metric]) for r in detail.reports if math.isfinite(r.metrics[metric])), key=lambda p: p[1]
+        ((r.client, r.metrics[metric]) for r in shown if math.isfinite(r.metrics[metric])), key=lambda p: p[1]
     )
     if len(values) < 2:
         return None
-    low = metric == "loss"
+    low = falls(metric)
     weights = {r.client: r.weight for r in detail.reports}
     most = max(weights, key=lambda c: (weights[c], c))
     alike = len(set(weights.values())) == 1
@@ -65,6 +68,7 @@ def fairness(detail: RunDetail) -> Fairness | None:
         strip=_strip(metric, values),
         worst=values[-1 if low else 0],
         best=values[0 if low else -1],
+        hidden=len(detail.reports) - len(values),
         largest=None if alike else (most, weights[most] / sum(weights.values())),
     )
 

@@ -91,6 +91,8 @@ def _lineage(of: LineageView) -> Iterator[str]:
         ]
         if of.origin:
             rows.append(("the run started from", f"`{of.origin}`"))
+    if of.creator:
+        rows.append(("first model", "created by a client from its installed task and the recipe's seed"))
     rows += [
         ("recipe", f"SHA-256 `{of.recipe}`"),
         ("code", _code(of)),

@@ -77,9 +77,18 @@ def position(detail: RunDetail) -> tuple[str, str]:
     run, current = detail.run, detail.current
     if run.over:
         return many(run.round, "round"), _("of {n}", n=run.rounds)
+    if not run.has_model:
+        return _("First model"), _("before {rounds}", rounds=many(run.rounds, "round"))
     if current and current.kind == "evaluate":
         return _("Final evaluation"), _("after {rounds}", rounds=many(run.round, "round"))
     return _("Round {n}", n=min(run.round + 1, run.rounds)), _("of {n}", n=run.rounds)
+
+
+def creating(round: RoundView | None) -> str:
+    """Who creates the run's first model, as a sentence."""
+    if round is None or not round.assignments:
+        return _("Choosing a client to create the first model.")
+    return _("{client} is creating the first model.", client=round.assignments[0].client)
 
 
 def cohort(round: RoundView) -> CohortCount:

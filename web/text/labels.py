@@ -121,6 +121,11 @@ EVENTS = {
     ("secure", "reveal"): ("mute", "{client} helped to unmask the sum of {round}"),
     ("privacy", ""): ("mute", "Privacy spent: epsilon {value} at delta {delta}, {level}, by {accountant}"),
     ("model", ""): ("ok", "Version {version} created from {contributors} clients"),
+    ("phase", "creating"): ("mute", "{where}: a client was asked to create it"),
+    ("phase", "checking"): ("mute", "{where}: checking it against the recipe"),
+    ("client", "creating"): ("mute", "{client} is creating the first model"),
+    ("client", "created"): ("ok", "{client} sent the first model"),
+    ("model", "first"): ("ok", "Version 0 created by {client}"),
     ("model", "clipped"): (
         "warn",
         "Version {version} created from {contributors} clients; {clipped} of their values were clipped to "
@@ -145,6 +150,7 @@ EVENTS = {
     ("audit", "account removed"): ("mute", "User {account} removed"),
     ("audit", "API token made"): ("mute", "API token made for {account}"),
 }
+OF_ROUND_0 = {"collecting": "creating", "aggregating": "checking", "working": "creating", "uploaded": "created"}
 
 
 def phase(state: str, *, secure: bool, evaluate: bool) -> tuple[str, str] | None:
@@ -210,7 +216,7 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
         words["level"] = _(level)
     if "round" in data:
         n, attempt = words["round"], data.get("attempt", 1)
-        words["where"] = _("Final evaluation") if final else _("Round {n}", n=n)
+        words["where"] = _("Final evaluation") if final else _("Round {n}", n=n) if data["round"] else _("First model")
         if attempt != 1:
             words["where"] = _("{where}, attempt {attempt}", where=words["where"], attempt=attempt)
         words["round"] = in_round(n, final=final)
@@ -226,6 +232,8 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
 
 def in_round(n: int | str, *, final: bool) -> str:
     """A round's name inside a sentence; round N + 1 is the final evaluation."""
+    if str(n) == "0":
+        return _("the creation of the first model")
     return _("the final evaluation") if final else _("round {n}", n=n)
 
 
@@ -243,6 +251,10 @@ def _happened(e: EventView, *, final: bool) -> str:
         return "waiting"
     if (e.kind, state) == ("phase", "collecting") and final:
         return "measuring"
+    if data.get("round") == 0 and state in OF_ROUND_0:
+        return OF_ROUND_0[state]
+    if e.kind == "model" and "client" in data:
+        return "first"
     if e.kind == "model" and "unmoved" in data:
         return "unmoved"
     if e.kind == "model" and data.get("clipped", 0.0) > CLIPPED:

@@ -10,7 +10,7 @@ import typer
 from murmur import completion
 from murmur.commands.coordinator.group import Data, Json, connected, knowing
 from murmur.commands.model.export import export
-from murmur.output import exit_on_error, out, plain, print_json, print_table
+from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 model = typer.Typer(
     help="List, download, promote and export model versions.", no_args_is_help=True, suggest_commands=False
@@ -40,13 +40,13 @@ def list_models(
     """List model versions, newest first."""
     with knowing(data, *([run_id] if run_id else ())) as c:
         if run_id:
-            c.run(run_id)  # raises an error for an unknown run
+            c.run(run_id, rounds=0)  # raises an error for an unknown run
         found = c.versions(run_id, limit=limit if json_ else (limit or SHOWN) + 1)
     if json_:
         return print_json([v.model_dump(mode="json") for v in found])
     rows = (
-        (f"{v.run}@{v.n}", ", ".join(v.aliases), v.sha256[:16], v.bytes, v.contributors, v.metrics.get("accuracy"),
-         *([", ".join(m.client for m in v.missing)] if run_id else ()))
+        (f"{v.run}@{v.n}", ", ".join(v.aliases), v.sha256[:16], "deleted" if v.deleted else v.bytes, v.contributors,
+         v.metrics.get("accuracy"), *([", ".join(m.client for m in v.missing)] if run_id else ()))
         for v in found[: limit or SHOWN]
     )  # fmt: skip
     columns = ("version", "aliases", "sha256", "bytes", "contributors", "accuracy", *(["missing"] if run_id else ()))
@@ -176,6 +176,60 @@ def card(
         return typer.echo(text, nl=False)
     to.write_text(text)
     out.print(f"the card of {found.run}@{found.n} is in [bold]{plain(to)}[/]")
+
+
+@model.command()
+def delete(
+    version: Annotated[str, typer.Argument(help="RUN@N or NAME@N", autocompletion=completion.versions)],
+    data: Data = None,
+) -> None:
+    """Delete the file of a version. Its metrics and lineage stay."""
+    from murmur.commands.run.report import find_version
+
+    if "@" not in version:
+        fail("name one version, as in heart@17; `murmur run delete` deletes a whole run", USAGE)
+    with exit_on_error(), connected(data) as c:
+        found = find_version(c, version)
+        c.delete_version(found.run, found.n)
+    out.print(f"the file of {found.run}@{found.n} is deleted")
+
+
+@model.command()
+def retention(
+    name: Annotated[
+        str | None,
+        typer.Argument(help="model \\[default: all without their own rule]", autocompletion=completion.model_names),
+    ] = None,
+    days: Annotated[int | None, typer.Option(min=0, help="set a rule: delete files after this many days")] = None,
+    every: Annotated[
+        int | None, typer.Option(min=0, help="also keep multiples of this number; 0: none, 1: all \\[default: 10]")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="only count what the rule would delete now")] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="remove the rule")] = False,
+    data: Data = None,
+    json_: Json = False,
+) -> None:
+    """List, set or remove rules that delete old model files. First, newest, best and aliased versions always stay."""
+    from murmur.web.text.labels import many, size
+
+    if (every is not None or dry_run) if days is None else remove:
+        fail("set a rule with --days, or remove one with --remove alone", USAGE)
+    with exit_on_error(), connected(data) as c:
+        if days is not None:
+            count, held = c.set_retention(name, every=10 if every is None else every, days=days, dry_run=dry_run)
+            if json_:
+                return print_json({"versions": count, "bytes": held})
+            due = f"{many(count, 'model file')} ({size(held)})"
+            return out.print(
+                f"this rule would delete {due}" if dry_run else f"rule set: it deletes {due} within an hour"
+            )
+        if remove:
+            c.remove_retention(name)
+        rules = c.retention()
+    if json_:
+        return print_json([rule.model_dump() for rule in rules])
+    rows = ((rule.model or "all models", f"{rule.days:g}", rule.every or "–") for rule in rules)
+    print_table("Retention rules", ("model", "after days", "keeps multiples of"), rows)
 
 
 model.command()(export)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -11,7 +12,7 @@ from murmur import completion
 from murmur.commands.coordinator.group import Data, Json, connected, knowing
 from murmur.options import changes as _changes
 from murmur.options import values as _values
-from murmur.output import exit_on_error, out, plain, print_json, print_table
+from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
     from murmur.client import Client
@@ -44,14 +45,17 @@ def start_run(
     data: Data = None,
     json_: Json = False,
 ) -> None:
-    """Start a run. Its first model comes from the task's model() or from --init."""
+    """Start a run. One site creates its first model, unless --task or --init gives one."""
     from murmur.commands.run.report import beginning, code_of
 
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
 
         wanted = load_recipe(recipe, **_changes(set_))
-        with beginning(task, _values(option), wanted, init) as (path, wanted), connected(data) as c:
+        if option and not (task or init):
+            fail("--option needs --task: sites have their options in their own client.toml", USAGE)
+        first = beginning(task, _values(option), wanted, init) if task or init else nullcontext((None, wanted))
+        with first as (path, wanted), connected(data) as c:
             _follow(c, c.start_run(wanted, path, code=code_of(task)), watch_=watch_, timeout=timeout, json_=json_)
 
 
@@ -129,9 +133,9 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     from murmur.commands.run.report import show
 
     with knowing(data, run_id) as c:
-        found, newest = c.run(run_id), c.versions(run_id, limit=1)[0]
+        found, newest = c.run(run_id), next(iter(c.versions(run_id, limit=1)), None)
     if json_:
-        return print_json(found.model_dump(mode="json") | {"newest": newest.model_dump(mode="json")})
+        return print_json(found.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
     show(found, newest)
 
 

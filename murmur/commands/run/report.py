@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
+import re
 import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
@@ -16,9 +17,10 @@ from murmur.output import USAGE, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.registry import LineageView
+from murmur.protocol.run_lists import PAGE
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
-from murmur.web.text.labels import many, size, took
+from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 
@@ -78,27 +80,33 @@ def find_version(client: Client, wanted: str) -> VersionView:
     for version in of_run:
         if not which or str(version.n) == which:
             return version
-    if not of_run and len(wanted) >= 8:
-        for version in client.versions():
+    if not of_run and re.fullmatch("[0-9a-f]{8,64}", wanted):
+        for version in client.versions(sha256=wanted):
             if version.sha256.startswith(wanted):
-                return next(v for v in client.versions(version.run) if v.n == version.n)
+                return next(v for v in client.versions(version.run, n=version.n) if v.n == version.n)
     raise NotFound(f"there is no version {wanted!r}: see `murmur model list`")
 
 
 def _of_name(client: Client, name: str, which: str) -> list[VersionView]:
     """The versions of the newest run with this name, or of the one that has version `which`."""
-    ids = [r.id for r in client.runs(name=name) if r.name == name and (not which or int(which) <= r.version)]
+    runs = client.runs(name=name) if which else client.runs(name=name, limit=PAGE)
+    ids = [r.id for r in runs if r.name == name and r.has_model and int(which or 0) <= r.version]
     if which and len(ids) > 1:
         listed = ", ".join(f"{id}@{which}" for id in ids)
         raise OperatorError(f"several runs have the name {name!r}: choose one of {listed}")
     return client.versions(ids[0]) if ids else []
 
 
-def show(detail: RunDetail, newest: VersionView) -> None:
+def show(detail: RunDetail, newest: VersionView | None) -> None:
     """Print a run with its rounds, and the contributors of its newest version."""
     run = detail.run
     about = f"{run.recipe.strategy.name}, {kind(run)}, round {run.round} of {run.rounds}"
     out.print(f"[bold]{run.id}[/]  {about}, {plain(standing(run))}", soft_wrap=True)
+    if newest is None:
+        why = headline(run) or told(detail.current.reason if detail.current else "")
+        return out.print(
+            plain(f"no first model: {why}" if why else "a site is creating the first model"), soft_wrap=True
+        )
     if run.simulation:
         out.print(f"simulated: {many(run.simulation.clients, 'virtual client')}, {run.simulation.backend}")
     if run.privacy:
@@ -161,6 +169,8 @@ def show_lineage(lineage: LineageView) -> None:
     """Print the origin of a version, and its privacy cost."""
     if lineage.origin:
         out.print(f"its run started from {plain(lineage.origin)}")
+    if lineage.creator:
+        out.print(f"first model created by {plain(lineage.creator)}")
     known = {"recipe": lineage.recipe, "code": lineage.code, "round manifest": lineage.manifest}
     for what, digest in known.items():
         if digest:

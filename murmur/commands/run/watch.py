@@ -96,9 +96,12 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
         if data["state"] == "committed":
             yield "final evaluation done" if final else f"round {round_n} of {rounds} committed"
         elif data["state"] in ("selecting", "revealing") and data.get("reason"):
-            yield f"{'final evaluation' if final else f'round {round_n}'} waits: {plain(told(data['reason']))}"
+            where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"
+            yield f"{where} waits: {plain(told(data['reason']))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):
         yield f"[yellow]{plain(data['client'])}[/]: {plain(in_words(data.get('reason', '')))}"
+    elif event.kind == "model" and "client" in data:
+        yield f"first model created by {plain(data['client'])}"
     elif event.kind == "model" and "unmoved" in data:
         yield f"[yellow]round {data['version']}[/] changed no weight: see train.precision"
     elif event.kind == "model" and (clipped := data.get("clipped", 0.0)) > CLIPPED:
@@ -175,13 +178,14 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
         rows.append(line)
     if run.privacy:
         rows.append(plain(run.privacy.text))
-    if current and current.assignments and not run.over:
+    if current and current.n and current.assignments and not run.over:
         rows.append(_clients(current, secure=secure))
     return Group(*rows)
 
 
 def _phase(current: RoundView) -> str:
-    return f"final evaluation: {current.state}" if current.kind == "evaluate" else current.state
+    said = told(current.reason) if current.state == "selecting" and current.reason else current.state
+    return {"evaluate": "final evaluation: ", "create": "first model: "}.get(current.kind, "") + plain(said)
 
 
 def _left(run: RunView, now: datetime) -> str:

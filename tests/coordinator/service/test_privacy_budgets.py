@@ -13,6 +13,7 @@ from murmur.coordinator.service.privacy_budgets import budgets, forecast
 from murmur.coordinator.store import Store, tables
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.run_lists import RunQuery
 
 PRIVATE = """
 name = "heart"
@@ -43,7 +44,7 @@ def test_the_forecast_counts_sums_that_were_lost_and_one_for_each_round_that_is_
     store = Store(f"sqlite:///{tmp_path / 'murmur.db'}", clock=lambda: 100.0)
     recipe = parse_recipe(tomllib.loads(PRIVATE))
     store.runs.start("run", recipe, sha256="0" * 64, size=8, by="ada")
-    (fresh,) = budgets(store)
+    (fresh,) = budgets(store, RunQuery()).budgets
     assert (fresh.spent, fresh.share, fresh.mode, fresh.delta) == (None, None, "central", 1e-5)
     assert fresh.forecast == pytest.approx(epsilon(recipe, 10))
 
@@ -51,7 +52,7 @@ def test_the_forecast_counts_sums_that_were_lost_and_one_for_each_round_that_is_
     with store.db.write() as t:
         shown = spent.model_dump(mode="json") | {"budget": 8 * (spent.value or 0)}
         t.execute(update(tables.run).values(epsilon=shown))
-    (later,) = budgets(store)
+    (later,) = budgets(store, RunQuery()).budgets
     run = store.runs.detail("run").run
     assert forecast(run) == later.forecast
     assert forecast(run.model_copy(update={"round": 4})) == pytest.approx(epsilon(recipe, 8))  # 2 taken, 6 left
@@ -59,6 +60,6 @@ def test_the_forecast_counts_sums_that_were_lost_and_one_for_each_round_that_is_
     assert later.forecast == pytest.approx(epsilon(recipe, 12))
 
     store.runs.stop("run", by="ada")
-    (over,) = budgets(store)
+    (over,) = budgets(store, RunQuery()).budgets
     assert over.forecast is None and over.state == "stopped"
     store.close()

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from fastapi.testclient import TestClient
 
+from murmur.coordinator.api.http import Parts
+from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.results import add_metrics, add_version
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.registry import Retention
 
-from ..harness import World
+from ..harness import World, service
 
 
 def ran(world: World) -> str:
@@ -53,3 +57,48 @@ def test_a_deleted_run_leaves_the_lists_but_not_the_privacy_budgets(world: World
         store.runs.view(run)
     with pytest.raises(NotFound):
         store.deletion.delete(run, by="ada")
+    assert store.runs.count_versions() == 1 and f"{5:064x}" not in store.rounds.named_blobs()
+    with pytest.raises(Conflict, match="was deleted"):
+        store.registry.promote(run, 5, "production", by="ada")
+
+
+def test_rules_delete_files_of_their_age_and_a_models_own_rule_comes_first(world: World, monkeypatch):
+    run, rules = ran(world), world.store.deletion
+    monkeypatch.setattr(cleanup, "SWEEP_S", 0.0)
+
+    def kept(days: float) -> list[int]:
+        world.tick(days * 86_400)
+        return [v.n for v in world.store.runs.versions(run) if not v.deleted]
+
+    rules.set_rule(Retention(days=2), by="ada")
+    assert len(kept(1)) == 25 and rules.due(Retention(days=1)) == (16, 160)
+    rules.set_rule(Retention(model="heart", every=1, days=0), by="ada")
+    assert len(kept(2)) == 25
+    rules.remove_rule("heart", by="ada")
+    assert kept(0) == [24, 23, 22, 20, 10, 7, 5, 4, 0] and rules.rules() == [Retention(days=2)]
+    assert [e.details for e in world.store.audit.entries(what="files deleted")] == [{"versions": "16"}]
+    with pytest.raises(NotFound, match="haert"):
+        rules.set_rule(Retention(model="haert"), by="ada")
+
+
+def test_a_deleted_version_is_neither_downloaded_nor_promoted(world: World):
+    run, console = ran(world), service(world)
+    for n, why in ((4, "alias"), (22, "still needs")):
+        with pytest.raises(Conflict, match=why):
+            console.delete_version(run, n, "ada")
+    first = console.versions(run, n=0)[0].sha256
+    console.delete_version(run, 0, "ada")
+    with pytest.raises(NotFound, match="was deleted"):
+        console.version_file(first)
+    with pytest.raises(Conflict, match="was deleted"):
+        console.promote(run, 0, "staging", "ada")
+
+
+def test_the_page_sets_a_rule_only_after_it_has_shown_the_loss(http: TestClient, parts: Parts):
+    http.headers["Sec-Fetch-Site"] = "same-origin"
+    http.post("/login", data={"link": parts.service.add_user("ada", "admin", "test")[1]})
+    rule = {"model": "", "days": "7", "every": "5"}
+    assert "deletes 0 model files" in http.post("/models/retention", data=rule).text and not parts.service.retention()
+    assert http.post("/models/retention", data=rule | {"days": "nan", "confirmed": "true"}).status_code == 422
+    assert "Versions 5, 10, 15" in http.post("/models/retention", data=rule | {"confirmed": "true"}).text
+    assert "No rule yet" in http.post("/models/retention/remove", data={"model": ""}).text

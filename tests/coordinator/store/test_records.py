@@ -44,7 +44,7 @@ def test_a_client_s_track_counts_what_arrived_and_what_was_lost_and_times_its_up
                 came = {"assignment": f"p{n}", "sha256": "1" * 64, "bytes": size, "received_at": 10.0 + took}
                 t.execute(insert(tables.update).values(**came))
     assert store.records.all() == {"a": Track(done=4, lost=2, upload_bytes_s=4_000)}
-    assert store.ledger.rounds() == {"run": {"a": 4}}
+    assert store.ledger.rounds(["run"]) == {"run": {"a": 4}}
     store.close()
 
 

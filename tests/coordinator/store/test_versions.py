@@ -2,8 +2,9 @@
 
 from sqlalchemy import event
 
-from murmur.protocol.messages import Failure
+from murmur.protocol.messages import COMPARE, Failure
 from murmur.protocol.views import Missing, VersionView
+from murmur.web.run.fairness import fairness
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_round, masked_up_to, plain_round
 
@@ -139,12 +140,17 @@ def test_a_clock_that_was_set_back_makes_no_older_version_the_newest(world: Worl
     assert [v.n for v in world.store.runs.versions(other)] == [0]
 
 
-def test_the_clients_of_a_plain_round_are_shown_with_their_own_reports(world: World, agents: list[Agent]):
+def test_the_clients_of_a_plain_round_are_compared_while_they_allow_it(world: World, agents: list[Agent]):
+    agents[0].knows = agents[1].knows = (COMPARE,)
     run = world.start(**PLAIN)
     plain_round(world, agents, [1.0, 2.0, 3.0, 4.0], [1, 2, 3, 4])
     reports = world.store.runs.detail(run).reports
     assert [(r.client, r.version, r.weight) for r in reports] == [("a", 0, 1), ("b", 0, 2), ("c", 0, 3), ("d", 0, 4)]
-    assert {r.metrics["loss"] for r in reports} == {2.0}  # each sent a sum of 2 times its weight
+    assert [r.metrics for r in reports] == [{"loss": 2.0}, {"loss": 2.0}, {}, {}]  # each sent 2 times its weight
+    assert (found := fairness(world.store.runs.detail(run))) and found.hidden == 2
+    agents[1].knows = ()
+    agents[1].poll()
+    assert fairness(world.store.runs.detail(run)) is None
 
 
 def test_nothing_about_a_single_client_is_shown_for_a_masked_round(world: World, agents: list[Agent]):

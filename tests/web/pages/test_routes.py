@@ -171,7 +171,7 @@ def test_a_new_coordinator_says_what_to_do_next(browse: Callable[[str], TestClie
     console.__init__()
     admin = browse("ada")
     assert "Invite the first one" in text_of(admin.get("/").text)
-    assert "murmur run start recipe.toml" in text_of(admin.get("/runs").text)
+    assert "Invite and approve clients" in text_of(admin.get("/runs").text)
     assert "No model yet" in text_of(admin.get("/models").text)
     assert "No client is approved yet" in text_of(admin.get("/clients").text)
 

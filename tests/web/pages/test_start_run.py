@@ -107,7 +107,7 @@ def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, c
         ({"cohort__min": "2"}, "cohort.min", "secure aggregation needs cohort.min of 3"),
         ({"strategy__mu": "0.1"}, "strategy.mu", "mu belongs to FedProx"),
         ({"dp__budget": "2"}, "dp.budget", "3 rounds would fit"),
-        ({"model": ""}, "model", "Choose an initial model"),
+        ({"sha256": "12ab"}, "model", "Choose an initial model"),
         ({"sha256": "0" * 64, "action": "start"}, "model", "No model with this SHA-256"),
     ):
         answer = admin.post("/runs/new", data=sent(seed="77", **changes))
@@ -194,3 +194,12 @@ def test_the_form_begins_with_ten_settings_and_tasks_that_sites_offer(admin: Tes
     page = admin.get("/runs/new?rounds=3&secure.on=false").text
     assert "heart-disease (3 clients online)" in page and page.count("<details") > 5
     assert page.count('<details class="card" open>') == 1 and 'value="3"' in page
+
+
+def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: TestClient, console: FakeConsole):
+    given = {"name": "first", "task": "heart", "model": "", "train.lr": "0.01", "train.epochs": ""}
+    said = admin.post("/runs/new", data=given).text
+    assert "can create the first model" in said and "Download per client" not in said
+    admin.post("/runs/new", data=given | {"action": "start"})
+    ((recipe, model, _),) = console.started
+    assert model is None and recipe.train.model_fields_set == {"lr"}

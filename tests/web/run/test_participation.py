@@ -21,22 +21,6 @@ def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_a
     assert "1 run without differential privacy" in said  # for each hospital
 
 
-def test_epsilon_of_a_data_owner_is_the_sum_over_its_runs(viewer: TestClient, console: FakeConsole):
-    again = console.run_budgets[0].model_copy(update={"run": "second", "rounds": {"va": 3}})
-    console.run_budgets.append(again)
-    row = next(r for r in viewer.get("/privacy").text.split("<tr>") if 'href="/clients/va"' in r)
-    assert "6.4" in row and "2e-05" in row and "2 runs with a bound" in text_of(row)
-
-
-def test_an_infinite_epsilon_of_one_run_is_that_of_its_owners(viewer: TestClient, console: FakeConsole):
-    spent = console.run_budgets[0].spent
-    assert spent
-    lost = spent.model_copy(update={"value": None})
-    console.run_budgets.append(console.run_budgets[0].model_copy(update={"run": "second", "spent": lost}))
-    row = next(r for r in viewer.get("/privacy").text.split("<tr>") if 'href="/clients/va"' in r)
-    assert "∞" in row
-
-
 def test_the_audit_log_is_filtered_and_exported_as_it_can_be_verified(viewer: TestClient, console: FakeConsole):
     said = text_of(viewer.get("/audit?by=ada&what=invited").text)
     assert "client invited st-mary" in said and "run started" not in said and "1 matching entry" in said

@@ -1,0 +1,130 @@
+"""Sums by client over all runs: assignments that were done or lost, and privacy that was spent.
+
+Ended runs don't change, so each is added to the table `tally` once. A reader adds only the other runs to that.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from sqlalchemy import (
+    ColumnElement,
+    Float,
+    Select,
+    and_,
+    case,
+    cast,
+    false,
+    func,
+    insert,
+    literal,
+    or_,
+    select,
+    union_all,
+    update,
+)
+
+from murmur.protocol.budgets import OwnerBudget
+from murmur.protocol.views import LATE
+
+from . import tables
+from .database import Database
+from .tables import assignment, round_, run, tally
+
+BATCH = 50  # runs in one transaction
+Sums = dict[str, dict[str, float]]  # by client and name
+
+
+class Tallies:
+    def __init__(self, db: Database) -> None:
+        self._db = db
+
+    def assignments(self) -> dict[str, tuple[int, int]]:
+        """By client: how many of its updates arrived, and how many assignments it lost."""
+        return {client: (int(of["done"]), int(of["lost"])) for client, of in self._all(_assignments(_OPEN)).items()}
+
+    def owners(self) -> list[OwnerBudget]:
+        """The clients whose updates were accepted, by name."""
+        return [
+            OwnerBudget(
+                client=client,
+                epsilon=None if of["infinite"] else of["epsilon"],
+                delta=of["delta"],
+                counted=int(of["counted"]),
+                unbounded=int(of["unbounded"]),
+                local=int(of["local"]),
+            )
+            for client, of in sorted(self._all(_privacy(_OPEN)).items())
+        ]
+
+    def add_ended(self) -> bool:
+        """Add some ended runs whose epsilon is final; returns whether there were any."""
+        final = or_(run.c.epsilon.is_(None), run.c.epsilon["accountant"].as_string() == "pld")
+        with self._db.read() as c:
+            ids = c.scalars(select(run.c.id).where(_OPEN, run.c.state != "running", final).limit(BATCH)).all()
+            if not ids:
+                return False
+            which = run.c.id.in_(ids)
+            rows = c.execute(union_all(*_by_name(_assignments(which)), *_by_name(_privacy(which)))).all()
+        with self._db.write() as t:
+            if t.scalar(select(run.c.id).where(which, run.c.tallied).limit(1)):  # another process was faster
+                return True
+            t.execute(update(run).where(which).values(tallied=True))
+            for client, name, value in (row for row in rows if row.value):
+                more = update(tally).where(tally.c.client == client, tally.c.name == name)
+                if not t.execute(more.values(value=tally.c.value + value)).rowcount:
+                    t.execute(insert(tally).values(client=client, name=name, value=value))
+        return True
+
+    def _all(self, sums: Select[Any]) -> Sums:
+        """These sums plus the stored ones, in one statement, because a run may be tallied between two."""
+        stored = select(tally).where(tally.c.name.in_(sums.selected_columns.keys()))
+        found: Sums = {}
+        with self._db.read() as c:
+            for client, name, value in c.execute(union_all(stored, *_by_name(sums))):
+                if value:
+                    found.setdefault(client, defaultdict(float))[name] += value
+        return found
+
+
+_OPEN = run.c.tallied == false()
+
+
+def _by_name(sums: Select[Any]) -> list[Select[Any]]:
+    """A query with a column for each sum, as queries for rows of `tally`."""
+    client, *columns = sums.cte().c
+    return [select(client, literal(column.name), cast(column, Float).label("value")) for column in columns]
+
+
+def _count(*fits: ColumnElement[bool]) -> ColumnElement[int]:
+    return func.sum(case((and_(*fits), 1), else_=0))
+
+
+def _assignments(runs: ColumnElement[bool]) -> Select[Any]:
+    mine = (assignment.c.run.in_(select(run.c.id).where(runs)), assignment.c.round > 0)
+    state, place = assignment.c.state, (assignment.c.run, assignment.c.round, assignment.c.attempt)
+    done = _count(state.in_(("uploaded", "counted")))
+    # If several clients failed and none delivered, the recipe was wrong, not a client.
+    wrong = select(*place).where(*mine).group_by(*place).having(done == 0, _count(state == "failed") > 1).subquery()
+    lost = _count(state == "failed", wrong.c.run.is_(None)) + _count(state == "dropped", assignment.c.reason != LATE)
+    query = select(assignment.c.client, done.label("done"), lost.label("lost")).where(*mine)
+    query = query.outerjoin(wrong, and_(*(column == wrong.c[column.name] for column in place)))
+    return query.group_by(assignment.c.client)
+
+
+def _privacy(runs: ColumnElement[bool]) -> Select[Any]:
+    trains = and_(round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train")
+    accepted = select(assignment.c.run, assignment.c.client).distinct().join(tables.update).join(round_, trains)
+    took = accepted.where(assignment.c.run.in_(select(run.c.id).where(runs))).subquery()
+    bounded, epsilon = run.c.epsilon["unit"].as_string() == "client", run.c.epsilon["value"].as_float()
+    query = select(
+        took.c.client,
+        func.sum(case((bounded, epsilon))).label("epsilon"),
+        func.sum(case((bounded, run.c.epsilon["delta"].as_float()))).label("delta"),
+        _count(bounded).label("counted"),
+        _count(bounded, epsilon.is_(None)).label("infinite"),
+        _count(~run.c.dp).label("unbounded"),
+        _count(run.c.recipe["dp", "mode"].as_string() == "local").label("local"),
+    )
+    return query.join_from(took, run, run.c.id == took.c.run).group_by(took.c.client)
