@@ -55,7 +55,7 @@ def test_a_run_waits_for_clients_that_have_its_algorithm(world: World) -> None:
 
 def test_rounds_that_only_measure_leave_the_model_as_it_is(world: World) -> None:
     clients = agents(world, 4)
-    options = {"candidates": 4, "chosen": 3}
+    options = {"candidates": 4, "chosen": 2}  # fewer than cohort.min
     run = world.start(secure=PLAIN, rounds=2, strategy={"name": "power_of_choice", "options": options})
     world.tick()
     for n, agent in enumerate(clients):
@@ -65,7 +65,7 @@ def test_rounds_that_only_measure_leave_the_model_as_it_is(world: World) -> None
     first = world.store.runs.versions(run)
     assert [v.n for v in first] == [1, 0] and first[0].sha256 == first[1].sha256
     asked = [agent for agent in clients if agent.poll() is not None]
-    assert len(asked) == 3  # those with the highest loss; here all have the same
+    assert len(asked) == 2  # those with the highest loss; here all have the same
     for agent in asked:
         agent.upload_plain(1.0, 1.0)
     world.tick()
