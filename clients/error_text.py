@@ -24,13 +24,14 @@ VALUE = "…"
 
 
 def headline(error: BaseException) -> str:
-    """An error in one line for users at the site: its class, its message, and the line of the task's code."""
+    """An error in one line for users at the site: its class, its message, the line of the task's code, and notes."""
     cause = error.__cause__ if isinstance(error, MurmurError) and error.__cause__ else error
     if isinstance(cause, MurmurError):
         return cause.detail
     at, said = _task_frame(cause), str(cause).rstrip(".")
     code = f": `{(at.line or linecache.getline(at.filename, at.lineno or 0)).strip()}`" if at else ""
-    return type(cause).__name__ + (f": {said}" if said else "") + (f" at {_place(at)}{code}" if at else "")
+    line = type(cause).__name__ + (f": {said}" if said else "") + (f" at {_place(at)}{code}" if at else "")
+    return "; ".join([line, *(note for note in getattr(cause, "__notes__", ()) if "\n" not in note)])
 
 
 def traceback_text(error: BaseException) -> str:

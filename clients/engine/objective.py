@@ -46,7 +46,15 @@ class Objective:
 
     def loss(self, output: Any, target: Any) -> Tensor:
         """The sum over the batch, a scalar; raises OperatorError if the task returns anything else."""
-        loss: Any = self.total(output, target)
+        try:
+            loss: Any = self.total(output, target)
+        except (AttributeError, TypeError) as error:
+            if isinstance(output, list) and not torch.is_grad_enabled():
+                error.add_note(
+                    "in evaluation, the model returned a list. If it returns losses only in training, as detection "
+                    "models do, write train(context) and evaluate(context): see docs/custom-loops.md"
+                )
+            raise
         if not isinstance(loss, Tensor) or loss.ndim:
             raise OperatorError(f"the task's loss gave {_described(loss)}; it must be the sum over the batch, a scalar")
         return loss

@@ -119,3 +119,11 @@ def test_what_does_not_fit_is_refused(given: dict[str, Any], said: str) -> None:
     settings: dict[str, Any] = {"inputs": X, "targets": Y, "model": model, "by": iid(12, 2)}
     with pytest.raises(OperatorError, match=said):
         from_arrays(**settings | given)
+
+
+def test_pixels_are_classes_and_ignored_ones_do_not_lower_the_accuracy() -> None:
+    images = torch.randn(12, 2, 4, 4, generator=torch.Generator().manual_seed(0))
+    pixels, same = images.argmax(1), nn.Conv2d(2, 2, 1, bias=False)
+    pixels[:, 0] = -100
+    nn.init.dirac_(same.weight)
+    assert simulate(from_arrays(images, pixels, same, by=iid(12, 2), test=0.5), rounds=0).final["accuracy"] == 1
