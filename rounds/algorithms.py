@@ -244,7 +244,7 @@ class AlgorithmServer:
                 continue
             if t.name not in version.model:
                 raise OperatorError(f"{self.who} left {t.name!r} out of server.model, which sites need")
-            if (shape := tuple(version.model[t.name].shape)) != t.shape:
+            if (shape := tuple(version.model[t.name].shape)) != t.shape and t.dtype != "U8":  # serialized models grow
                 raise OperatorError(
                     f"{self.who} changed the shape of server.model[{t.name!r}] from {[*t.shape]} to {[*shape]}: sites "
                     "could not load it"

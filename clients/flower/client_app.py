@@ -35,8 +35,7 @@ def flower_app(
 
     task: a task, or a function that gets Flower's Context and returns one.
     train: settings as in a recipe's [train]. The run_config and messages override lr (or learning-rate), local-epochs
-    and
-        batch-size; proximal-mu adds FedProx's term.
+    and batch-size; proximal-mu adds FedProx's term.
     metrics: the task's metrics that `evaluate` reports in addition to the loss.
     seed: for all random choices, together with the round and the node.
     Start the ServerApp with ArrayRecord(task.model().state_dict()).
@@ -58,7 +57,7 @@ class _Node:
         from ..engine.session import Session
 
         self._task, self._train, self._metrics, self._seed = task, train, metrics, seed
-        self._session, self._layout = Session(), Layout(())
+        self._session, self._layout = Session(enforce=True), Layout(())
 
     def train(self, message: Message, context: Context) -> Message:
         return self._answer("train", message, context)

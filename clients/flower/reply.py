@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.tensors import Layout
 
+from ..job import Job
+
 if TYPE_CHECKING:
     from flwr.app import Array, Message
     from torch import Tensor
@@ -58,6 +60,13 @@ def _named(name: str) -> str:
 def renamed(found: Mapping[str, tuple[float, float]], names: Mapping[str, str]) -> dict[str, tuple[float, float]]:
     """The metrics with known names, renamed to Murmur's."""
     return {ours: found[_named(theirs)] for ours, theirs in names.items() if _named(theirs) in found}
+
+
+def write_arrays(reply: Message, job: Job, layout: Layout) -> None:
+    """Write the reply's arrays minus the version's as the job's update."""
+    from ..engine.state import write_update
+
+    write_update(Tensors(arrays_of(reply, layout)), job.model, job.update)
 
 
 def arrays_of(reply: Message, layout: Layout) -> dict[str, Array]:

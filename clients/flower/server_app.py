@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -20,19 +20,23 @@ MOST_NODES = 1 << 14
 
 @dataclass(frozen=True, kw_only=True)
 class FirstMessage:
-    """kind: "train", "query", or one with an action, such as "query.count". arrays: None if there are none."""
+    """kind: "train", "query", or one with an action, such as "query.count".
+
+    arrays: None if there are none. alone: it goes to only one node.
+    """
 
     kind: str = "train"
     arrays: ArrayRecord | None = None
     config: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    alone: bool = False
 
 
 class _Sent(BaseException):
     """Ends a ServerApp once it has sent a message. Not an Exception, because the app might catch it."""
 
-    def __init__(self, message: Message) -> None:
+    def __init__(self, messages: Sequence[Message]) -> None:
         super().__init__("this is no error")
-        self.message = message
+        self.messages = messages
 
 
 class _FirstRound(Grid):
@@ -50,9 +54,9 @@ class _FirstRound(Grid):
         return range(HUB + 1, HUB + 1 + self.nodes)
 
     def push_messages(self, messages: Any) -> list[str]:
-        for message in messages:
+        if sent := [*messages]:
             self.over = True
-            raise _Sent(message)
+            raise _Sent(sent)
         return []
 
     def pull_messages(self, message_ids: Any) -> list[Any]:
@@ -82,7 +86,7 @@ def first_message(server: ServerApp, run_config: Mapping[str, Any]) -> FirstMess
                 return _of_components(server, context)
             server(_FirstRound(), context)
     except _Sent as sent:
-        return _read(sent.message, context)
+        return replace(_read(sent.messages[0], context), alone=len(sent.messages) == 1)
     except Exception as error:
         raise OperatorError(
             f"the ServerApp failed before it sent a model: {type(error).__name__}: {error}. What its run_config lacks "

@@ -21,7 +21,7 @@ GIVEN = ("lr", "learning-rate", "local-epochs", "batch-size")
 ROUNDS = "num-server-rounds"
 
 
-def _setting_of(name: str) -> str:
+def setting_of(name: str) -> str:
     """The setting in [train] for this name in an app; empty if there is none."""
     plain = name.lower().replace("_", "-")
     return next((setting for setting, names in NAMES.items() if plain in names), "")
@@ -29,8 +29,8 @@ def _setting_of(name: str) -> str:
 
 def for_app(train: Train, mu: float, own: Mapping[str, Any]) -> dict[str, Any]:
     """The app's own values, replaced by the recipe's where both have the same setting."""
-    given = {name: getattr(train, _setting_of(name)) for name in GIVEN}
-    replaced = {name: getattr(train, setting) for name in own if (setting := _setting_of(name))}
+    given = {name: getattr(train, setting_of(name)) for name in GIVEN}
+    replaced = {name: getattr(train, setting) for name in own if (setting := setting_of(name))}
     return {**own, **given, **replaced, MU: mu}
 
 
@@ -38,7 +38,7 @@ def of_app(*found: Mapping[str, Any]) -> dict[str, Any]:
     """Settings for [train] from an app's own values; the first mapping with a setting wins."""
     brought: dict[str, Any] = {}
     for name, value in (pair for values in found for pair in values.items()):
-        setting = _setting_of(name)
+        setting = setting_of(name)
         if not setting or setting in brought or isinstance(value, bool | str):
             continue
         try:
@@ -50,7 +50,7 @@ def of_app(*found: Mapping[str, Any]) -> dict[str, Any]:
 
 def never_read(train: Train, mu: float, brought: Mapping[str, Any], seen: set[str]) -> list[str]:
     """Changed settings that the app has not read."""
-    read = {_setting_of(name) for name in seen}
+    read = {setting_of(name) for name in seen}
     changed = (name for name, field in Train.model_fields.items() if getattr(train, name) != field.default)
     plain = Train()
     unread = [

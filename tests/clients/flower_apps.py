@@ -174,7 +174,7 @@ def serve(grid, context):
 
 
 FIRST = {"weight": torch.zeros(1, 1)}
-TREES = [np.zeros(0, np.uint8)]
+COUNTS = [np.zeros(3, np.int64)]
 EMPTY = {}
 
 # Counts by site, and what cannot be added up

@@ -22,6 +22,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.flower.client_app import flower_app
 from murmur.clients.flower.task import FlowerTask
 from murmur.commands.run.report import beginning
+from murmur.protocol.errors import ContractViolated
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import History, find_federation, simulate
 
@@ -133,3 +134,15 @@ def test_an_app_trains_with_its_own_settings_unless_the_recipe_has_others() -> N
     assert (set_.lr, set_.batch_size) == (0.01, 16)
     with beginning(f"flower:{APP}", {}, parse_recipe(values | {"train": {"epochs": 3}}), None) as (_, started):
         assert (started.train.lr, started.train.epochs, started.train.batch_size) == (0.1, 3, 16)
+
+
+def test_a_site_warns_if_murmurs_default_replaces_the_apps_own_value(caplog: pytest.LogCaptureFixture) -> None:
+    simulate(f"flower:{APP}", recipe(rounds=1, train={"lr": 0.01}), clients=2)
+    assert caplog.text.count("train.lr = 0.01, Murmur's default; the Flower app's own is 0.1") == 1
+
+
+def test_a_tasks_contract_is_enforced_in_flower() -> None:
+    task = tasks.lines()["site-0"]()
+    task.contract = {"input_shape": (99,)}
+    with pytest.raises(ContractViolated):
+        flower_reference.fedavg(flower_app(task), task.model().state_dict(), nodes=2, rounds=1, train_config={})

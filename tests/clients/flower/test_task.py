@@ -24,6 +24,7 @@ from murmur.clients.flower.state import read_state, write_state
 from murmur.clients.job import Cancelled, Job, Progress
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
+from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.sections import Dp, Train
 
@@ -57,6 +58,25 @@ def test_an_update_is_what_the_app_trained_minus_what_came(job: Job):
     # of the incoming version, created in round 4, over 2 examples: the mean of 4 x^2 is 30
     assert result.metrics["eval_loss"] == result.metrics["loss"] == (60.0, 2.0)
     assert result.metrics["server-round"] == (8.0, 2.0)
+
+
+def test_a_data_contract_is_refused_instead_of_ignored(job: Job):
+    with pytest.raises(OperatorError, match="can't have a data contract"):
+        load_task(APP, {"contract": {"labels": [0, 1]}})
+    on_task, on_app = load_task(APP, {}), load_task(APP, {})
+    on_task.contract = on_app.app.contract = {"labels": [0, 1]}
+    for task in (on_task, on_app):
+        with pytest.raises(OperatorError, match="can't have a data contract"):
+            run_job(task, job)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [{"algorithm": "scaffold"}, {"algorithm": "fednova"}, {"custom": CustomAlgorithm(name="feddyn", sha256="0" * 64)}],
+)
+def test_algorithms_that_change_local_training_are_refused(job: Job, asked: dict[str, Any]):
+    with pytest.raises(OperatorError, match="needs Murmur's own training loop"):
+        run_job(load_task(APP, {}), replace(job, **asked))
 
 
 def test_an_evaluation_does_not_train(job: Job):
@@ -146,11 +166,11 @@ def test_a_list_of_arrays_keeps_its_order(job: Job):
     ("initial", "words"),
     [
         ("", "--option initial="),
-        (f"{APPS}:TREES", "Trees have no mean"),
+        (f"{APPS}:COUNTS", "has no mean"),
         (f"{APPS}:EMPTY", "gave a dict"),
         (f"{APPS}:raises", "TypeError"),
     ],
-    ids=["none", "trees", "empty", "one that fails"],
+    ids=["none", "integers", "empty", "one that fails"],
 )
 def test_what_a_run_cannot_start_from_is_refused_with_words(tmp_path: Path, initial: str, words: str):
     with pytest.raises(OperatorError, match=words):
@@ -233,7 +253,7 @@ def test_the_apps_own_settings_are_defaults_and_the_first_model_may_go_unmeasure
     initial_model(task, 0, job.model)
     first = run_job(task, replace(job, round=1, train=Train(lr=0.5, batch_size=8, clip_norm=1.0)))
     assert first.metrics == {}
-    assert "could not evaluate the first model and goes on: KeyError" in caplog.text
+    assert "could not evaluate the first model and continues: KeyError" in caplog.text
     assert "never reads train.batch_size, train.clip_norm: changing this has no effect" in caplog.text
     again = run_job(task, replace(job, round=2, own=job.own_after.rename(tmp_path / "kept")))
     assert again.metrics == {"power": (3.0, 1.0)}  # which only its ServerApp sends

@@ -1,0 +1,69 @@
+"""XGBoost for Flower apps: every site adds trees in each round (bagging), or the sites take turns (cyclic).
+
+The model is XGBoost's JSON as one array of bytes. Trees can't be summed, so the server sees each site's.
+"""
+
+import json
+from typing import Any
+
+import torch
+
+from murmur import Algorithm, Ask, Sent, Server, Tensors
+
+
+class FedXgb(Algorithm):
+    cyclic: bool = False
+    max_bytes: int = 1 << 18  # of the trees that a site adds in a round
+    sees = "updates"
+    weighting = "uniform"
+
+    def ask(self, server: Server) -> Ask:
+        turns = [client for client in server.state.get("sites", ()) if client in server.clients]
+        return Ask([turns[(server.round - 1) % len(turns)]]) if self.cyclic and turns else Ask()
+
+    def sends(self, model: Tensors) -> dict[str, Sent]:
+        """JSON, padded with spaces, four bytes in each value. Cyclic apps return the whole model."""
+        if [*model] != ["0"] or model["0"].dtype != torch.uint8:
+            raise ValueError("fedxgb needs a Flower app whose model is one array of bytes")
+        size = self.max_bytes + (len(model["0"]) if self.cyclic else 0)
+        return {"trees": Sent((-(-size // 4),), most=2.0**51)}
+
+    def step(self, server: Server, mean: Tensors) -> None:
+        server.state.setdefault("sites", sorted(server.updates))  # round 1 shows who has the task
+        sent = [_read(update["trees"].int(), client) for client, update in sorted(server.updates.items())]
+        before = [_read(server.model["0"], "the server")] if len(server.model["0"]) else []
+        if before and self.cyclic != _continues(_forest(sent[0])["trees"], _forest(before[0])["trees"]):
+            returned, advice = ("only new trees", "false") if self.cyclic else ("the whole model", "true")
+            raise ValueError(f"the app returns {returned}: set cyclic = {advice} in strategy.options")
+        model, *more = sent[:1] if self.cyclic else before + sent
+        for other in more:
+            _append(_forest(model), _forest(other))
+        text = json.dumps(model, separators=(",", ":")).encode()
+        server.model["0"] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+
+
+def _read(values: torch.Tensor, who: str) -> Any:
+    try:
+        model = json.loads(values.numpy().tobytes())
+        _forest(model)["iteration_indptr"]
+    except (ValueError, KeyError, TypeError):
+        raise ValueError(f'{who} has no gbtree model from save_raw("json") of XGBoost 2 or newer') from None
+    return model
+
+
+def _forest(model: Any) -> dict[str, Any]:
+    return model["learner"]["gradient_booster"]["model"]
+
+
+def _continues(trees: list[Any], before: list[Any]) -> bool:
+    return len(trees) > len(before) and all(
+        old["split_conditions"] == new["split_conditions"] for old, new in zip(before, trees, strict=False)
+    )
+
+
+def _append(forest: dict[str, Any], other: dict[str, Any]) -> None:
+    count = len(forest["trees"])
+    forest["trees"] += [tree | {"id": count + n} for n, tree in enumerate(other["trees"])]
+    forest["tree_info"] += other["tree_info"]  # the class of each tree
+    forest["iteration_indptr"] += [count + end for end in other["iteration_indptr"][1:]]
+    forest["gbtree_model_param"]["num_trees"] = str(len(forest["trees"]))
