@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
+from itertools import count
 from typing import Any
 
 from murmur.tables.columns import Column
@@ -57,14 +57,19 @@ def _column(column: Column, found: Mapping[str, Any], at: int) -> dict[str, Any]
         return {"known": known, "counts": dict(zip(column.categories, map(_count, counts), strict=True))}
     low, high = column.range or (-1.0, 1.0)
     half, middle = (high - low) / 2, (high + low) / 2
-    digits = 0 if column.type == "whole" else max(0, -math.floor(math.log10((high - low) / PRECISION)))
+    error = 0.5 if column.type == "whole" else half / PRECISION
     return {
         "known": known,
         "mean": float(found["mean"][at]) * half + middle,
         "deviation": float(found["deviation"][at]) * half,
-        "quartiles": [round(value * half + middle, digits) for value in found["quartiles"][at].tolist()],
+        "quartiles": [_shortest(value * half + middle, error) for value in found["quartiles"][at].tolist()],
         "histogram": [*map(_count, found["bars"][at].tolist())],
     }
+
+
+def _shortest(value: float, error: float) -> float:
+    """The number with the fewest decimals within the error: 0.5 instead of 0.499."""
+    return next(short for digits in count() if abs((short := round(value, digits)) - value) <= 1.001 * error) + 0.0
 
 
 def _count(n: float) -> int | None:

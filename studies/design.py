@@ -57,6 +57,10 @@ class Design:
         named = [*(t.column for t in self.terms), self.time, self.outcome.column]
         return tuple(dict.fromkeys(name for name in named if name))
 
+    def by_column(self, counts: Sequence[float]) -> dict[str, int]:
+        """(P + 1,) counts of the terms and the outcome, by the study's columns."""
+        return {term.column: int(n) for term, n in zip((*self.terms, self.outcome), counts, strict=True) if term.column}
+
     def inputs(self, columns: Mapping[str, Array], rows: int) -> Array:
         """(N, P), with NaN for what is missing. columns: as `encoded` gives them."""
         return np.stack([_scaled(t, columns[t.column]) if t.column else np.ones(rows) for t in self.terms], axis=1)
@@ -77,6 +81,8 @@ def parse(formula: str, study: Study, family: str = "") -> Design:
         if name not in study.columns:
             why = "only + can be between columns" if re.search(r"\W", name) else "there is no such column"
             raise OperatorError(f"{name!r}: {why}; {study.name} has {', '.join(study.columns)}")
+        if name == study.person:
+            raise OperatorError(f"{name} identifies people, so no formula may use it")
     if len({outcome, *names}) <= len(names):
         raise OperatorError(f"{formula!r} names a column twice")
     terms = (Term(""), *(term for name in names for term in _terms(name, study.columns[name])))

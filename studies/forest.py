@@ -8,50 +8,36 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from .bins import BINS, MISSING, rounded
+
 # N = rows, M = nodes of a tree, L = nodes of a level, C = columns of a tree. Children of node i are 2i + 1 and 2i + 2.
 
-BINS = 33  # of a column, the last for missing values
-MISSING = BINS - 1
-NEVER = 1e9  # an edge that no value reaches
+
+def score(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
+    """(N,) log-odds by the model's first trees."""
+    total, depth = model["base"].expand(len(bins)).clone(), model["value"].shape[1].bit_length() - 1
+    for tree in range(trees):
+        total += model["value"][tree].take(descend(model, bins, tree, depth))
+    return total
 
 
-def edges_of(cells: Tensor, *, is_category: bool) -> Tensor:
-    """(BINS - 2,): edges between bins with about the same number of rows. cells: counts over the column's range."""
-    size = len(cells)
-    if is_category:
-        return torch.where(torch.arange(1, BINS - 1) < size, torch.arange(1, BINS - 1), NEVER).double()
-    shares = torch.arange(1, BINS - 1, dtype=torch.float64) / (BINS - 1)
-    places = torch.searchsorted(cells.cumsum(0).double(), shares * float(cells.sum())) + 1
-    found = places[places < size].unique() / size * 2 - 1
-    return torch.cat([found.double(), torch.full((BINS - 2 - len(found),), NEVER, dtype=torch.float64)])
-
-
-def score(
-    model: Mapping[str, Tensor], bins: Tensor, trees: int, depth: int, *, first: int = 0, levels: int | None = None
-) -> tuple[Tensor, Tensor]:
-    """Log-odds (N,) by the trees from `first` to before `trees`, and the node (N,) where the last tree leaves each row.
-
-    levels: to go down, all by default. A row that ends above that level has the node -1 there.
-    """
-    rows = torch.arange(len(bins))
-    total, at = model["base"].expand(len(bins)).clone(), torch.zeros(len(bins), dtype=torch.int64)
-    for tree in range(first, trees):
-        column, cut, left, value = (model[name][tree] for name in ("column", "cut", "left", "value"))
-        at = torch.zeros_like(at)
-        for _ in range(depth if levels is None else levels):
-            split = column[at]
-            bin_ = bins[rows, split.clamp(min=0)]
-            goes_left = torch.where(bin_ == MISSING, left[at] == 1, bin_ <= cut[at])
-            at = torch.where(split < 0, at, 2 * at + 2 - goes_left.long())
-        total += value[at]
-    return total, at if levels is None else torch.where(at >= 2**levels - 1, at, -1)
+def descend(model: Mapping[str, Tensor], bins: Tensor, tree: int, levels: int) -> Tensor:
+    """(N,): each row's node after this number of levels, or its leaf if that is higher up."""
+    column, cut, left = (model[name][tree, :, None] for name in ("column", "cut", "left"))
+    node, bin_ = torch.arange(len(column))[:, None], torch.arange(BINS)
+    goes_left = torch.where(bin_ == MISSING, left == 1, bin_ <= cut)
+    following = torch.where(column < 0, node, 2 * node + 2 - goes_left.long())  # (M, BINS)
+    at, column = torch.zeros(len(bins), 1, dtype=torch.int64), column.clamp(min=0)
+    for _ in range(levels):
+        at = following.take(at * BINS + bins.gather(1, column.take(at)))
+    return at[:, 0]
 
 
 @dataclass(frozen=True, slots=True)
 class Level:
     """The best split of each node of a level, (L,) each; gain: 0 or less where there is none.
 
-    left: 1 if missing values go left. values: (L, 2), of both children; own: (L,), of the node itself.
+    left: 1 if missing values go left. values, rows: (L, 2), of both children; own: (L,), of the node itself.
     """
 
     column: Tensor
@@ -59,6 +45,7 @@ class Level:
     left: Tensor
     gain: Tensor
     values: Tensor
+    rows: Tensor
     own: Tensor
 
     def write(self, model: Mapping[str, Tensor], tree: int, level: int, columns: Sequence[int], rate: float) -> None:
@@ -72,6 +59,7 @@ class Level:
                 model["column"][tree, at] = columns[int(self.column[node])]
                 model["cut"][tree, at], model["left"][tree, at] = self.cut[node], self.left[node]
                 model["value"][tree, 2 * at + 1 : 2 * at + 3] = rate * self.values[node]
+                model["cover"][tree, 2 * at + 1 : 2 * at + 3] = rounded(self.rows[node])
 
 
 def grown(sums: Tensor, ridge: float, fewest: int) -> Level:
@@ -99,5 +87,6 @@ def grown(sums: Tensor, ridge: float, fewest: int) -> Level:
         left=side,
         gain=flat[nodes, best],
         values=-children[..., 0] / (children[..., 1] + ridge),
+        rows=children[..., 2],
         own=-whole[:, 0] / (whole[:, 1] + ridge),
     )

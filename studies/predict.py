@@ -8,19 +8,21 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.blocks import Block, open_blocks
 from murmur.tables.columns import Column, Source
 from murmur.tables.study import Mapping as TableMapping
-from murmur.tables.study import Study
+from murmur.tables.study import Study, check_units
 from murmur.tables.values import Value, convert
 
-from .design import Array, encoded, parse, scaled
-from .forest import score
-from .result import read_result
-from .trees import binned
+from .bins import binned
+from .design import Array, encoded, parse
+from .plan import RISK_MODELS
+from .result import dictionary_text, read_result
+from .risk_model import RiskModel
 
 # N = rows
 
@@ -63,26 +65,27 @@ class RegressionModel:
 
 
 @dataclass(frozen=True, slots=True)
-class TreesModel:
+class BinnedModel:
+    """Curves, trees or a network; they also predict for rows with missing values."""
+
     name: str
     columns: tuple[str, ...]
-    result: dict[str, Any]
-    study: Study
+    kind: RiskModel
     version: Mapping[str, Tensor]
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        """Also for rows with missing values, which each split sends to one side."""
-        x = np.stack([scaled(self.study.columns[name], columns[name]) for name in self.columns], axis=1)
-        bins = binned(x, self.version["edges"].numpy())
-        return score(self.version, bins, len(self.version["value"]), self.result["depth"])[0].sigmoid().numpy()
+        unused = np.full(len(columns[self.columns[0]]), np.nan)
+        bins = binned(self.version, [columns.get(name, unused) for name in self.kind.columns])
+        return self.kind.log_odds(self.version, bins).sigmoid().numpy()
 
 
 def load_model(version: Mapping[str, Tensor]) -> tuple[Model, Study]:
     """The model of a version's tensors, and its dictionary. Raises OperatorError if it predicts nothing."""
     result, study = read_result(version)
-    if result["kind"] == "trees":
-        needed = tuple(name for name in study.columns if name != study.outcome)
-        return TreesModel("risk", needed, result, study, version), study
+    if result["kind"] in RISK_MODELS:
+        kind = RISK_MODELS[result["kind"]](dictionary=dictionary_text(study))
+        needed = tuple(name for name in kind.columns if name not in result.get("left_out", ()))
+        return BinnedModel("risk", needed, kind, version if "used" in version else _upgraded(version, kind)), study
     if result["kind"] != "regression":
         raise OperatorError(f"this version has {result['kind']}, which can't predict: use one from murmur study fit")
     if result["family"] == "cox":
@@ -94,7 +97,7 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[Model, Study]:
 
 
 def predicted(model: Model, study: Study, path: Path, mapping: TableMapping) -> Iterator[Sequence[Any]]:
-    """The table's rows with a prediction, or the reason why there is none; the header first.
+    """The table's rows with a prediction, if there is one, and the names of missing values; the header first.
 
     A block of rows is in memory at a time. Raises OperatorError for what `murmur table check` refuses.
     """
@@ -102,6 +105,9 @@ def predicted(model: Model, study: Study, path: Path, mapping: TableMapping) -> 
     with open_blocks(path, [*dict.fromkeys(named.values())], mapping.format) as table:
         yield [*table.header, model.name, "missing"]
         sources = {name: mapping.source(name) for name in model.columns}
+        units = {name: table.units.get(table.places[there], "") for name, there in named.items()}
+        for name, source in sources.items():
+            check_units(units, name, study.columns[name], source)
         for block in table.blocks:
             columns: dict[str, Array] = {}
             for name, there in named.items():
@@ -111,13 +117,17 @@ def predicted(model: Model, study: Study, path: Path, mapping: TableMapping) -> 
             yield from _rows(model(columns), columns, block)
 
 
+def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tensor]:
+    """Trees in their first format, which used all columns and scaled the edges of numbers from -1 to 1."""
+    low, high = torch.tensor([column.range or (-1.0, 1.0) for column in kind.columns.values()]).T[:, :, None]
+    return {**version, "edges": (low + (version["edges"] + 1) / 2 * (high - low)).float(), "used": torch.ones(len(low))}
+
+
 def _rows(found: Array, columns: Mapping[str, Array], block: Block) -> Iterator[Sequence[Any]]:
-    unknown = {name: np.isnan(column) for name, column in columns.items()}
+    unknown = {name: mask.tolist() for name, column in columns.items() if (mask := np.isnan(column)).any()}
     for at, (row, value) in enumerate(zip(block.rows, found.tolist(), strict=True)):
-        if value == value:
-            yield [*row, f"{value:.6g}", ""]
-        else:
-            yield [*row, "", ", ".join(name for name, missing in unknown.items() if missing[at])]
+        lacking = ", ".join(name for name, missing in unknown.items() if missing[at])
+        yield [*row, f"{value:.6g}" if value == value else "", lacking]
 
 
 def _values(name: str, column: Column, cells: list[str], block: Block, source: Source) -> tuple[list[Value], Source]:

@@ -7,17 +7,16 @@ from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.studies import FEWEST_SITES
 from murmur.studies.design import Design, parse
 from murmur.studies.report import Fitted, report
 from murmur.studies.result import read_dictionary, written
-from murmur.studies.site import study_columns
+from murmur.studies.site import ENOUGH_PEOPLE, has_enough, study_columns
 from murmur.studies.survival import partial_likelihood
 
 # N = rows, P = terms
 
 MOST_ROUNDS = 25
-FEWEST_SITES = 3  # with ENOUGH_ROWS complete rows each; with fewer sites, the sum could reveal one site's data
-ENOUGH_ROWS = 10
 CONVERGED = 1e-10  # relative change of the deviance
 SEPARATED = 15.0  # a coefficient of a scaled column as large as this has no finite estimate
 
@@ -27,10 +26,11 @@ class Regression(Algorithm):
 
     formula: as in "ill ~ age + sex". study: SHA-256 of the dictionary that sites must have accepted. dictionary: its
     columns in the formula, as JSON. family: linear, logistic, poisson or cox. most: of a site's sums.
-    The last version has `weights` (P,) for scaled columns and `result`, a `report.Fit` as JSON; earlier ones have the
-    weights only.
+    Versions have `weights` (P,) for scaled columns, `counts/rows` that are complete, and `counts/missing` (P + 1,).
+    The last one also has `result`, a `report.Fit` as JSON.
     """
 
+    kind = "regression"
     formula: str = ""
     study: str = ""
     dictionary: str = ""
@@ -70,7 +70,8 @@ class Regression(Algorithm):
             unknown[:, -1] |= time.isnan()
         complete = ~unknown.any(1)
         x, y = inputs[complete], outcome[complete]
-        told = {"rows": complete.sum(), "missing": unknown.sum(0), "sites": (complete.sum() >= ENOUGH_ROWS).long()}
+        enough = torch.tensor(has_enough(columns, complete.numpy()))
+        told = {"rows": complete.sum(), "missing": unknown.sum(0), "sites": enough}
         if time is not None:
             found = partial_likelihood(x, time[complete], y, site.before["weights"])
             found.information[0, 0] = len(x)  # the baseline takes the constant's place, which stays 0
@@ -96,6 +97,7 @@ class Regression(Algorithm):
         total, weights = mean, server.model["weights"]
         if server.round == 1:
             self._check(total)
+            server.model |= total.only("rows", "missing").prefixed("counts/")
         before, deviance = server.state.get("deviance"), float(total["deviance"])
         server.state["deviance"] = deviance
         if before is not None and abs(deviance - before) <= CONVERGED * (abs(deviance) + 0.1):
@@ -104,16 +106,16 @@ class Regression(Algorithm):
             found |= {"weights": weights, "covariance": torch.linalg.inv(total["information"])}
             about = Fitted(self.formula, self.family, sha256=self.study, sites=len(server.asked))
             fit = report(self.design, read_dictionary(self.dictionary), about, found)
-            server.model = Tensors(weights=weights, **written(fit, self.dictionary))
+            server.model |= written(fit, self.dictionary)
         elif server.round >= MOST_ROUNDS:
             raise OperatorError(f"the regression has not converged in {MOST_ROUNDS} rounds: use fewer terms")
         elif server.round == 1 and self.family == "poisson":  # the first step, from a mean of 1, can be far too long
             start = torch.zeros_like(weights)
             start[0] = (total["score"][0] / total["rows"] + 1).log()
-            server.model = Tensors(weights=start)
+            server.model["weights"] = start
         else:
             move = torch.linalg.solve(total["information"], total["score"])
-            server.model = Tensors(weights=weights + move)
+            server.model["weights"] = weights + move
 
     @property
     def _names(self) -> list[str]:
@@ -124,7 +126,7 @@ class Regression(Algorithm):
         names, rows, information = self._names, int(total["rows"]), total["information"]
         if (sites := int(total["sites"])) < FEWEST_SITES:
             raise OperatorError(
-                f"only {sites} sites have {ENOUGH_ROWS} or more complete rows, and {FEWEST_SITES} are needed: leave "
+                f"only {sites} sites have {ENOUGH_PEOPLE} or more complete rows, and {FEWEST_SITES} are needed: leave "
                 "out terms that many sites lack"
             )
         if rows < 3 * len(names):

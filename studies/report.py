@@ -131,8 +131,6 @@ def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]
         )
     if design.time:
         del estimates[0]  # each site has a baseline of its own instead of a constant
-    columns = [*(term.column for term in design.terms), design.outcome.column]
-    missing = {name: int(n) for name, n in zip(columns, found["missing"], strict=True) if name}
     return Fit(
         study=about.sha256,
         formula=about.formula,
@@ -140,7 +138,7 @@ def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]
         sites=about.sites,
         estimates=estimates,
         rows=rows,
-        missing=missing,
+        missing=design.by_column(found["missing"].tolist()),
         deviance=deviance,
         events=int(found["events"]) if "events" in found else None,
     )

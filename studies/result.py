@@ -43,6 +43,6 @@ def written(result: Any, dictionary: str) -> dict[str, Tensor]:
 def read_result(version: Mapping[str, Any]) -> tuple[dict[str, Any], Study]:
     """Result and dictionary of a version's tensors. Raises OperatorError if it has none."""
     if not {RESULT, DICTIONARY} <= version.keys():
-        raise OperatorError("this is not the result of a study")
+        raise OperatorError("this is not the result of a study, or its run has not finished")
     result, dictionary = (np.asarray(version[name], np.uint8).tobytes().decode() for name in (RESULT, DICTIONARY))
     return json.loads(result), read_dictionary(dictionary)

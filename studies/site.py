@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from torch.utils.data import Dataset
 
 from murmur import Site
@@ -17,6 +18,8 @@ from murmur.tables.values import Value
 
 from .design import Array, encoded
 
+ENOUGH_PEOPLE = 10  # with fewer, a site does not count as one of the three that a sum needs
+PEOPLE = ""  # key of an additional column: a number for each row's person, from 0
 KEPT = 4  # selections of columns that stay in memory: each run needs one, in all of its rounds
 
 
@@ -45,7 +48,7 @@ class StudyTable(Dataset[Any]):
         return self
 
     def columns(self, names: Sequence[str], *, study: str = "", anew: bool = False) -> dict[str, Array]:
-        """Columns of the study as numbers, see `encoded`. study: SHA-256 of the run's dictionary; empty: this one's.
+        """Columns as numbers (see `encoded`), and PEOPLE. study: SHA-256 of the run's dictionary; empty: any.
 
         Raises OperatorError if the site has accepted another dictionary, or if one of the columns doesn't fit.
         """
@@ -53,7 +56,8 @@ class StudyTable(Dataset[Any]):
         if anew or key not in self._kept:
             dictionary, values = site_values(self._mapping, names, study=study)
             self._kept.pop(key, None)
-            self._kept[key] = {name: encoded(dictionary.columns[name], cells) for name, cells in values.items()}
+            self._kept[key] = {name: encoded(dictionary.columns[name], values[name]) for name in names}
+            self._kept[key][PEOPLE] = _people(values.get(dictionary.person) or [None] * len(values[names[0]]))
             for old in list(self._kept)[:-KEPT]:
                 del self._kept[old]
         return self._kept[key]
@@ -67,6 +71,11 @@ def study_columns(site: Site, names: Sequence[str], study: str) -> dict[str, Arr
     return table.columns(names, study=study, anew=site.round == 1)
 
 
+def has_enough(columns: Mapping[str, Array], rows: Array) -> bool:
+    """Whether these rows, a mask, come from enough different people for this site to count."""
+    return len(np.unique(columns[PEOPLE][rows])) >= ENOUGH_PEOPLE
+
+
 def site_values(mapping: Path, names: Sequence[str], *, study: str = "") -> tuple[Study, dict[str, Sequence[Value]]]:
     """The study that a site has accepted, and columns of its table in the study's units and codes. Raises as above."""
     found = load_mapping(mapping)
@@ -75,8 +84,18 @@ def site_values(mapping: Path, names: Sequence[str], *, study: str = "") -> tupl
     dictionary = load_study(Path(found.study))
     if study and dictionary.sha256 != study:
         raise OperatorError(f"{mapping} is for another version of the study: check the table again")
+    if dictionary.person in names:
+        raise OperatorError(f"{dictionary.person} identifies people, so no run may use it")
+    names = [*names, dictionary.person] if dictionary.person else names
     part = dictionary.part(names)
     checked = check_table(read_columns(found.table, found, names), part, found)
     red = [column for column in checked if column.level == Level.RED]
     refuse_data({f"{column.name}: does not fit the study": f"{mapping}: {column.said}" for column in red})
     return dictionary, {column.name: column.values for column in checked}
+
+
+def _people(identifiers: Sequence[Value]) -> Array:
+    """(N,): people numbered in the order of their first row. A row without an identifier is a separate person."""
+    numbers: dict[Value | tuple[int], int] = {}
+    keys = ((row,) if person is None else person for row, person in enumerate(identifiers))
+    return np.array([numbers.setdefault(key, len(numbers)) for key in keys], np.int64)

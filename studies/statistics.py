@@ -6,10 +6,11 @@ import torch
 from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
+from murmur.protocol.studies import FEWEST_SITES
 from murmur.studies.describe import described
 from murmur.studies.design import scaled
 from murmur.studies.result import read_dictionary, written
-from murmur.studies.site import study_columns
+from murmur.studies.site import has_enough, study_columns
 from murmur.tables.columns import Column
 from murmur.tables.study import Study
 
@@ -17,7 +18,6 @@ from murmur.tables.study import Study
 
 CELLS, BARS = 64, 8
 QUARTILES = (0.25, 0.5, 0.75)
-FEWEST_SITES, ENOUGH_ROWS = 3, 10  # with fewer sites, the sum could reveal one site's data
 SMALL = 5  # smaller counts are hidden
 HIDDEN = -1.0
 
@@ -30,6 +30,7 @@ class Statistics(Algorithm):
     are hidden, and so is another one where the total would tell them, and a column that fewer than three sites know.
     """
 
+    kind = "statistics"
     study: str = ""
     dictionary: str = ""
     most: float = 1e7
@@ -56,17 +57,19 @@ class Statistics(Algorithm):
     def work(self, site: Site) -> Tensors:
         about = self.about
         found = study_columns(site, [*about.columns], self.study)
-        values = torch.stack([torch.from_numpy(scaled(about.columns[name], found[name])) for name in found], 1)
+        values = torch.stack(
+            [torch.from_numpy(scaled(column, found[name])) for name, column in about.columns.items()], 1
+        )
         if not _is_first(site.before):
             around = site.before["around"]
-            return Tensors(fine=torch.stack([_fine(values[:, k], around[k]) for k in range(len(found))]))
+            return Tensors(fine=torch.stack([_fine(values[:, k], around[k]) for k in range(len(about.columns))]))
         known = ~values.isnan()
         filled = values.nan_to_num()
         cells = [_cells(values[:, k], column) for k, column in enumerate(about.columns.values())]
         sums = Tensors(
             total=torch.tensor(len(values)),
             known=known.sum(0),
-            sites=(known.sum(0) >= ENOUGH_ROWS).long(),
+            sites=torch.tensor([has_enough(found, rows) for rows in known.numpy().T]),
             sum=filled.sum(0),
             squares=filled.square().sum(0),
             cells=torch.stack([_counts(column[known[:, k]]) for k, column in enumerate(cells)]),

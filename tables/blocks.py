@@ -9,7 +9,7 @@ import csv
 import io
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from .grid import Row, header_row, is_empty
 from .parquet import is_parquet, open_parquet
 from .read import Format, check_repeated_header, has_units, places, read_table
 from .text import decode
+from .units import stated
 from .workbook import is_workbook
 
 FIRST = 4 << 20  # bytes that decide; smaller files are read at once
@@ -36,11 +37,15 @@ class Block:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Blocks:
-    """header: names of all columns. places: where the wanted ones are. blocks: can be read once."""
+    """header: names of all columns. places: where the wanted ones are. blocks: can be read once.
+
+    units: those that a row below the names states, by place.
+    """
 
     header: Row
     places: dict[str, int]
     blocks: Iterator[Block]
+    units: dict[int, str] = field(default_factory=dict[int, str])
 
 
 @contextmanager
@@ -64,7 +69,7 @@ def open_blocks(path: Path, names: Sequence[str], told: Format) -> Generator[Blo
         if len(first) < FIRST or is_workbook(first) or told.header is False:
             yield _whole(path, names, told)
             return
-        text, encoding = decode(first[: first.rfind(b"\n") + 1], told.encoding)
+        text, encoding = decode(_whole_lines(first), told.encoding)
         text, mark = plain_lines(text)
         dialect, rows, at = _dialect(path, text, told.separator or mark, names, told)
         head = list(rows[at])
@@ -75,17 +80,23 @@ def open_blocks(path: Path, names: Sequence[str], told: Format) -> Generator[Blo
         file.seek(0)
         lines = io.TextIOWrapper(file, encoding=encoding, newline="")
         blocks = _blocks(path, reader(lines, dialect), at, head, named=named)
-        yield Blocks(header=head, places=places(path, head, names), blocks=blocks)
+        units = dict(enumerate(map(stated, below[0][named:]))) if len(below) > 1 and has_units(*below[:2]) else {}
+        yield Blocks(header=head, places=places(path, head, names), blocks=blocks, units=units)
 
 
 def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
     """A file that fits into memory, read by `read_table`."""
-    read_table(path, names, told)  # says what is missing
-    table = read_table(path, (), told)
+    table = read_table(path, names, told, whole=True)
     head = [*table.columns]
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
-    at = places(path, head, names)
-    return Blocks(header=head, places=at, blocks=iter([Block(rows=rows, numbers=table.rows)]))
+    at, units = places(path, table.there, names), {head.index(name): unit for name, unit in table.units.items()}
+    return Blocks(header=head, places=at, blocks=iter([Block(rows=rows, numbers=table.rows)]), units=units)
+
+
+def _whole_lines(data: bytes) -> bytes:
+    """Up to the last line break, without half a character; in UTF-16, each has two bytes."""
+    end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
+    return data[: end + end % 2 if b"\0" in data else end]
 
 
 def _dialect(

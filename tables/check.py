@@ -13,10 +13,11 @@ from .columns import Column, Source
 from .grid import find
 from .read import Table, read_table
 from .study import Mapping, Study, check_units, read_columns
-from .units import others
+from .units import in_name, others
 from .values import Value, convert
 
 MOSTLY_MISSING = 0.5
+CLEAR_UNITS = ("years", "%", "cm", "kg", "mmHg", "1/min", "/min", "bpm")  # rarely confused with others
 
 
 class Level(StrEnum):
@@ -62,7 +63,7 @@ def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnChec
     for name, column in study.columns.items():
         source = mapping.source(name)
         try:
-            check_units(table, name, column, source)
+            check_units(table.units, name, column, source)
             values = convert(name, column, table.columns[name], table.rows, source)
         except OperatorError as error:
             hint = _hint(name, column, source, table) if column.range else ""
@@ -89,6 +90,11 @@ def _doubts(name: str, column: Column, source: Source, table: Table, values: Seq
         usual = f"the median is {middle:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
         hint = _hint(name, column, source, table)
         return usual + (f". {hint}" if hint else "")
+    has_unit = source.unit or source.times != 1 or name in table.units or in_name(source.from_)
+    if numbers and column.range and not (has_unit or column.usual or column.unit in CLEAR_UNITS):
+        for unit, times in others(column.unit, f"{name} {column.label}") if column.unit else ():
+            if column.range[0] <= min(numbers) * times and max(numbers) * times <= column.range[1]:
+                return f"the values could be in {column.unit} or in {unit}: set unit = … to your table's unit"
     if column.categories and (absent := [c for c in column.categories if c not in distinct]):
         return f"no row has {', '.join(absent)}"
     return ""

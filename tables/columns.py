@@ -20,7 +20,7 @@ Code = Annotated[str, BeforeValidator(_code)]
 class Column(BaseModel):
     """A column of a study: what its values mean, the same at every site."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
     type: Kind = Field(default="number", description="`category` if there are categories")
     unit: str = Field(default="", description="Unit of a number, for example mmol/L")
@@ -59,7 +59,7 @@ class Column(BaseModel):
 class Source(BaseModel):
     """Where a site's table has a column, and how its values are written there."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, allow_inf_nan=False)
 
     from_: str = Field(default="", alias="from", description="The column's name in the table, if it differs")
     unit: str = Field(default="", description="Unit in the table, if it differs")

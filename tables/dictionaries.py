@@ -13,9 +13,10 @@ from pydantic import ValidationError
 from murmur.protocol.errors import OperatorError
 
 from .columns import Column
-from .grid import find
+from .grid import Written, find
 from .read import read_table
 from .units import stated
+from .values import convert
 
 _REDCAP = {  # what a downloaded dictionary calls it, and REDCap's API
     "name": ("Variable / Field Name", "field_name"),
@@ -47,7 +48,7 @@ class Imported:
 
 def import_dictionary(path: Path) -> Imported:
     """The columns of a dictionary. Identifiers and free text are left out. Raises OperatorError for another file."""
-    return _table_schema(path) if path.suffix == ".json" else _redcap(path)
+    return _table_schema(path) if path.suffix.lower() == ".json" else _redcap(path)
 
 
 def _redcap(path: Path) -> Imported:
@@ -88,10 +89,13 @@ def _choices(text: str) -> dict[str, str]:
 
 
 def _range(low: Any, high: Any) -> dict[str, Any]:
+    """Empty unless both limits are unambiguous numbers; `murmur study new` then says that the range is missing."""
+    cells = [limit if isinstance(limit, str) else Written(limit) for limit in (low, high)]
     try:
-        return {"range": (float(low), float(high))}
-    except (TypeError, ValueError):
+        found = convert("", Column(), cells, (0, 0))
+    except OperatorError:
         return {}
+    return {} if None in found else {"range": found}
 
 
 def _unit(*texts: str) -> dict[str, str]:
@@ -108,7 +112,7 @@ def _table_schema(path: Path) -> Imported:
         given = json.loads(path.read_bytes())
         schema = given["resources"][0]["schema"] if "resources" in given else given
         fields = cast("list[dict[str, Any]]", schema["fields"])
-        names = [str(one["name"]) for one in fields]
+        names = [str(one["name"] or "") for one in fields]
     except OSError as error:
         raise OperatorError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, IndexError) as error:
@@ -125,7 +129,7 @@ def _table_schema(path: Path) -> Imported:
             found.add(name, {"type": "category", "categories": [*categories], "labels": labels, **about})
         elif kind in ("integer", "number", "year"):
             values = {"type": "number" if kind == "number" else "whole", **about}
-            unit = {"unit": str(one["unit"])} if one.get("unit") else _unit(label)
+            unit = {"unit": str(one["unit"]).strip()} if one.get("unit") else _unit(label)
             found.add(name, values | _range(limits.get("minimum"), limits.get("maximum")) | unit)
         elif kind in ("boolean", "date", "datetime"):
             found.add(name, {"type": "yes/no" if kind == "boolean" else "date", **about})

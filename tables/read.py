@@ -57,18 +57,19 @@ class Format:
     query: str = ""
 
 
-def read_table(source: Path | str, names: Sequence[str] = (), told: Format = Format()) -> Table:
+def read_table(source: Path | str, names: Sequence[str] = (), told: Format = Format(), *, whole: bool = False) -> Table:
     """The columns with these names, or all columns if none are given.
 
-    source: path of a file, or URL of a database.
+    source: path of a file, or URL of a database. whole: the names only locate the table; return all columns.
     Case, spaces and title rows don't matter. Raises OperatorError, which may quote the file: it stays at the site.
     """
+    kept = () if whole else names
     if is_database(source):
-        return _read(Path("the query's result"), query_grid(str(source), told.query), 0, names, "database")
+        return _read(Path("the query's result"), query_grid(str(source), told.query), 0, kept, "database")
     path = Path(source)
     grids, how = _grids(path, names, told)
     if told.header is False:
-        return _read(path, _most_regular(grids), None, names, how)
+        return _read(path, _most_regular(grids), None, kept, how)
     found = [(one, at) for one in grids if (at := header_row(one.rows, names)) is not None]
     if how == "workbook" and not names:  # a sheet of notes is no table
         found = [(one, at) for one, at in found if not all(map(is_empty, one.rows[at + 1 :]))] or found
@@ -77,12 +78,12 @@ def read_table(source: Path | str, names: Sequence[str] = (), told: Format = For
     if not found:
         if told.header:
             raise OperatorError(f"{path.name}: none of the first {TOP} rows looks like column names")
-        return _read(path, _most_regular(grids), None, names, how)
+        return _read(path, _most_regular(grids), None, kept, how)
     if how == "workbook" and len(found) > 1:
         which = ", ".join(one.described for one, _ in found)
         raise OperatorError(f"{path.name}: several sheets have these columns: {which}. Choose one with sheet = …")
     one, at = min(found, key=lambda pair: _oddness(*pair, names))
-    return _read(path, one, at, names, how)
+    return _read(path, one, at, kept, how)
 
 
 def sheet_names(path: Path) -> list[str]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping as Dict
 from collections.abc import Sequence
 from dataclasses import replace
+from math import isclose
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,13 +14,14 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.files import whole_file
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.studies import dictionary_sha256
 
 from .columns import Column, Source
 from .database import is_database
 from .read import Format, Table, read_table
-from .units import factor
+from .units import factor, in_name
 from .values import Value, convert
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -30,7 +33,7 @@ class Study(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$", description="Lowercase letters, digits and hyphens")
+    name: str = Field(description="Lowercase letters, digits and hyphens")
     outcome: str = Field(default="", description="The column that models predict")
     time: str = Field(default="", description="Time until the event or the end of observation")
     event: str = Field(default="", description="Whether the event happened")
@@ -39,6 +42,10 @@ class Study(BaseModel):
 
     @model_validator(mode="after")
     def _check(self) -> Study:
+        if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", self.name):
+            raise ValueError(f"the name is {self.name!r}: use up to 63 lowercase letters, digits and hyphens")
+        if "" in self.columns:
+            raise ValueError("a column has no name")
         for role in ROLES:
             if (name := getattr(self, role)) and name not in self.columns:
                 raise ValueError(f"{role} is {name!r}, which is not a column; the study has {', '.join(self.columns)}")
@@ -111,6 +118,13 @@ def load_mapping(path: Path) -> Mapping:
     return found.model_copy(update=places)
 
 
+def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
+    """Replace top-level keys of map.toml, atomically. Raises OperatorError, and writes nothing, if they are invalid."""
+    mapping = _checked({**toml.read(path, missing=f"there is no mapping {path}"), **changes}, Mapping, path.name)
+    with whole_file(path, mode=path.stat().st_mode & 0o777) as file:
+        file.write(mapping_text(mapping, {}).encode())
+
+
 def _load(path: Path, model: type[Model], missing: str) -> Model:
     return _checked(toml.read(path, missing=missing.format(path)), model, path.name)
 
@@ -133,17 +147,19 @@ def read_columns(table: Path | str, mapping: Mapping, names: Sequence[str]) -> T
     )
 
 
-def check_units(table: Table, name: str, column: Column, source: Source) -> None:
-    """Raise OperatorError if the table states another unit than the study and the mapping."""
-    unit, said = table.units.get(name, ""), source.unit or column.unit
-    if unit and said and factor(unit, said, f"{name} {column.label}") != 1:
+def check_units(units: Dict[str, str], name: str, column: Column, source: Source) -> None:
+    """Raise OperatorError if a row of `units`, or the column's name, contradicts the study and the mapping."""
+    said, about = source.unit or column.unit, f"{name} {column.label}"
+    named = in_name(source.from_)
+    unit = units.get(name) or (named if source.times == 1 and factor(named, said, about) else "")
+    if unit and said and not isclose(factor(unit, said, about) or 0, 1):
         raise OperatorError(f"{name}: the table states {unit}, not {said}: set unit = {unit!r} in map.toml")
 
 
 def values(table: Table, study: Study, mapping: Mapping) -> dict[str, list[Value]]:
     """The values of a table's columns in the study's units and codes; raises OperatorError for the first wrong one."""
-    for name in table.units:
-        check_units(table, name, study.columns[name], mapping.source(name))
+    for name in table.columns:
+        check_units(table.units, name, study.columns[name], mapping.source(name))
     return {
         name: convert(name, study.columns[name], cells, table.rows, mapping.source(name))
         for name, cells in table.columns.items()

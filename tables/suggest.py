@@ -6,15 +6,18 @@ import difflib
 import re
 from collections.abc import Mapping as Lookup
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
-from .check import OtherUnit, other_unit
+from .check import CLEAR_UNITS, OtherUnit, other_unit
 from .columns import Column, Source
+from .database import is_database
 from .grid import clean, loose
-from .read import Table
-from .units import factor, stated
+from .read import Table, read_table, sheet_names
+from .study import Mapping, Study
+from .units import factor, in_name
 from .values import MISSING, YES_NO, convert
 
 _WORDS = (  # one set for each meaning: English, German, French, Spanish, Italian
@@ -43,7 +46,6 @@ _WORDS = (  # one set for each meaning: English, German, French, Spanish, Italia
 _SAME_WORD: dict[str, str] = {word: words.split()[0] for words in _WORDS for word in words.split()}
 _CODES = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f", "mujer": "f", "m": "m", "male": "m",
           "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
-_CLEAR = ("years", "%", "cm", "kg", "mmHg", "1/min", "/min", "bpm")  # units whose values are hardly taken for another's
 _LIKELY = 0.55
 _DISTINCT = 30  # values that a column of codes has at most
 
@@ -54,6 +56,24 @@ class Suggestion:
 
     columns: dict[str, Source] = field(default_factory=dict[str, Source])
     doubts: dict[str, str] = field(default_factory=dict[str, str])
+
+
+def propose(study: Study, mapping: Mapping) -> tuple[Mapping, Table, Suggestion]:
+    """Suggestions for the columns that a mapping lacks, with the whole table. Raises OperatorError.
+
+    Of several sheets, the returned mapping names the one with the most suggestions.
+    """
+    missing = {name: column for name, column in study.columns.items() if name not in mapping.columns}
+    used = {loose(mapping.name_in_table(name)) for name in mapping.columns if name in study.columns}
+
+    def of(one: Mapping) -> tuple[Mapping, Table, Suggestion]:
+        table = read_table(one.table, (), one.format)
+        free = {name: cells for name, cells in table.columns.items() if loose(name) not in used}
+        return one, table, suggest(missing, replace(table, columns=free))
+
+    sheets = [] if mapping.sheet or is_database(mapping.table) else sheet_names(Path(mapping.table))
+    tried = [mapping.model_copy(update={"sheet": sheet}) for sheet in sheets] if len(sheets) > 1 else [mapping]
+    return max(map(of, tried), key=lambda one: len(one[2].columns) + len(used & {*map(loose, one[1].columns)}))
 
 
 def suggest(study: Lookup[str, Column], table: Table) -> Suggestion:
@@ -179,9 +199,9 @@ def _unit(name: str, column: Column, there: str, table: Table, likely: OtherUnit
     """The table's unit, if it is another than the study's; then what remains open."""
     if not column.unit:
         return "", ""
-    named = table.units.get(there) or next((u for u in map(stated, re.findall(r"[\[(](.*?)[\])]", there)) if u), "")
+    named = table.units.get(there) or in_name(there)
     if not named and likely:
         return likely.unit, f"is this in {likely.unit}? The values suggest it"
     if not named:
-        return "", "" if column.usual or column.unit in _CLEAR else f"is this in {column.unit}? It has no unit"
+        return "", "" if column.usual or column.unit in CLEAR_UNITS else f"is this in {column.unit}? It has no unit"
     return ("", "") if factor(named, column.unit, f"{name} {column.label}") == 1 else (named, "")

@@ -96,6 +96,11 @@ def stated(cell: str) -> str:
     return text if text and not text.isdigit() and _unit(text) else ""
 
 
+def in_name(name: str) -> str:
+    """The unit in a column's name, as in `Cholesterol (mg/dL)`; empty if it has none."""
+    return next(filter(None, map(stated, re.findall(r"[\[(](.*?)[\])]", name))), "")
+
+
 def molar_mass(about: str) -> float | None:
     """g/mol of the substance in a column's name or label; None if unknown."""
     text = re.sub(r"[_\s.-]+", " ", about.casefold())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # imports torch
 
 PAGES = Path(__file__).parents[2] / "algorithms"  # included in Murmur
 STUDIES = Path(__file__).parents[2] / "studies"
-OF_STUDIES = ("regression", "statistics", "trees")  # files there, called study.regression and so on in recipes
+OF_STUDIES = ("regression", "statistics", "curves", "trees", "network")  # files there; in recipes study.trees etc.
 
 
 def installed(files: Mapping[str, str]) -> dict[str, str]:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, connected
-from murmur.output import exit_on_error, out, plain
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from murmur.commands.coordinator.group import Data
+from murmur.output import exit_on_error, fail, out, plain
 
 
 def predict(
@@ -31,20 +28,14 @@ def predict(
     data: Data = None,
 ) -> None:
     """Add the predictions of a study's model to a table, row by row. The table stays on this machine."""
+    from murmur.commands.study.runs import load_version
+
+    if to.suffix.lower() in (".xlsx", ".xls", ".ods", ".parquet") or to.resolve() == table.resolve():
+        fail("--out needs a .csv file other than the table, for example risk.csv")
     with exit_on_error():
-        rows, missing = _predict(_tensors(version, data), table, map_, to)
+        rows, missing = _predict(load_version(version, data), table, map_, to)
     lost = f", {missing} of them without a prediction: see the column missing" if missing else ""
     out.print(f"[bold]{plain(to)}[/] has {rows} rows{lost}", soft_wrap=True)
-
-
-def _tensors(version: str, data: Path | None) -> dict[str, Tensor]:
-    from murmur.aggregation.algorithm.files import read_tensors
-    from murmur.commands.study.runs import tensors_of
-
-    if version.endswith(".safetensors"):
-        return read_tensors(Path(version))
-    with connected(data) as client:
-        return tensors_of(client, version)
 
 
 def _predict(version: dict[str, Any], table: Path, map_: Path | None, to: Path) -> tuple[int, int]:
@@ -62,7 +53,7 @@ def _predict(version: dict[str, Any], table: Path, map_: Path | None, to: Path) 
     def counted() -> Iterator[Any]:
         nonlocal rows, missing
         for row in predicted(model, study, table, load_mapping(map_) if map_ else Mapping()):
-            rows, missing = rows + 1, missing + bool(rows and row[-1])
+            rows, missing = rows + 1, missing + (not row[-2])
             yield row
 
     with whole_file(to) as file:

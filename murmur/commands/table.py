@@ -28,7 +28,7 @@ def _group() -> None:
 
 @table.command()
 def show(
-    file: Annotated[Path, typer.Argument(help="CSV, .xlsx, .xls or .ods")],
+    file: Annotated[Path, typer.Argument(help="CSV, .xlsx, .xls, .ods or Parquet")],
     map_: Annotated[
         Path | None, typer.Option("--map", help="map.toml: show the study's columns, in its units and codes")
     ] = None,
@@ -68,22 +68,16 @@ def map_(
     encoding: Encoding = "",
 ) -> None:
     """Propose which columns, units and codes of your table belong to a study. Review the file before you use it."""
-    from murmur.tables.read import Format, read_table
     from murmur.tables.study import Mapping, load_study, mapping_text
-    from murmur.tables.suggest import suggest
+    from murmur.tables.suggest import propose
 
     if to.exists():
         fail(f"{to} exists: name another file with --to, or delete it")
     with exit_on_error():
         dictionary = load_study(study)
-        found = suggest(dictionary.columns, read_table(file, (), Format(sheet=sheet, encoding=encoding)))
-        mapping = Mapping(
-            study=str(study.absolute()),
-            table=str(file.absolute()),
-            sheet=sheet,
-            encoding=encoding,
-            columns=found.columns,
-        )
+        mapping = Mapping(study=str(study.absolute()), table=str(file.absolute()), sheet=sheet, encoding=encoding)
+        mapping, _, found = propose(dictionary, mapping)
+        mapping = mapping.model_copy(update={"columns": found.columns})
         to.write_text(mapping_text(mapping, found.doubts), encoding="utf-8")
     print_table(
         f"Proposal in {plain(str(to))}", ["column", "in the table", "unit", "to decide"],

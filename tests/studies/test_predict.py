@@ -117,3 +117,15 @@ def test_a_large_table_is_read_in_blocks_with_the_same_result(folder: Path, monk
 def test_statistics_predict_nothing(folder: Path):
     done = murmur("predict", folder / "stats.safetensors", folder / "0.csv", "--out", folder / "out.csv")
     assert done.code == 1 and "statistics, which can't predict" in done.err
+
+
+@pytest.mark.parametrize("first", [200, blocks.FIRST], ids=["in blocks", "at once"])
+def test_units_encodings_and_other_columns_are_respected(folder: Path, first: int, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(blocks, "FIRST", first)
+    monkeypatch.chdir(folder)
+    table = "age;crp;sex;change;note\nyears;mg/L;;;\n" + "61;5;f;-1,5;a, b, c, d, e, f, g\n" * 20
+    Path("new.csv").write_text(table, encoding="utf-16")
+    assert not murmur("predict", "fit.safetensors", "new.csv", "--out", "risk.csv").err
+    assert Path("risk.csv").read_text().count('61,5,f,"-1,5",') == 20
+    Path("new.csv").write_text(table.replace("mg/L", "mg/dL"))
+    assert "the table states mg/dL" in murmur("predict", "fit.safetensors", "new.csv", "--out", "risk.csv").err

@@ -108,3 +108,23 @@ def test_a_wrong_study_names_its_mistakes(folder: Path):
     done = murmur("study", "check", "heart.toml")
     assert done.code == 1
     assert "put the smaller number first" in done.err and "'type' is near" in done.err
+
+
+@pytest.mark.parametrize(
+    ("header", "unit", "level"),
+    [("chol", "", "yellow"), ("chol", "mmol/L", "green"), ("chol (g/L)", "", "red"), ("chol (g/L)", "g/L", "green")],
+)
+def test_a_unit_that_the_range_cannot_tell_has_to_be_stated(tmp_path: Path, header: str, unit: str, level: str):
+    (tmp_path / "s.toml").write_text('name = "s"\ncolumns.chol = { unit = "mmol/L", range = [1, 20] }')
+    (tmp_path / "t.csv").write_text(f"id,{header}\n1,2.6\n2,2.1\n")
+    mapping = tmp_path / "m.toml"
+    mapping.write_text(f'study = "s.toml"\ntable = "t.csv"\ncolumns.chol = {{ from = "{header}", unit = "{unit}" }}')
+    assert json.loads(murmur("table", "check", mapping, "--json").out)["columns"]["chol"][0] == level
+
+
+def test_a_range_has_a_decimal_comma_or_is_reported_as_missing(tmp_path: Path):
+    (tmp_path / "d.csv").write_text(REDCAP.replace(",18,", ",about 18,").replace(",1,20", ',"1,5",20'))
+    done = murmur("study", "new", tmp_path / "My_Study.toml", "--from", tmp_path / "d.csv", "--no-ask")
+    assert "age has no range" in done.out
+    study = load_study(tmp_path / "My_Study.toml")
+    assert (study.name, study.columns["chol"].range) == ("my-study", (1.5, 20))

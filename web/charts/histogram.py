@@ -1,25 +1,33 @@
-"""A small histogram for a table's row."""
+"""Small bar charts: an SVG for print and browsers without scripts, with the numbers from which bars.js draws."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 
 from markupsafe import Markup
 
-from ..svg import INKS
+from ..text.language import _
 
-WIDTH, HEIGHT, BAR = 96, 24, 2  # pixels; the last: of a bar whose count is hidden
+HEIGHT = 80  # pixels
 
 
-def histogram(counts: Sequence[int | None], *, label: str) -> Markup:
-    """A bar for each count; a low pale one where it is hidden."""
-    most, wide = max((n or 0 for n in counts), default=0) or 1, WIDTH / max(1, len(counts))
-    out = [Markup('<svg role="img" aria-label="{}" width="{}" height="{}">').format(label, WIDTH, HEIGHT)]
-    for at, n in enumerate(counts):
-        high = BAR if n is None else HEIGHT * n / most
-        out.append(
-            Markup('<rect x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}" fill="{}" fill-opacity="{}"/>').format(
-                at * wide, HEIGHT - high, max(1.0, wide - 1), high, INKS["a"], 0.3 if n is None else 1
-            )
+def histogram(bars: Sequence[tuple[str, float | None]], *, label: str, reach: float = 0.0) -> Markup:
+    """bars: names and values, None where a count is hidden. reach: of an axis around 0, for signed values."""
+    names, values = [name for name, _value in bars], [value for _name, value in bars]
+    low, high = -reach, reach or max(value or 1 for value in values)
+    hidden, style = _("hidden"), "+.2f" if reach else ","
+    texts = [f"{name}: {hidden if value is None else format(value, style)}" for name, value in bars]
+    scale, wide = HEIGHT / (high - low), 100 / len(bars)
+    shapes = Markup("").join(
+        Markup('<rect x="{:.1f}%" y="{:.1f}" width="{:.1f}%" height="{:.1f}"/>').format(
+            at * wide, (high - max(value, 0)) * scale, 0.9 * wide, abs(value) * scale
         )
-    return Markup("").join([*out, Markup("</svg>")])
+        for at, value in enumerate(values)
+        if value
+    )
+    numbers = json.dumps({"label": label, "names": names, "values": values, "texts": texts, "range": [low, high]})
+    return Markup(
+        '<div class="plot" data-bars="{}"><svg class="chart" role="img" aria-label="{}" width="100%" height="{}">{}'
+        "</svg></div>"
+    ).format(numbers, "; ".join([label, *texts]), HEIGHT, shapes)

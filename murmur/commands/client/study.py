@@ -17,8 +17,6 @@ from murmur.protocol.errors import MurmurError, OperatorError, Unavailable
 
 if TYPE_CHECKING:
     from murmur.clients.agent.coordinator_api import Link
-    from murmur.tables.columns import Column
-    from murmur.tables.read import Table
     from murmur.tables.study import Mapping, Study
     from murmur.tables.suggest import Suggestion
 
@@ -50,6 +48,7 @@ def add_study(directory: Path, name: str, table: str) -> Path:
 def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     """Accept the newest dictionary, and propose mappings for columns that map.toml lacks."""
     from murmur.tables.study import load_mapping, mapping_text
+    from murmur.tables.suggest import propose
 
     settings = load_settings(directory)
     if name and name not in settings.studies:
@@ -63,8 +62,7 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     if table:
         check_table(table)
         before = before.model_copy(update={"table": _absolute(table)})
-    missing = {column: about for column, about in study.columns.items() if column not in before.columns}
-    before, found = _proposed(missing, before)
+    before, _, found = propose(study, before)
     if ask and sys.stdin.isatty():
         _ask_units(study, found)
     kept = {column: source for column, source in before.columns.items() if column in study.columns}
@@ -121,7 +119,8 @@ def _chosen(settings: Settings, name: str) -> tuple[str, Path]:
 
 
 @contextmanager
-def _link(settings: Settings) -> Generator[Link]:
+def recorded_link(settings: Settings) -> Generator[Link]:
+    """A connection to the coordinator whose requests appear in the site's record."""
     from murmur.clients.agent.coordinator_api import Link
     from murmur.clients.identity import load_identity
     from murmur.clients.site.record import FILE as RECORD
@@ -143,7 +142,7 @@ def _download(settings: Settings, name: str, *, tries: int = 5) -> Study:
     """The current dictionary, validated like a file."""
     from murmur.tables.study import read_study
 
-    with _link(settings) as link:
+    with recorded_link(settings) as link:
         return read_study(link.study(name, tries=tries).values, name)
 
 
@@ -164,18 +163,6 @@ def _write_dictionary(folder: Path, study: Study) -> list[str]:
     return said
 
 
-def _proposed(missing: dict[str, Column], mapping: Mapping) -> tuple[Mapping, Suggestion]:
-    """Where the table has these columns; of several sheets, the one that has the most of them."""
-    from murmur.tables.database import is_database
-    from murmur.tables.read import read_table, sheet_names
-    from murmur.tables.suggest import suggest
-
-    names = [mapping.sheet] if mapping.sheet or is_database(mapping.table) else sheet_names(Path(mapping.table))
-    of_each = [mapping.model_copy(update={"sheet": name}) for name in names] if len(names) > 1 else [mapping]
-    proposed = [(one, suggest(missing, _without(read_table(mapping.table, (), one.format), one))) for one in of_each]
-    return max(proposed, key=lambda pair: len(pair[1].columns))
-
-
 def _ask_units(study: Study, found: Suggestion) -> None:
     """Ask for units that neither the table nor its values determine."""
     for name, source in found.columns.items():
@@ -184,16 +171,8 @@ def _ask_units(study: Study, found: Suggestion) -> None:
             continue
         there = source.from_ or name
         unit = typer.prompt(f"unit of {there!r} in your table", default=source.unit or column.unit, type=str).strip()
-        found.columns[name] = source.model_copy(update={"unit": "" if unit == column.unit else unit})
+        found.columns[name] = source.model_copy(update={"unit": unit})
         del found.doubts[name]
-
-
-def _without(table: Table, mapping: Mapping) -> Table:
-    """The table without the columns that are already mapped."""
-    from dataclasses import replace
-
-    used = {mapping.name_in_table(name) for name in mapping.columns}
-    return replace(table, columns={name: cells for name, cells in table.columns.items() if name not in used})
 
 
 def _show(path: Path, study: Study, mapping: Mapping, found: Suggestion) -> None:

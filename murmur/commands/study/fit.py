@@ -1,107 +1,60 @@
-"""`murmur study fit`: a regression over the tables of several sites, summed under masks."""
+"""A fitted model on the terminal and as a forest plot."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.errors import OperatorError
+from murmur.output import out, plain, print_table
 
-from .runs import FEWEST, name_of, published, result_of, start, wait
+from .stats import BARS
 
 if TYPE_CHECKING:
-    from murmur import Algorithm
     from murmur.studies.report import Fit
+    from murmur.tables.columns import Column
     from murmur.tables.study import Study
 
 FEW_ROWS = 10  # per term
+CALLED = {"curves": "additive curves", "trees": "boosted trees", "network": "neural network"}
 
 
-def fit(
-    target: str,
-    formula: str,
-    maps: list[Path],
-    sites: list[str],
-    *,
-    family: str,
-    with_trees: bool,
-    name: str,
-    watch: bool,
-    timeout_s: float | None,
-    csv: Path | None,
-    plot: Path | None,
-    data: Path | None,
-    as_json: bool,
-) -> None:
-    """Fit the formula over a coordinator, or over tables on this machine if there are maps."""
-    from murmur.commands.coordinator.group import connected
-    from murmur.commands.study.show import show_result
-    from murmur.studies.plan import regression, trees
-    from murmur.tables.study import load_study
-
-    if formula.endswith(".toml"):  # trees need no formula
-        formula, maps = "", [Path(formula), *maps]
-    if not formula and not with_trees:
-        raise OperatorError("give a formula, for example 'ill ~ age + sex', or use --trees")
-    check_plot(plot)
-
-    def plan(study: Study) -> Algorithm:
-        return trees(study, formula) if with_trees else regression(study, formula, family)
-
-    if maps:
-        return show_result(*computed(plan(load_study(Path(target))), maps), csv=csv, plot=plot, as_json=as_json)
-    with connected(data) as client:
-        study = published(client, name_of(target))
-        kind, usual = ("study.trees", f"{study.name}-trees") if with_trees else ("study.regression", study.name)
-        run = start(client, study, plan(study), kind, name=name or usual, sites=sites)
-        if not watch:
-            return told(run, as_json)
-        wait(client, run, quiet=as_json, timeout_s=timeout_s)
-        show_result(*result_of(client, run), csv=csv, plot=plot, as_json=as_json)
-
-
-def told(run: str, as_json: bool) -> None:
-    """Print a run without waiting for it."""
-    if as_json:
-        return print_json({"id": run})
-    out.print(f"run [bold]{run}[/] started. Its result: murmur study result {run}")
-
-
-def computed(algorithm: Algorithm, maps: list[Path]) -> tuple[dict[str, Any], Study]:
-    """Result and dictionary of a study's algorithm over tables on this machine, each as a separate site."""
-    from murmur.simulation import simulate
-    from murmur.studies.result import read_result
-    from murmur.studies.site import StudySite
-
-    if len(maps) < FEWEST:
-        raise OperatorError(
-            f"{len(maps)} sites are too few: with fewer than {FEWEST}, a site could learn another's sums"
-        )
-    sites = {f"site-{number}": StudySite(path) for number, path in enumerate(maps, 1)}
-    return read_result(simulate(sites, algorithm=algorithm, rounds=99, secure="real", progress=False).state_dict())
-
-
-def show_fit(found: tuple[dict[str, Any], Study], csv: Path | None, plot: Path | None, as_json: bool) -> None:
-    """Print a regression. found: the result, and the dictionary's columns in it. csv, plot: files to write as well."""
+def show_regression(fit: Fit, study: Study) -> None:
+    """Print the estimates, and a paragraph for a paper."""
     from murmur.studies.paper import summary
-    from murmur.studies.report import Fit
 
-    fit = Fit.read(found[0])
-    if csv:
-        csv.write_text(fit.csv(), encoding="utf-8")
-    if plot:
-        plot.write_text(picture(fit), encoding="utf-8")
-    if as_json:
-        return print_json(found[0])
     _print(fit)
-    out.print(f"\nFor a paper: {plain(summary(fit, found[1]))}", soft_wrap=True)
+    out.print(f"\nFor a paper: {plain(summary(fit, study))}", soft_wrap=True)
 
 
-def check_plot(plot: Path | None) -> None:
-    """Before anything is computed: raise OperatorError for a format that there is not."""
-    if plot and plot.suffix.lower() != ".svg":
-        raise OperatorError(f"the forest plot is an SVG file, which Word and browsers open: use {plot.stem}.svg")
+def show_risk_model(found: dict[str, Any], study: Study) -> None:
+    """Print how well curves, trees or a network predict, and by which columns."""
+    out.print(f"{CALLED[found['kind']]} for {plain(study.outcome)}: {found['rows']} rows from {found['sites']} sites")
+    if found["auc"] is not None:
+        out.print(f"area under the ROC curve: {found['auc']:.3f}, on {found['tested']} held-out rows")
+    if left_out := found.get("left_out", ()):
+        out.print(f"left out, because fewer than three sites have ten values: {plain(', '.join(left_out))}")
+    if shares := sorted(found.get("importance", {}).items(), key=lambda one: -one[1]):
+        curves = found.get("curves")
+        rows = [
+            [
+                name,
+                f"{share:.0%}",
+                _curve(curves[name], study.columns[name]) if curves else BARS[-1] * round(share * 40),
+            ]
+            for name, share in shares
+            if name not in left_out
+        ]
+        print_table("", ["column", "importance", "added to the log-odds" if curves else ""], rows)
+
+
+def _curve(points: list[tuple[str, float]], column: Column) -> str:
+    """Categories with their effects; a number's curve as a sparkline between its ends."""
+    said = [f"{label}: {effect:+.2f}" for label, effect in points]
+    effects = [effect for label, effect in points if label != "missing"]
+    if column.categories or len(effects) < 3:
+        return ", ".join(said)
+    low, span = min(effects), max(effects) - min(effects) or 1
+    line = "".join(BARS[round((effect - low) / span * 7)] for effect in effects[:: 1 + len(effects) // 16])
+    return f"{said[0]} {line} {', '.join(said[len(effects) - 1 :])}"
 
 
 def picture(fit: Fit) -> str:

@@ -37,10 +37,12 @@ def new(
     with exit_on_error():
         found = import_dictionary(from_)
         columns = {name: _with_unit(name, column) if ask else column for name, column in found.columns.items()}
-        made = make_study(file.stem, columns, outcome)
+        made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome)
         file.write_text(study_text(made), encoding="utf-8")
     for name, why in found.left_out.items():
         out.print(f"left out: {plain(name)}, {plain(why)}")
+    for name, lack in _lacks(made).items():
+        out.print(f"{plain(name)} has no {lack}: add it in {plain(file)}", soft_wrap=True)
     out.print(f"{plain(str(file))} has {len(columns)} columns. Next: murmur study check {plain(str(file))}")
 
 
@@ -90,6 +92,7 @@ Sites = Annotated[
 ]
 Plot = Annotated[Path | None, typer.Option(help="file for a forest plot (.svg)")]
 Csv = Annotated[Path | None, typer.Option(help="file for the results (.csv)")]
+Save = Annotated[Path | None, typer.Option(help="file for the model: .safetensors, or .json for xgboost and shap")]
 
 
 @study.command()
@@ -118,78 +121,110 @@ def status(target: Target, data: Data = None, json_: Json = False) -> None:
 
 
 @study.command()
+def release(target: Target, site: Sites = None, data: Data = None, json_: Json = False) -> None:
+    """Freeze the list of sites for further results. Sites join or leave in groups of three or more."""
+    from murmur.commands.study import releases
+    from murmur.commands.study.runs import name_of
+
+    with exit_on_error(), connected(data) as client:
+        made = releases.release(client, name_of(target), site or ())
+    if json_:
+        return print_json(made.model_dump(mode="json"))
+    out.print(plain(releases.described(made)), soft_wrap=True)
+
+
+@study.command()
 def stats(
     target: Target,
     maps: Maps = None,
-    site: Sites = None,
     watch: Watch = False,
     timeout: Timeout = None,
     data: Data = None,
     json_: Json = False,
 ) -> None:
     """Describe the columns of a study from masked sums over its sites."""
-    from murmur.commands.study.stats import stats as run
+    from murmur.commands.study.runs import answer
+    from murmur.commands.study.show import show_result
+    from murmur.studies.describe import describable
+    from murmur.studies.plan import Analysis, statistics
+
+    def plan(about: Study) -> Analysis:
+        if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not json_:
+            out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
+        return statistics(about)
 
     with exit_on_error():
-        run(target, maps or [], site or [], watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if version := answer(target, plan, maps or (), watch=watch, timeout_s=timeout, data=data, as_json=json_):
+            show_result(version, as_json=json_)
 
 
 @study.command()
 def fit(
     target: Target,
     formula: Annotated[
-        str, typer.Argument(help="for example 'ill ~ age + sex'; --trees uses all columns without one")
+        str, typer.Argument(help="for example 'ill ~ age + sex'; curves, trees and networks default to all columns")
     ] = "",
     maps: Maps = None,
     family: Annotated[
         Family, typer.Option(help="poisson for counts, cox for the time until the outcome")
     ] = Family.AUTO,
     trees: Annotated[bool, typer.Option("--trees", help="boosted trees instead of a regression")] = False,
+    curves: Annotated[bool, typer.Option("--curves", help="additive curves instead of a regression")] = False,
+    network: Annotated[bool, typer.Option("--network", help="a small neural network instead of a regression")] = False,
+    hold_out: Annotated[bool, typer.Option(help="test curves, trees or a network on a fifth of the rows")] = True,
     name: Annotated[str, typer.Option(help="name of the model \\[default: the study's]")] = "",
-    site: Sites = None,
     watch: Watch = False,
     timeout: Timeout = None,
     csv: Csv = None,
     plot: Plot = None,
+    save: Save = None,
     data: Data = None,
     json_: Json = False,
 ) -> None:
-    """Fit a regression or boosted trees from masked sums over a study's sites."""
-    from murmur.commands.study.fit import fit as run
+    """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
+    from murmur.commands.study.runs import answer
+    from murmur.commands.study.show import Files, show_result
+    from murmur.studies.plan import Analysis, regression, risk_model
 
+    if formula.endswith(".toml"):  # the formula was omitted
+        formula, maps = "", [Path(formula), *(maps or ())]
+    kinds = [kind for kind, chosen in (("curves", curves), ("trees", trees), ("network", network)) if chosen]
+    if len(kinds) + (family != Family.AUTO) > 1:
+        fail("use only one of --curves, --trees, --network and --family")
+    if not formula and not kinds:
+        fail("give a formula, for example 'ill ~ age + sex', or use --curves, --trees or --network")
+
+    def plan(about: Study) -> Analysis:
+        if kinds:
+            return risk_model(about, kinds[0], formula, hold_out=hold_out)
+        return regression(about, formula, family.value)
+
+    files, watch = Files(csv, plot, save), watch or bool(csv or plot or save)
     with exit_on_error():
-        run(
-            target,
-            formula,
-            maps or [],
-            site or [],
-            family=family.value,
-            with_trees=trees,
-            name=name,
-            watch=watch,
-            timeout_s=timeout,
-            csv=csv,
-            plot=plot,
-            data=data,
-            as_json=json_,
-        )
+        files.check(kinds[0] if kinds else "regression")
+        version = answer(target, plan, maps or (), name=name, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if version:
+            files.write(version)
+            show_result(version, as_json=json_)
 
 
 @study.command()
 def result(
-    version: Annotated[str, typer.Argument(help="RUN, NAME@ALIAS or NAME")],
+    version: Annotated[str, typer.Argument(help="RUN, NAME@ALIAS, NAME or a pulled file (.safetensors)")],
     csv: Csv = None,
     plot: Plot = None,
+    save: Save = None,
     data: Data = None,
     json_: Json = False,
 ) -> None:
     """Show the result of an earlier run."""
-    from murmur.commands.study.runs import result_of
-    from murmur.commands.study.show import show_result
+    from murmur.commands.study.runs import load_version
+    from murmur.commands.study.show import Files, show_result
 
-    with exit_on_error(), connected(data) as client:
-        found, dictionary = result_of(client, version)
-        show_result(found, dictionary, csv=csv, plot=plot, as_json=json_)
+    with exit_on_error():
+        tensors = load_version(version, data)
+        Files(csv, plot, save).write(tensors)
+        show_result(tensors, as_json=json_)
 
 
 def _lacks(found: Study) -> dict[str, str]:

@@ -1,14 +1,10 @@
-"""`murmur study stats`: each column of a study over the tables of several sites, summed under masks."""
+"""A study's statistics on the terminal."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from murmur.output import out, plain, print_json, print_table
-
-from .fit import computed, told
-from .runs import name_of, published, result_of, start, wait
+from murmur.output import plain, print_table
 
 if TYPE_CHECKING:
     from murmur.tables.columns import Column
@@ -17,38 +13,8 @@ if TYPE_CHECKING:
 BARS = "▁▂▃▄▅▆▇█"
 
 
-def stats(
-    target: str,
-    maps: list[Path],
-    sites: list[str],
-    *,
-    watch: bool,
-    timeout_s: float | None,
-    data: Path | None,
-    as_json: bool,
-) -> None:
-    """Describe the study's numbers and categories over a coordinator, or over tables on this machine."""
-    from murmur.commands.coordinator.group import connected
-    from murmur.studies.plan import statistics
-    from murmur.tables.study import load_study
-
-    if maps:
-        study = load_study(Path(target))
-        return show_stats(computed(statistics(study), maps)[0], study, as_json)
-    with connected(data) as client:
-        study = published(client, name_of(target))
-        run = start(client, study, statistics(study), "study.statistics", name=f"{study.name}-statistics", sites=sites)
-        if not watch:
-            return told(run, as_json)
-        wait(client, run, quiet=as_json, timeout_s=timeout_s)
-        show_stats(result_of(client, run)[0], study, as_json)
-
-
-def show_stats(found: dict[str, Any], study: Study, as_json: bool) -> None:
+def show_stats(found: dict[str, Any], study: Study) -> None:
     """Print the statistics of a study's columns. found: as `studies.describe.described` gives them."""
-    if as_json:
-        print_json(found)
-        return
     rows, columns = found["rows"], found["columns"]
     print_table(
         f"{rows} rows from {found['sites']} sites",
@@ -56,8 +22,6 @@ def show_stats(found: dict[str, Any], study: Study, as_json: bool) -> None:
         [[_named(name, study.columns[name]), *_shown(about, rows)] for name, about in columns.items()],
     )
     _print_by_outcome(columns, study)
-    if left := [name for name in study.columns if name not in columns]:
-        out.print(f"not described, because they have no range or categories: {plain(', '.join(left))}")
 
 
 def _print_by_outcome(columns: dict[str, Any], study: Study) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from murmur.output import out, plain, print_json, print_table
+from murmur.protocol.studies import ANALYSIS
 
-from .runs import earlier_runs, name_of, state_of, wanting
+from .releases import described, earlier_runs, late_sites, obstacles, state_of
+from .runs import name_of
 
 if TYPE_CHECKING:
     from murmur.client import Client
@@ -15,21 +17,30 @@ if TYPE_CHECKING:
 def show_status(client: Client, target: str, *, as_json: bool) -> None:
     view = client.study(name_of(target))
     runs = earlier_runs(client, view.name)
-    rows: list[dict[str, object]] = []
-    for site in client.clients():
-        found = state_of(site, view)
-        if found is None and site.state != "pending":
-            continue
-        why = "waiting for approval: murmur coordinator approve" if found is None else wanting(found, view)
+    clients, rows = client.clients(), list[dict[str, Any]]()
+    sites = obstacles(clients, view)
+    for site in (site for site in clients if site.id in sites):
+        found, why = state_of(site, view), sites[site.id]
         yellow = [*found.yellow] if found else []
         rows.append({"site": site.id, "online": site.online, "ready": not why, "why": why, "yellow": yellow})
     if as_json:
-        about = {"study": view.name, "sha256": view.sha256, "sites": rows}
+        about = {
+            "study": view.name,
+            "sha256": view.sha256,
+            "sites": rows,
+            **view.model_dump(mode="json", include={"releases"}),
+        }
         return print_json({**about, "runs": [run.id for run in runs]})
     print_table(
         f"{plain(view.name)}, {view.sha256[:12]}: {sum(bool(row['ready']) for row in rows)} sites are ready",
         ["site", "online", "", "columns to check"],
-        [[r["site"], r["online"], r["why"] or "ready", ", ".join(map(str, r["yellow"]))] for r in rows],  # pyright: ignore
+        [[r["site"], r["online"], r["why"] or "ready", ", ".join(map(str, r["yellow"]))] for r in rows],
     )
+    if view.releases:
+        out.print(plain(described(view.releases[-1])), soft_wrap=True)
+        if later := sorted(sites.keys() - {*view.releases[-1].sites}):
+            out.print(plain(late_sites(later, view)), soft_wrap=True)
     for run in runs[:10]:
-        out.print(f"{run.id}  {plain(str(run.recipe.strategy.options.get('formula', 'statistics')))}  {run.word}")
+        question = run.recipe.strategy.options.get("formula", run.recipe.strategy.name.removeprefix(ANALYSIS))
+        release = view.release_of(run.recipe.cohort.clients) or "-"
+        out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")

@@ -1,64 +1,65 @@
-"""Who takes part in a study's run: the sites of its first result, or all that are ready before there is one."""
+"""The first run of a study freezes its sites, but not while some are still getting ready."""
 
-from __future__ import annotations
-
+from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from murmur.client import Client
-from murmur.commands.study.runs import _checked, _usual, name_of
+from murmur.commands.study.releases import cohort, release
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.studies import SiteStudy
-from murmur.tables.study import Study
+from murmur.protocol.studies import Release, StudyView
 
-STUDY = Study.model_validate({"name": "heart", "columns": {"age": {"range": [18, 110]}}})
-GOOD = SiteStudy(sha256=STUDY.sha256)
+NOW, SHA256 = datetime(2026, 1, 1, tzinfo=UTC), "a" * 64
 
 
-def client(sites: dict[str, SiteStudy | None], before: tuple[str, ...] = ()) -> Client:
-    """A coordinator with these sites. before: those of a result."""
-    clients = [
-        SimpleNamespace(id=name, state="active", info={"studies": {"heart": told.model_dump()}} if told else {})
-        for name, told in sites.items()
-    ]
-    recipe = SimpleNamespace(
-        task="heart", strategy=SimpleNamespace(name="study.statistics"), cohort=SimpleNamespace(clients=before)
-    )
-    runs = [SimpleNamespace(recipe=recipe, version=2)] if before else []
-    view = SimpleNamespace(name="heart", sha256=STUDY.sha256)
-    found: Any = SimpleNamespace(clients=lambda: clients, runs=lambda **_: runs, study=lambda name: view)
-    return cast(Client, found)
+class Coordinator:
+    """Each letter is a site."""
+
+    def __init__(self, sites: str, *, red: str = "", earlier: str = "") -> None:
+        self.sites, self.red, self.earlier, self.releases = sites, red, earlier, ()
+
+    def study(self, name: str) -> StudyView:
+        return StudyView(name=name, sha256=SHA256, values={}, by="ada", published_at=NOW, releases=self.releases)
+
+    def release_study(self, name: str, sites: list[str]) -> StudyView:
+        self.releases = (Release(n=1, sites=tuple(sites), by="ada", created_at=NOW),)
+        return self.study(name)
+
+    def clients(self) -> list[Any]:
+        told = {site: {"heart": {"sha256": SHA256, "red": ["age"] * (site in self.red)}} for site in self.sites}
+        return [SimpleNamespace(id=site, state="active", info={"studies": told[site]}) for site in self.sites]
+
+    def runs(self, task: str) -> list[Any]:
+        strategy, sites = SimpleNamespace(name="study.statistics"), SimpleNamespace(clients=self.earlier)
+        return [SimpleNamespace(version=2, recipe=SimpleNamespace(strategy=strategy, cohort=sites))]
 
 
-def test_all_that_are_ready_take_part_at_first():
-    sites = {"a": GOOD, "b": GOOD, "c": GOOD, "d": SiteStudy(sha256=STUDY.sha256, red=("age",)), "e": None}
-    assert _usual(client(sites), STUDY) == ["a", "b", "c"]
+def test_the_first_run_waits_for_all_sites_and_later_ones_are_left_out(capsys: pytest.CaptureFixture[str]):
+    coordinator: Any = Coordinator("abcd", red="d")
+    with pytest.raises(OperatorError, match=r"not ready: d\. The first run freezes"):
+        cohort(coordinator, "heart")
+    coordinator.red = ""
+    assert cohort(coordinator, "heart") == (*"abcd",)
+    coordinator.sites += "e"
+    assert cohort(coordinator, "heart") == (*"abcd",)
+    printed = capsys.readouterr()
+    assert "not in release 1: e." in printed.err and not printed.out  # --json stays valid
+
+
+def test_the_sites_of_results_without_a_release_become_the_first_one():
+    coordinator: Any = Coordinator("abcd", earlier="abc")
+    assert cohort(coordinator, "heart") == (*"abc",)
+    coordinator.red = "c"
+    with pytest.raises(OperatorError, match="c: doesn't fit: age"):
+        cohort(coordinator, "heart")
+
+
+def test_a_release_has_the_sites_that_are_ready():
+    coordinator: Any = Coordinator("abcd", red="d")
+    assert release(coordinator, "heart").sites == (*"abc",)
+    with pytest.raises(OperatorError, match="x: does not take part"):
+        release(coordinator, "heart", "abx")
+    coordinator.red = "cd"
     with pytest.raises(OperatorError, match="2 sites are ready, 3 are needed"):
-        _usual(client({"a": GOOD, "b": GOOD, "e": None}), STUDY)
-
-
-def test_a_site_that_joins_later_is_left_out_and_named(capsys: pytest.CaptureFixture[str]):
-    sites = dict.fromkeys("abcd", GOOD)
-    assert _usual(client(sites, before=("a", "b", "c")), STUDY) == ["a", "b", "c"]
-    assert "would reveal their data: d." in capsys.readouterr().out
-
-
-def test_a_site_of_the_first_result_that_cannot_take_part_stops_the_run():
-    sites = {"a": GOOD, "b": GOOD, "c": SiteStudy(sha256="0" * 64), "d": GOOD}
-    with pytest.raises(OperatorError, match="c: has accepted an earlier dictionary"):
-        _usual(client(sites, before=("a", "b", "c")), STUDY)
-
-
-def test_named_sites_are_checked():
-    sites = {**dict.fromkeys("abc", GOOD), "e": None}
-    assert _checked(client(sites), STUDY, ["c", "a", "b"]) == ["a", "b", "c"]
-    for wrong, said in (
-        (["a", "b", "x"], "no site 'x'"),
-        (["a", "b", "e"], "does not take part"),
-        (["a", "a", "b"], "2 sites"),
-    ):
-        with pytest.raises(OperatorError, match=said):
-            _checked(client(sites), STUDY, wrong)
-    assert name_of("heart") == "heart"
+        release(coordinator, "heart")

@@ -11,7 +11,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.studies import StudyView
+from murmur.protocol.studies import Release, StudyView
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..accessible import flaws
@@ -50,11 +50,12 @@ STATISTICS = {
     },
 }  # fmt: skip
 TREES = {"kind": "trees", "auc": 0.798, "importance": {"chol": 1.0}, "rows": 640, "sites": 3}
+CURVES = TREES | {"kind": "curves", "auc": None, "curves": {"chol": [["< 5", -0.25], ["≥ 5", 0.5]]}}
 
 
 @pytest.fixture
 def study(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StudyView:
-    """Published, with three results and three sites: one is ready, one doesn't fit, one has an earlier dictionary."""
+    """Published, with four results and three sites: one is ready, one doesn't fit, one has an earlier dictionary."""
     found = StudyView(name="heart", sha256="a" * 64, values=VALUES, by="ada", published_at=START)
     console.study_views = [found]
     told = {"va": ("a", []), "cleveland": ("a", ["chol"]), "hungarian": ("b", [])}
@@ -63,7 +64,7 @@ def study(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         info = {"studies": {"heart": {"sha256": sha256 * 64, "red": red, "yellow": ["ill"]}}}
         console.client_views[name] = view.model_copy(update={"state": "active", "info": info})
     (before, *_), files = console.details.values(), dict[str, Path]()
-    for n, result in enumerate((STATISTICS, FIT, TREES)):
+    for n, result in enumerate((STATISTICS, FIT, TREES, CURVES)):
         recipe = Recipe.model_validate(
             {"name": "heart", "task": "heart", "strategy": {"name": f"study.{result['kind']}"}}
         )
@@ -75,8 +76,9 @@ def study(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         )
         console.version_views.append(version)
         files[sha256] = tmp_path / f"{n}.safetensors"
-        data = np.frombuffer(json.dumps(result).encode(), np.uint8)
-        write_file(files[sha256], {"result": data}, Layout((TensorSpec("result", "U8", data.shape),)))
+        texts = {"result": result, "dictionary": VALUES}
+        data = {name: np.frombuffer(json.dumps(text).encode(), np.uint8) for name, text in texts.items()}
+        write_file(files[sha256], data, Layout(tuple(TensorSpec(name, "U8", a.shape) for name, a in data.items())))
     monkeypatch.setattr(console, "version_file", lambda sha256: files[sha256])
     return found
 
@@ -91,11 +93,12 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
         "va ready",
         "cleveland does not fit: chol",
         "hungarian has accepted an earlier dictionary",
-        "10% 6.384 ± 1.51 5.4, 6.2, 7.2",
+        "Mean 6.384, standard deviation 1.51 Quartiles 5.4, 6.2, 7.2 Missing 10%",
         "no hidden, sick 49%",
         "hidden: too few sites know it",
     ):
         assert text in said, text
+    assert "1 – 7.33: hidden; 7.33 – 13.7: 400" in page and "&lt; 5: -0.25; ≥ 5: +0.50" in page
     assert "<b>Cholesterol" not in page and not flaws(page, "en")
 
 
@@ -111,3 +114,11 @@ def test_a_result_of_another_release_does_not_break_the_page(
     monkeypatch.setitem(FIT, "estimates", [{"new": 1}])
     answer: Any = viewer.get("/studies/heart")
     assert answer.status_code == 200
+
+
+def test_results_keep_their_units_and_late_sites_are_named(viewer: TestClient, study: StudyView, console: FakeConsole):
+    values = VALUES | {"columns": {"chol": {"unit": "mg/dL"}}}
+    release = Release(n=1, sites=("cleveland", "hungarian", "switzerland"), by="ada", created_at=START)
+    console.study_views = [study.model_copy(update={"values": values, "releases": (release,)})]
+    said = text_of(viewer.get("/studies/heart").text)
+    assert "mmol/L Mean 6.384" in said and "Not in the release: va." in said
