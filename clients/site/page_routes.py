@@ -33,6 +33,7 @@ from .receipt import make_receipt
 
 LOOK_S = 0.5  # between two checks for changes on an open page
 PING_S = 15.0
+MAPPING_FIELDS = 50_000  # about ten for each of a study's columns
 HERE = "the site's page"  # recorded as the origin of a stop
 PARTS = ("site_head", "site_notice", "site_figures", "site_runs", "site_sent", "site_budgets")
 RUN_PARTS = ("run_meta", "run_facts", "run_asked", "run_sent")
@@ -61,6 +62,7 @@ class _Site:
             Route("/sent", self._answer(self.sent)),
             Route("/policy", self._answer(self.policy)),
             Route("/studies", self._answer(self.studies)),
+            Route("/studies/{study}", self._answer(self.mapping), methods=["GET", "POST"]),
             Route("/receipt", self._answer(self.receipt)),
             Route("/runs/{run}", self._answer(self.run)),
             Route("/live", self._answer(self.live)),
@@ -165,6 +167,21 @@ class _Site:
         found = reports(self._site.settings.studies, self._site.studies)
         return self._html(request, "site_studies.html", reports=found)
 
+    def mapping(self, request: Request) -> Response:
+        from .mapping_form import mapping_form, save_mapping
+        from .study_reports import report
+
+        name, studies = request.path_params["study"], self._site.studies
+        if not (path := self._site.settings.studies.get(name)):
+            raise NotFound(_("This site does not take part in this study."))
+        if request.method == "POST":
+            save_mapping(path, from_thread.run(_form, request, MAPPING_FIELDS))
+            return RedirectResponse(f"/studies/{quote(name, safe='')}?saved", 303)
+        return self._html(
+            request, "site_mapping.html", form=mapping_form(path), report=report(name, path, studies),
+            ready=studies.look()[name].ready, saved="saved" in request.query_params,
+        )  # fmt: skip
+
     def receipt(self, request: Request) -> Response:
         month, site = request.query_params.get("month", ""), self._site
         data = make_receipt(site.settings, site.identity, site.record, site.ledger, month)
@@ -226,8 +243,8 @@ class _Site:
             return {name: str(getattr(macros, name)(board, self._site)) for name in (RUN_PARTS if run else PARTS)}
 
 
-async def _form(request: Request) -> FormData:
-    return await request.form()
+async def _form(request: Request, fields: int = 1000) -> FormData:
+    return await request.form(max_fields=fields)
 
 
 def _digest(token: str) -> str:

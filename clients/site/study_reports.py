@@ -39,10 +39,11 @@ class StudyReport:
 
 def reports(maps: dict[str, Path], studies: Studies) -> list[StudyReport]:
     """One for each study. Reads a table that has changed, which may take seconds."""
-    return [_report(name, path, studies) for name, path in maps.items()]
+    return [report(name, path, studies) for name, path in maps.items()]
 
 
-def _report(name: str, path: Path, studies: Studies) -> StudyReport:
+def report(name: str, path: Path, studies: Studies) -> StudyReport:
+    """path: of map.toml."""
     found = studies.report(name)
     if found.problem:
         return StudyReport(name=name, mapping=str(path), problem=found.problem)

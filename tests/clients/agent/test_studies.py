@@ -80,3 +80,11 @@ def test_the_sites_own_page_shows_mapping_and_report(studies: Studies, tmp_path:
     (tmp_path / "t.csv").unlink()
     (found,) = reports({"heart": tmp_path / "map.toml"}, studies)
     assert "cannot read" in found.problem and not found.columns
+
+
+def test_a_database_is_checked_again_until_it_fits(studies: Studies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "map.toml").write_text(f'study = "study.toml"\ntable = "sqlite:///{tmp_path}/t.db"\n')
+    answers = iter([SiteStudy(), SiteStudy(sha256="a" * 64)])
+    monkeypatch.setattr(module, "_check", lambda path: (next(answers), Report()))
+    monkeypatch.setattr(module, "RETRY_S", 0)
+    assert [studies.look()["heart"].ready for _ in range(3)] == [False, True, True]

@@ -195,7 +195,7 @@ def test_each_setting_of_the_policy_has_its_sentence():
         "require_secure": False, "min_clients": 9, "min_threshold": 9, "min_degree": 9, "colluders": 2, "ask": True,
         "trusted": {"beta": KEY_OF_BETA}, "resume": False, "require_dp": True,
         "epsilon": 3.0, "delta": 1e-6, "share_metrics": True, "accept_new": False, "share_errors": True,
-        "algorithms": ["fedavg"],
+        "algorithms": ["fedavg"], "create_models": False, "compare_metrics": True,
     }  # fmt: skip
     assert other.keys() == Policy.model_fields.keys()
     for name, value in other.items():
@@ -328,3 +328,15 @@ def test_a_sites_studies_show_mapping_and_check(site, tmp_path):
     page = somebody.get("/studies").text
     assert "Alter" in page and "470 is outside 18 to 110" in page and "Does not fit" in page and not flaws(page, "en")
     assert 'href="/studies"' in somebody.get("/").text
+
+    page = somebody.get("/studies/heart").text
+    assert '<option value="Alter" selected>' in page and not flaws(page, "en")
+    digest = page.partition('name="digest" value="')[2][:64]
+    form = {"digest": digest, "0.from": "Alter", "0.code": "470", "0.value": "47", "table": "other.csv"}
+    assert somebody.post("/studies/heart", data=form, headers={"sec-fetch-site": "cross-site"}).status_code == 403
+    somebody.headers["sec-fetch-site"] = "same-origin"
+    assert somebody.post("/studies/heart", data=form | {"0.times": "nan"}).status_code == 422
+    assert "Your table fits the study" in somebody.post("/studies/heart", data=form, follow_redirects=True).text
+    assert 'table = "t.csv"' in (tmp_path / "map.toml").read_text()
+    assert somebody.post("/studies/heart", data=form).status_code == 409  # the form is outdated now
+    assert somebody.get("/studies/other").status_code == 404
