@@ -10,7 +10,9 @@ import multiprocessing
 import shutil
 import signal
 import statistics
+import sys
 import time
+from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,9 +27,11 @@ from murmur.local_federation import admit, start_agent, start_coordinator, until
 from murmur.output import FAILED, err, fail, out, plain, print_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, load_recipe
+from murmur.protocol.studies import STUDY
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 MARKER, DATA = ".murmur-demo", "coordinator"
+STUDY_NAME, FORMULA = "heart-disease", "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
 LINK_S = 86_400.0  # validity of the last line's link: the demo runs until it is stopped
 
 
@@ -42,7 +46,7 @@ class Demo:
     secure: bool
     seed: int
 
-    def run(self, *, stay: bool, as_json: bool) -> None:
+    def run(self, *, with_study: bool, stay: bool, as_json: bool) -> None:
         screen = err if as_json else out
         started = time.monotonic()
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
@@ -57,8 +61,10 @@ class Demo:
             alone = bench.apply_async(_baselines, (example, recipe, self.seed))
             client, login = self._coordinator(children)
             screen.print(f"dashboard: [bold]{login}[/]  (the link works once)", soft_wrap=True)
-            self._hospitals(children, client, example)
+            self._hospitals(children, client, example, with_study)
             screen.print(f"{len(HOSPITALS)} hospitals enrolled, approved and online")
+            if with_study:
+                self._study(children, client, example, as_json)
             run_id = client.start_run(recipe, first.get())
             self._follow(children, client, run_id, screen)
             model = self.folder / "model.safetensors"
@@ -93,7 +99,7 @@ class Demo:
     def _coordinator(self, children: Children) -> tuple[Client, str]:
         return start_coordinator(children, self.folder / DATA, self.folder / "logs" / "coordinator.log")
 
-    def _hospitals(self, children: Children, client: Client, example: Path) -> None:
+    def _hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
         from murmur.clients.settings import Policy, TaskEntry
 
         for name in HOSPITALS:
@@ -101,11 +107,16 @@ class Demo:
             folder.mkdir()
             options = {"data": str(folder / "patients.csv"), "seed": self.seed}
             shutil.copy(example / "data" / f"processed.{name}.data", folder / "patients.csv")
+            tasks = {"heart": TaskEntry(reference=f"{example / 'task.py'}:Heart", options=options)}
+            if with_study:
+                shutil.copy(example / "data" / "study.toml", folder)
+                shutil.copy(example / "data" / "map.toml", folder)
+                tasks[STUDY_NAME] = TaskEntry(reference=f"{STUDY}{folder / 'map.toml'}")
             admit(
                 client,
                 folder,
                 name=name,
-                tasks={"heart": TaskEntry(reference=f"{example / 'task.py'}:Heart", options=options)},
+                tasks=tasks,
                 processes=self.processes,
                 policy=Policy(require_secure=self.secure),
             )
@@ -116,6 +127,26 @@ class Demo:
             return all(v.online for v in client.clients()) or None
 
         until(online, "the hospitals did not come online")
+
+    def _study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
+        """What `murmur study publish`, `stats` and `fit` do."""
+        from murmur.commands.study.runs import start, tensors_of
+        from murmur.commands.study.show import Files, show_result
+        from murmur.studies import plan
+        from murmur.tables.study import load_study
+
+        study = load_study(example / "data" / "study.toml")
+        client.publish_study(study.name, study.values)
+        files = Files(csv=self.folder / "regression.csv", plot=self.folder / "forest.svg")
+        with redirect_stdout(sys.stderr if as_json else sys.stdout):
+            for analysis, wanted in ((plan.statistics(study), Files()), (plan.regression(study, FORMULA), files)):
+                run_id = start(client, study.name, analysis)
+                out.print(f"\n[bold]{analysis.kind.capitalize()} from masked sums[/]")
+                self._follow(children, client, run_id, Console(quiet=True))
+                version = tensors_of(client, run_id)
+                wanted.write(version)
+                show_result(version)
+            out.print(f"forest plot: {plain(files.plot)}\n\n[bold]Training a PyTorch model[/]", soft_wrap=True)
 
     def _follow(self, children: Children, client: Client, run_id: str, screen: Console) -> None:
         from murmur.commands.run.watch import follow
@@ -178,7 +209,6 @@ def _ignore_interrupts() -> None:
 def _bench(example: Path) -> Any:
     """The example's baselines, imported by path in the process with torch."""
     import importlib.util
-    import sys
 
     import torch
 

@@ -32,7 +32,18 @@ class Done(NamedTuple):
 
 def demo(folder: Path, *arguments: str) -> Done:
     """Run the demo to its end."""
-    command = [sys.executable, "-m", "murmur", "demo", "--exit", "--json", "--dir", str(folder), *arguments]
+    command = [
+        sys.executable,
+        "-m",
+        "murmur",
+        "demo",
+        "--exit",
+        "--json",
+        "--no-study",
+        "--dir",
+        str(folder),
+        *arguments,
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, f"{done.stderr}\n{logs(folder)}"
     return Done(json.loads(done.stdout.splitlines()[-1]), load_file(folder / "model.safetensors"))
@@ -57,6 +68,7 @@ def masked(tmp_path_factory: pytest.TempPathFactory) -> Done:
     """Opens the link in the demo's last line, then presses Ctrl-C."""
     folder = tmp_path_factory.mktemp("masked") / "demo"
     command = [sys.executable, "-m", "murmur", "demo", "--json", "--dir", str(folder), "--rounds", str(ROUNDS)]
+    command.append("--no-study")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None and child.stderr is not None
         try:
@@ -123,9 +135,18 @@ def test_two_training_processes_reach_the_accuracy_of_one(tmp_path: Path, plain:
 
 
 @pytest.mark.slow
+def test_the_demo_shows_statistics_and_a_regression_before_it_trains(tmp_path: Path, plain: Done):
+    command = [sys.executable, "-m", "murmur", "demo", "--exit", "--json", "--rounds", "1", "--dir", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert re.search("920 rows from 4 sites.*857 complete rows.*Accuracy", done.stderr, re.DOTALL), done.stderr
+    assert json.loads(done.stdout).keys() == plain.result.keys()
+    assert "4.14 (2.70 to 6.33)" in (tmp_path / "forest.svg").read_text()
+
+
+@pytest.mark.slow
 def test_ctrl_c_ends_every_process_of_the_demo(tmp_path: Path):
     folder = tmp_path / "demo"
-    command = [sys.executable, "-m", "murmur", "demo", "--rounds", "500", "--dir", str(folder)]
+    command = [sys.executable, "-m", "murmur", "demo", "--no-study", "--rounds", "500", "--dir", str(folder)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as child:
         assert child.stdout is not None
         for line in child.stdout:

@@ -75,8 +75,15 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         found = sites.told("study", "stats", "heart", "--watch")
         assert (found["rows"], found["sites"]) == (797, 3)
         fitted = sites.told("study", "fit", "heart", formula, "--watch")
+        watched = murmur("study", "fit", "heart", formula, "--watch", "--data", sites.data).out
+        assert "fitting 743 complete rows; missing values: rate 54" in watched
         maps = [f"{hospital}/heart/map.toml" for hospital in HEADERS]
         assert json.loads(murmur("study", "fit", "heart.toml", formula, *maps, "--json").out) == fitted
+
+        assert murmur("model", "promote", "heart", "--as", "production", "--data", sites.data).code == 0
+        for version in ("heart", "heart@production"):
+            assert murmur("client", "model", "pull", version, "--dir", "va").code == 0
+            assert json.loads(murmur("study", "result", "model.safetensors", "--json").out) == fitted
 
         changed = STUDY.replace("240", "230")
         Path("heart.toml").write_text(changed)
@@ -103,6 +110,10 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
             )
             texts = [json.dumps([e.model_dump(mode="json") for e in client.events(0, run.id)]) for run in client.runs()]
             texts += [client.card(run.id, run.version) for run in client.runs()]
+        late = sites.enroll("late", "--study", "heart", "--table", "va.csv")
+        assert murmur("coordinator", "approve", "late", "--data", sites.data).code == 0
+        assert "late has not contributed" in murmur("client", "model", "pull", "heart", "--dir", late).err
+        assert [one["sites"] for one in sites.told("study", "status", "heart")["releases"]] == [[*HEADERS]]
     scaled = (MARKER - 140) / 100
     alone = [sum((rate - 140) / 100 for rate in site) for site in rates.values()]
     searched = [str(MARKER).encode(), str(scaled).encode()]
