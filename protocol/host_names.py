@@ -19,7 +19,7 @@ def host_name(text: str) -> str:
     """
     name = text.strip()
     if "://" in name or "/" in name:
-        raise OperatorError(f"{text!r} is a page: give only the host name, for example coordinator.example")
+        raise OperatorError(f"{text!r} is a URL: give only the host name, for example coordinator.example")
     bare = name[1:-1] if name.startswith("[") and name.endswith("]") else name
     try:
         address = ipaddress.ip_address(bare)

@@ -56,6 +56,8 @@ class OpenStreams:
                     yield item
             if own.ended and last is not None:
                 yield last
+        except Unavailable:
+            return  # too late for a 503: the reader reconnects and gets one then
         finally:
             self._open[key].discard(own)
             if not self._open[key]:

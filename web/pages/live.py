@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from fastapi.sse import format_sse_event
 from starlette.concurrency import run_in_threadpool
 
+from murmur.protocol.errors import Unavailable
 from murmur.protocol.views import EventView
 
 from ..console import Console
@@ -154,8 +155,12 @@ class Live:
                 for channel in list(self._channels.values()):
                     try:
                         await self._refresh(channel, None if too_many else events, after)
+                    except Unavailable:
+                        raise
                     except Exception:  # an error in one page must not stop the others
                         log.exception("fragments not rendered", extra={"page": channel.page, "run": channel.run})
+        except Unavailable:  # the conductor logs an outage
+            return
         except Exception:  # the viewers' streams end with this one and reconnect
             log.exception("the event log cannot be followed")
         finally:

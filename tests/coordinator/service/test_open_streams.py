@@ -10,6 +10,7 @@ import pytest
 from murmur.coordinator.service.open_streams import OpenStreams
 from murmur.coordinator.service.sign_in import People
 from murmur.coordinator.store import Store
+from murmur.protocol.errors import Unavailable
 
 from ..harness import World
 
@@ -113,3 +114,14 @@ async def test_a_stream_that_is_over_says_no_more(people: People, world: World):
     session = people.redeem(people.link("vera")) or ""
     streams = OpenStreams(world.store.credentials)
     assert [word async for word in streams.while_valid(session, short(), "the end")] == ["all"]
+
+
+async def test_an_outage_of_the_database_ends_a_stream_without_signing_out(world: World, people: People):
+    async def source() -> AsyncGenerator[str]:
+        yield "before"
+        raise Unavailable("the database is unavailable")
+
+    stream = OpenStreams(world.store.credentials).while_valid(
+        people.api_token("ada", lifetime_s=60).token, source(), "out"
+    )
+    assert [word async for word in stream] == ["before"]
