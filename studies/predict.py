@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.studies.risk_model import RiskModel
 from murmur.tables.blocks import Block, open_blocks
 from murmur.tables.columns import Column, Source
 from murmur.tables.study import Mapping as TableMapping
@@ -22,7 +23,6 @@ from .bins import binned
 from .design import Array, encoded, parse
 from .plan import RISK_MODELS
 from .result import dictionary_text, read_result
-from .risk_model import RiskModel
 
 # N = rows
 
