@@ -58,12 +58,20 @@ class AliasView(View):
     by: str
 
 
+class BestVersion(VersionRef):
+    """The version with the best value of a metric."""
+
+    metric: str
+    value: float
+
+
 class ModelView(View):
-    """A model: the runs with its name, and the newest of them."""
+    """A model: the runs with its name, the newest of them, and the best version of all."""
 
     name: str
     runs: int
     newest: RunView
+    best: BestVersion | None = None
 
 
 class Retention(View):

@@ -21,7 +21,8 @@ from sqlalchemy import (
 )
 
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, place
+from murmur.protocol.registry import BestVersion
+from murmur.protocol.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, falls, place
 from murmur.protocol.views import LATE, OVER, Best, Missing, PrivacyView, RunView, SimulationView
 
 from .tables import assignment, attempt, result, round_, run, version
@@ -75,6 +76,17 @@ def every(c: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[
         if not found.after:
             return
         query = query.model_copy(update={"after": found.after})
+
+
+def best_of(c: Connection, newest: RunView) -> BestVersion | None:
+    """The best version of a run's model, by the metric of its newest run that has measured something."""
+    measured = select(result).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
+    metric = newest.metric
+    if not metric and (earlier := c.scalar(measured.order_by(run.c.created_at.desc()).limit(1))):
+        metric = views(c, [earlier])[0].metric
+    ranked = measured.order_by(result.c.best if falls(metric) else result.c.best.desc(), run.c.created_at)
+    row = c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR).limit(1)).first()  # without NaN
+    return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best) if row else None
 
 
 def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[RunView]:
@@ -136,9 +148,8 @@ def _cause(c: Connection, run_id: str) -> Missing | None:
     last = select(func.max(round_.c.n)).where(round_.c.run == run_id).scalar_subquery()
     lost = (assignment.c.state.in_(("failed", "dropped")), assignment.c.reason != LATE, assignment.c.reason != "")
     query = select(assignment.c.client, assignment.c.reason).where(assignment.c.run == run_id, *lost)
-    row = c.execute(
-        query.where(assignment.c.round == last).order_by(assignment.c.attempt, assignment.c.lost_at).limit(1)
-    ).first()
+    when = func.coalesce(assignment.c.lost_at, assignment.c.progress_at)  # of a drop, or of a reported failure
+    row = c.execute(query.where(assignment.c.round == last).order_by(assignment.c.attempt, when).limit(1)).first()
     return Missing(client=row.client, reason=row.reason) if row else None
 
 

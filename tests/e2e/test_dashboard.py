@@ -33,7 +33,7 @@ def test_invite_approve_start_watch_promote_download(tmp_path: Path):
         def press(name: str) -> None:
             page.get_by_role("button", name=name).click()
 
-        page.goto(api.add_user("admin", "admin"))
+        page.goto(api.add_user("second-admin", "admin"))
         press("Sign in as")
         page.get_by_role("link", name="Invite the first one").click()
         for name, policy in POLICIES.items():

@@ -18,7 +18,7 @@ from murmur.protocol.budgets import BudgetPage, OwnerBudget, RunBudget
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.registry import AliasView, LineageView, ModelView, Retention, VersionRef
+from murmur.protocol.registry import AliasView, BestVersion, LineageView, ModelView, Retention, VersionRef
 from murmur.protocol.roles import Account, Owner, least
 from murmur.protocol.run_lists import RunPage, RunQuery
 from murmur.protocol.sections import Cohort, Secure, Strategy, Train
@@ -222,7 +222,13 @@ class FakeConsole:
         names.sort(key=lambda name: name not in named)
         newest = {r.name: r for r in reversed(self.runs())}
         count = Counter(r.name for r in self.runs())
-        return [ModelView(name=n, runs=count[n], newest=newest[n]) for n in names[:most]], len(names)
+        return [
+            ModelView(name=n, runs=count[n], newest=newest[n], best=self.best_version(newest[n])) for n in names[:most]
+        ], len(names)
+
+    def best_version(self, newest: RunView) -> BestVersion | None:
+        best = newest.best.get(newest.metric)
+        return best and BestVersion(run=newest.id, n=best.version, metric=newest.metric, value=best.value)
 
     def prune_run(self, id: str, by: str, every: int = 0) -> tuple[int, int]:
         self.note("model files deleted", id, by=by, versions="3")

@@ -420,3 +420,55 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(
     moved.get_by_role("link", name="Version 16").wait_for()
     assert "rolled back" in page.get_by_role("table", name="Every move").inner_text()
     assert page.complaints == other.complaints == []
+
+
+@pytest.mark.slow
+def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address: str, console: FakeConsole) -> None:
+    page = window()
+    page.goto(address + RUN)
+    chart = page.locator(".uplot").first
+
+    def version_at(x: int) -> str:
+        chart.locator(".u-over").hover(position={"x": x, "y": 50})
+        return chart.locator(".u-value").first.inner_text()
+
+    version_at(200)
+    page.mouse.down()
+    version_at(350)
+    page.mouse.up()
+    left = version_at(2)
+    chart.press("Home")
+    before = chart.element_handle()
+    console.commit_round("heart-disease")
+    before.wait_for_element_state("hidden")
+    page.keyboard.press("ArrowRight")
+    assert chart.locator("output").inner_text().startswith("version 2:")
+    assert version_at(2) == left and int(left) > 3
+    assert not page.complaints
+
+
+@pytest.mark.slow
+def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, address: str) -> None:
+    page = window()
+    page.goto(f"{address}/runs/compare?id=heart-disease&id=heart-pilot")
+    page.locator(".uplot").first.press("End")
+    assert page.locator(".uplot output").first.inner_text().count("–") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [390, 1440])
+def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, address: str, width: int) -> None:
+    page = window(viewport={"width": width, "height": 2000})
+    uncovered = """form => {
+        const { left, right, bottom } = form.getBoundingClientRect();
+        return [left + 9, right - 9].every((x) => form.contains(document.elementFromPoint(x, bottom - 9)));
+    }"""
+    for path in ("/models/named/heart-disease", RUN, f"{RUN}/versions/3", "/settings", "/clients/va"):
+        page.goto(address + path)
+        for ask in page.locator(".ask").all():
+            ask.locator("summary").click()
+            assert ask.locator("form").evaluate(uncovered), (path, ask.inner_text())
+            ask.locator("summary").click()
+    page.goto(f"{address}/runs")
+    page.get_by_text("Columns", exact=True).click()
+    assert page.locator(".columns-of input").first.bounding_box()["width"] < 30

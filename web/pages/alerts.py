@@ -9,6 +9,7 @@ from datetime import datetime
 
 from murmur.protocol.views import LATE, ClientView, EventView, RunDetail, RunView
 
+from ..run import attention
 from ..text import labels, refusals
 from ..text.language import _
 from ..text.reasons import told
@@ -39,10 +40,12 @@ def alerts(
     clients: Iterable[ClientView],
     events: Sequence[EventView],
     notices: Sequence[str] = (),
+    *,
+    now: datetime | None = None,
 ) -> list[Alert]:
     """At most `MOST` alerts: current conditions first, then past events. events: newest last."""
     offline = {c.id: c for c in clients if c.state == "active" and not c.online}
-    found = [alert for detail in running for alert in _standing(detail, offline)]
+    found = [alert for detail in running for alert in _standing(detail, offline, now)]
     by_id = {r.id: r for r in runs}
     sentences = [told(text) for text in notices]
     found = [Alert(said=said[:1].upper() + said[1:], tone="warn") for said in sentences] + found
@@ -61,7 +64,7 @@ def _joined(found: Iterable[Alert]) -> list[Alert]:
     return list(rows.values())
 
 
-def _standing(detail: RunDetail, offline: dict[str, ClientView]) -> Iterable[Alert]:
+def _standing(detail: RunDetail, offline: dict[str, ClientView], now: datetime | None) -> Iterable[Alert]:
     """Current problems of a run."""
     run, current = detail.run, detail.current
     if run.paused_by == "":  # by the coordinator itself, for example because of a full disk
@@ -91,6 +94,9 @@ def _standing(detail: RunDetail, offline: dict[str, ClientView]) -> Iterable[Ale
             at=offline[name].seen_at,
             incident=(run.id, current.n),
         )
+    if now and not gone and (wait := attention.waiting(run, current, now)) and wait.since:
+        said = _("No contact with {client} in {round}", client=wait.who, round=here)
+        yield Alert(said=said, tone="warn", run=run, at=wait.since, incident=(run.id, current.n))
     lost = [a.client for a in current.assignments if a.lost and not a.late]
     if lost and len(lost) > LOST * len(current.assignments):
         said = _(
@@ -120,9 +126,10 @@ def _happened(events: Sequence[EventView], runs: dict[str, RunView]) -> Iterable
         told = last.model_copy(update={"data": last.data | {"client": names}}) if more else last
         incident = None if last.kind == "sink" else (last.run, None if last.run in failed else last.data.get("round"))
         tone = "warn" if last.kind == "client" or last.data.get("state") == "rejected" else "bad"
-        yield Alert(
-            said=labels.event(told, planned)[0], tone=tone, run=runs.get(last.run or ""), at=last.at, incident=incident
-        )
+        run, said = runs.get(last.run or ""), labels.event(told, planned)[0]
+        if run and run.state == "failed" and run.cause and last.kind == "run":
+            said = _("Run failed at {cause}", cause=labels.headline(run))
+        yield Alert(said=said, tone=tone, run=run, at=last.at, incident=incident)
 
 
 def _failures(events: Sequence[EventView]) -> Iterable[EventView]:

@@ -149,6 +149,13 @@ class Clients:
         return [c for c in self.clients if c.state == "pending"]
 
     @property
+    def listed_invitations(self) -> list[InvitationView]:
+        """All open invitations, and the newest of the others."""
+        return [
+            i for n, i in enumerate(self.invitations) if n < ENDED_SHOWN or (not i.used and i.expires_at > self.now)
+        ]
+
+    @property
     def tasks(self) -> list[str]:
         return sorted({task for c in self.clients if c.state == "active" for task in c.info.get("tasks", ())})
 
@@ -200,6 +207,7 @@ class Privacy:
 
     page: BudgetPage
     owners: list[OwnerBudget]
+    owners_page: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -229,7 +237,7 @@ def overview(console: Console, _: str) -> Overview:
         run_names={r.id: r.name for r in named},
         planned={r.id: r.rounds for r in named},
         log=events[-LOG_LINES:],
-        alerts=alerts(running, named, clients, events, console.notices()),
+        alerts=alerts(running, named, clients, events, console.notices(), now=console.now()),
     )
 
 
@@ -258,10 +266,10 @@ def clients(console: Console, address: str) -> Clients:
     return Clients(now=console.now(), clients=console.clients(), invitations=console.invitations(), asked=asked)
 
 
-def models(console: Console, run: str, page: int = 1) -> Models:
-    """Versions of a run, or of all if `run` is empty, with `PAGE_ROWS` per page."""
+def models(console: Console, run: str, page: int = 1, search: str = "") -> Models:
+    """Versions of a run, or of all if `run` is empty, with `PAGE_ROWS` per page. search: in names of models."""
     one = console.run(run, rounds=0).run if run else None
-    models, count = console.models(one.name if one else "", MODELS_SHOWN)
+    models, count = console.models(one.name if one else search, MODELS_SHOWN)
     return Models(
         now=console.now(),
         versions=console.versions(run or None, most=PAGE_ROWS, skip=(page - 1) * PAGE_ROWS),
@@ -273,9 +281,9 @@ def models(console: Console, run: str, page: int = 1) -> Models:
     )
 
 
-def privacy(console: Console, _: str, *, after: str = "", before: str = "") -> Privacy:
+def privacy(console: Console, _: str, *, after: str = "", before: str = "", page: int = 1) -> Privacy:
     query = RunQuery(dp=True, limit=BUDGETS_SHOWN, after=after, before=before)
-    return Privacy(page=console.budgets(query), owners=console.owners())
+    return Privacy(page=console.budgets(query), owners=console.owners(), owners_page=page)
 
 
 def audit(console: Console, _: str) -> Audit:

@@ -113,14 +113,15 @@ class Registry:
 
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
-        moves = self._console.alias_history(name)
+        moves, runs = self._console.alias_history(name), self._console.run_page(RunQuery(name=name))
         values: dict[str, Any] = {
             "name": name,
             "aliases": self._console.aliases(name),
             "moves": moves,
             "undo": _undo(moves),
             "most": MOST_MOVES,
-            "runs": self._console.run_page(RunQuery(name=name)),
+            "runs": runs,
+            "best": self._console.best_version(runs.runs[0]) if runs.runs else None,
         }
         return self._html(request, "model.html", **values)
 

@@ -117,7 +117,7 @@ BASIC = (
     "secure.on",
 )
 PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their defaults
-    "Quick test": {"rounds": "3", "cohort.min": "1", "secure.on": "false"},
+    "Quick test": {"rounds": "3", "train.steps": "5"},
     "Secure aggregation": {"rounds": "20", "cohort.min": "3"},
     "Many clients": {"rounds": "50", "cohort.size": "50", "cohort.min": "30", "cohort.over_select": "1.3"},
     "Client-level privacy": {

@@ -45,6 +45,7 @@ NO_STORE = {"cache-control": "no-store"}
 SIGNED_OUT = b"event: signed-out\ndata: -\n\n"  # the last message of a live page's stream
 MOST_ID = (1 << 63) - 1  # the range of SQL integers
 Cursor = Annotated[str, Query(max_length=400)]
+Search = Annotated[str, Query(max_length=64)]
 PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
 CLIENT_NAME: TypeAdapter[str] = TypeAdapter(Name)
 
@@ -286,14 +287,15 @@ class Pages:
             raise NotFound(_("There is no client {client}.", client=id))
         return self._html(request, "client.html", client=client)
 
-    def models(self, request: Request, run: str = "", page: PageNumber = 1) -> Response:
+    def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
         at = self._at()
-        board = boards.models(self.console, run, page)
+        board = boards.models(self.console, run, page, name.strip())
         runs = self.console.run_page(RunQuery()).runs
         if run:
             runs = (*self.console.some_runs([run]), *(r for r in runs if r.id != run))
         values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": boards.PAGE_ROWS}
-        if page > 1:  # older versions do not change
+        values["search"] = name
+        if page > 1 or name:  # only the first page of all models is live
             return self._html(request, "models.html", b=board, live="", at=at, **values)
         return self._live_page(request, "models", "models.html", board, at, **values)
 
@@ -351,9 +353,10 @@ class Pages:
         self.console.withdraw_invitation(name, request.state.account.name)
         return RedirectResponse("/clients#invitations", 303)
 
-    def privacy(self, request: Request, after: Cursor = "", before: Cursor = "") -> Response:
-        if after or before:  # only the newest runs are live
-            return self._html(request, "privacy.html", b=boards.privacy(self.console, "", after=after, before=before))
+    def privacy(self, request: Request, after: Cursor = "", before: Cursor = "", page: PageNumber = 1) -> Response:
+        if after or before or page > 1:  # only the first page is live
+            board = boards.privacy(self.console, "", after=after, before=before, page=page)
+            return self._html(request, "privacy.html", b=board)
         return self._live_now(request, "privacy", "privacy.html")
 
     # Live updates

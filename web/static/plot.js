@@ -3,6 +3,9 @@
 
 const inks = { a: "--accent", b: "--violet", c: "--warn", d: "--ok" };
 const drawn = new Map();
+// Live updates replace the charts. By the names of its lines: where a chart was zoomed to, and where the keyboard was.
+const zooms = new Map();
+let keyboard = null;
 
 function number(value) {
   if (value == null) return "–";
@@ -13,6 +16,7 @@ function number(value) {
 // The measured point of a line that is nearest to the cursor: the lines of several runs have points at different x.
 function nearest(chart, line, index) {
   const values = chart.data[line];
+  if (index > values.findLastIndex((y) => y != null)) return index; // this run had ended
   for (let away = 0; away < values.length; away++) {
     if (values[index - away] != null) return index - away;
     if (values[index + away] != null) return index + away;
@@ -24,11 +28,13 @@ function draw(box) {
   const told = JSON.parse(box.dataset.plot);
   const style = getComputedStyle(box);
   const colour = (name) => style.getPropertyValue(name).trim();
-  const axis = { stroke: colour("--ink-3"), font: "11px sans-serif", grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false } };
+  const axis = { size: 30, stroke: colour("--ink-3"), font: "11px sans-serif", grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false } };
   const tables = told.lines.map((line) => [line.points.map(([x]) => x), line.points.map(([, y]) => y)]);
   const whole = told.lines.every((line) => line.points.every(([x]) => Number.isInteger(x)));
   const spoken = document.createElement("output");
   spoken.className = "sr";
+  const key = told.lines.map((line) => line.name).join();
+  const live = box.closest("[data-part]");
   const options = {
     width: box.clientWidth,
     height: told.height + 30,
@@ -37,15 +43,22 @@ function draw(box) {
     cursor: { dataIdx: (chart, line, index) => (line ? nearest(chart, line, index) : index), y: false, sync: { key: "runs", setSeries: false } },
     legend: { live: true },
     series: [
-      { label: told.x, value: (_, x) => (x == null ? "–" : String(Number(x.toPrecision(6)))) },
-      ...told.lines.map((line) => ({ label: line.name, stroke: colour(inks[line.ink]), width: 2, spanGaps: true, points: { show: line.points.length < 3 }, value: (_, y) => number(y) })),
+      { label: told.x, value: (_, x) => (x == null ? "" : String(Number(x.toPrecision(6)))) },
+      ...told.lines.map((line) => ({ label: line.name, stroke: colour(inks[line.ink]), width: 2, spanGaps: true, points: { show: line.points.length < 3 }, value: (_, y, _line, index) => (index == null ? "" : number(y)) })),
     ],
     hooks: {
+      setScale: [
+        (chart, scale) => {
+          if (!live || scale !== "x") return;
+          const { min, max } = chart.scales.x;
+          zooms.set(key, min > chart.data[0][0] || max < chart.data[0].at(-1) ? { min, max } : null);
+        },
+      ],
       draw: [
         (chart) => {
           told.lines.forEach((line, i) => {
             const best = line.points.find(([x]) => x === line.best);
-            if (!best) return;
+            if (!best || best[0] < chart.scales.x.min || best[0] > chart.scales.x.max) return;
             const { ctx } = chart;
             ctx.save();
             ctx.strokeStyle = colour(inks[line.ink]);
@@ -61,17 +74,25 @@ function draw(box) {
   };
   box.classList.add("plotted");
   const data = tables.length > 1 ? uPlot.join(tables) : tables[0];
+  const zoom = zooms.get(key);
   const chart = new uPlot(options, data, box);
+  if (zoom) chart.setScale("x", zoom);
   chart.root.tabIndex = 0;
   chart.root.setAttribute("role", "group");
   chart.root.setAttribute("aria-label", told.label);
   chart.root.append(spoken);
   let at = data[0].length - 1;
+  if (live && keyboard?.key === key && document.activeElement === document.body) {
+    at = Math.min(at, keyboard.at);
+    chart.root.focus({ preventScroll: true });
+  }
+  chart.root.addEventListener("focus", () => (keyboard = { key, at }));
   chart.root.addEventListener("keydown", (event) => {
     const step = { ArrowLeft: -1, ArrowRight: 1, Home: -Infinity, End: Infinity }[event.key];
     if (!step) return;
     event.preventDefault();
     at = Math.min(Math.max(at + step, 0), data[0].length - 1);
+    keyboard = { key, at };
     chart.setCursor({ left: chart.valToPos(data[0][at], "x"), top: 10 });
     const values = told.lines.map((line, i) => `${line.name} ${number(data[i + 1][nearest(chart, i + 1, at)])}`);
     spoken.textContent = `${told.x} ${data[0][at]}: ${values.join(", ")}`;
@@ -98,6 +119,11 @@ function again() {
 }
 
 drawAll();
+for (const elsewhere of ["pointerdown", "focusin"]) {
+  addEventListener(elsewhere, ({ target }) => {
+    if (!target.closest?.(".uplot")) keyboard = null;
+  });
+}
 document.addEventListener("replaced", drawAll);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", again);
 let width = innerWidth;

@@ -20,6 +20,7 @@ from murmur.protocol.registry import LineageView
 from murmur.protocol.run_lists import PAGE
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
+from murmur.web.run.attention import failure
 from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
@@ -107,6 +108,10 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
         return out.print(
             plain(f"no first model: {why}" if why else "a site is creating the first model"), soft_wrap=True
         )
+    if cause := failure(run):
+        out.print(plain(cause), soft_wrap=True)
+    if best := run.best.get(run.metric):
+        out.print(f"best {plain(run.metric)}: {best.value:.4g} at {run.id}@{best.version}", soft_wrap=True)
     if run.simulation:
         out.print(f"simulated: {many(run.simulation.clients, 'virtual client')}, {run.simulation.backend}")
     if run.privacy:

@@ -51,7 +51,7 @@ def test_a_run_that_is_not_there_or_over_is_not_paused(app: FastAPI):
 def test_a_pause_by_the_coordinator_says_so(app: FastAPI):
     parts: Parts = app.state.parts
     parts.store.runs.pause("run", "the disk is full")
-    view = parts.service.runs()[0]
+    view = parts.store.runs.all()[0]
     assert (view.state, view.reason, view.paused_by, view.over) == ("paused", "the disk is full", "", False)
 
 

@@ -80,6 +80,16 @@ def test_every_client_is_asked_before_the_run_fails_with_the_first_cause(world: 
     assert (view.state, view.reason) == ("failed", NOT_CREATED) and view.cause and view.cause.client == "a"
 
 
+def test_a_site_with_another_model_is_the_first_cause_if_it_fails_first(world: World, agents: list[Agent]):
+    run = world.start(cohort={"min": 3, "attempts": 1}, **PLAIN)
+    world.tick()
+    for agent in reversed(agents):
+        assert agent.poll()
+        world.conversation.fail(agent.name, agent.assignment.id, Failure(fence=1, code="task_error", detail="shape"))
+        world.tick(1)
+    assert (cause := world.store.runs.view(run).cause) and cause.client == "d"
+
+
 def test_agents_that_do_not_offer_it_are_never_asked(world: World, agents: list[Agent]):
     current = world.store.runs.detail(start(world, [])).current
     assert current and (current.kind, current.reason) == ("create", NO_CREATOR)

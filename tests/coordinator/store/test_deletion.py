@@ -81,6 +81,19 @@ def test_rules_delete_files_of_their_age_and_a_models_own_rule_comes_first(world
         rules.set_rule(Retention(model="haert"), by="ada")
 
 
+def test_the_best_version_of_a_model_is_among_all_its_runs_that_are_not_deleted(world: World):
+    run = ran(world)
+    for accuracy in (0.95, 0.6, None):
+        world.now += 1
+        later = world.start(name="heart")
+        with world.store.db.write() as t:
+            add_metrics(t, later, {0: {"accuracy": (accuracy, 1.0)}} if accuracy else {})
+    assert str(service(world).models()[0][0].best) == "run1@0"
+    world.store.runs.stop("run1", by="ada")
+    world.store.deletion.delete("run1", by="ada")
+    assert str(service(world).models()[0][0].best) == f"{run}@7"
+
+
 def test_a_deleted_version_is_neither_downloaded_nor_promoted(world: World):
     run, console = ran(world), service(world)
     for n, why in ((4, "alias"), (22, "still needs")):

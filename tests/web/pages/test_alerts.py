@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from fastapi.testclient import TestClient
 
-from murmur.protocol.views import LATE, PrivacyView
+from murmur.protocol.views import LATE, Missing, PrivacyView
 from murmur.web.pages.alerts import MOST, Alert, alerts
 from murmur.web.run.participation import ROUNDS, ROWS, people
 
@@ -45,6 +45,18 @@ def test_nothing_is_said_while_all_is_well(viewer: TestClient, console: FakeCons
     console.log.clear()
     console.details = {"heart-pilot": console.details["heart-pilot"]}
     assert "Needs attention" not in viewer.get("/").text
+
+
+def test_silent_clients_are_named_before_they_count_as_offline() -> None:
+    console = quiet()
+    (alert,) = alerts([console.details[RUN]], [], console.clients(), [], now=console.now() + timedelta(seconds=45))
+    assert alert.said == "No contact with a, b, c in round 3"
+
+
+def test_the_alert_of_a_failed_run_begins_with_its_first_cause() -> None:
+    console = with_run(quiet(), state="failed", cause=Missing(client="b", reason="task_error: no such column"))
+    console.emit("run", RUN, state="failed", reason="0 clients left while collecting, 3 needed")
+    assert said(console) == ["Run failed at b: no such column"]
 
 
 def test_a_client_that_goes_offline_during_a_round_is_named() -> None:

@@ -203,3 +203,8 @@ def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: 
     admin.post("/runs/new", data=given | {"action": "start"})
     ((recipe, model, _),) = console.started
     assert model is None and recipe.train.model_fields_set == {"lr"}
+
+
+def test_no_preset_is_refused_by_the_default_policy_and_a_plain_run_gets_a_warning(admin: TestClient):
+    assert not any(preset.get("secure.on") == "false" for preset in recipe_form.PRESETS.values())
+    assert "require_secure = false" in admin.post("/runs/new", data=sent(secure__on="false")).text
