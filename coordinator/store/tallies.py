@@ -33,6 +33,7 @@ from .database import Database
 from .tables import assignment, round_, run, tally
 
 BATCH = 50  # runs in one transaction
+Query = Select[*tuple[Any, ...]]
 Sums = dict[str, dict[str, float]]  # by client and name
 
 
@@ -77,12 +78,12 @@ class Tallies:
                     t.execute(insert(tally).values(client=client, name=name, value=value))
         return True
 
-    def _all(self, sums: Select[Any]) -> Sums:
+    def _all(self, sums: Query) -> Sums:
         """These sums plus the stored ones, in one statement, because a run may be tallied between two."""
         stored = select(tally).where(tally.c.name.in_(sums.selected_columns.keys()))
         found: Sums = {}
         with self._db.read() as c:
-            for client, name, value in c.execute(union_all(stored, *_by_name(sums))):
+            for client, name, value in c.execute(union_all(*_by_name(sums), stored)):
                 if value:
                     found.setdefault(client, defaultdict(float))[name] += value
         return found
@@ -91,7 +92,7 @@ class Tallies:
 _OPEN = run.c.tallied == false()
 
 
-def _by_name(sums: Select[Any]) -> list[Select[Any]]:
+def _by_name(sums: Query) -> list[Query]:
     """A query with a column for each sum, as queries for rows of `tally`."""
     client, *columns = sums.cte().c
     return [select(client, literal(column.name), cast(column, Float).label("value")) for column in columns]
@@ -101,7 +102,7 @@ def _count(*fits: ColumnElement[bool]) -> ColumnElement[int]:
     return func.sum(case((and_(*fits), 1), else_=0))
 
 
-def _assignments(runs: ColumnElement[bool]) -> Select[Any]:
+def _assignments(runs: ColumnElement[bool]) -> Query:
     mine = (assignment.c.run.in_(select(run.c.id).where(runs)), assignment.c.round > 0)
     state, place = assignment.c.state, (assignment.c.run, assignment.c.round, assignment.c.attempt)
     done = _count(state.in_(("uploaded", "counted")))
@@ -113,7 +114,7 @@ def _assignments(runs: ColumnElement[bool]) -> Select[Any]:
     return query.group_by(assignment.c.client)
 
 
-def _privacy(runs: ColumnElement[bool]) -> Select[Any]:
+def _privacy(runs: ColumnElement[bool]) -> Query:
     trains = and_(round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train")
     accepted = select(assignment.c.run, assignment.c.client).distinct().join(tables.update).join(round_, trains)
     took = accepted.where(assignment.c.run.in_(select(run.c.id).where(runs))).subquery()

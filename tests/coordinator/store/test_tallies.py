@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from sqlalchemy import update
+from pathlib import Path
+
+from sqlalchemy import create_engine, text, update
 
 from murmur.coordinator.store import tables
+from murmur.coordinator.store.migrate import migrate
 from murmur.protocol.budgets import OwnerBudget
 from murmur.protocol.run_lists import RunQuery
 
@@ -39,3 +42,17 @@ def test_privacy_and_assignments_add_up_over_runs_also_deleted_ones(world: World
     page = service(world).budgets(RunQuery(dp=True, limit=2))
     rest = service(world).budgets(RunQuery(dp=True, after=page.after))
     assert [b.run for b in (*page.budgets, *rest.budgets)] == runs[2::-1]
+
+
+def test_the_migration_marks_earlier_runs_with_differential_privacy(tmp_path: Path):
+    engine = create_engine(f"sqlite:///{tmp_path / 'old.db'}")
+    migrate(engine, to="0014")
+    row = "INSERT INTO run (id, name, state, reason, recipe, created_at, created_by) "
+    row += "VALUES (:id, '', 'finished', '', :r, 0, '')"
+    recipes = {"oldest": "{}", "off": '{"dp": {"mode": "off"}}', "local": '{"dp": {"mode": "local"}}'}
+    with engine.begin() as c:
+        c.execute(text(row), [{"id": id, "r": recipe} for id, recipe in recipes.items()])
+    migrate(engine)
+    with engine.connect() as c:
+        assert c.scalars(text("SELECT id FROM run WHERE dp AND NOT tallied")).all() == ["local"]
+    engine.dispose()
