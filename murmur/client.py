@@ -233,7 +233,9 @@ class Client:
         return self._start(recipe, first)
 
     def _start(self, recipe: Recipe, sha256: str | None, code: str = "") -> str:
-        unset = set[str]() if "seed" in recipe.model_fields_set else {"seed"}
+        # The coordinator chooses these: a new seed for a repeated run, and a Flower app's own settings.
+        unset: dict[str, Any] = {"train": {"lr", "epochs", "batch_size"} - recipe.train.model_fields_set}
+        unset |= {} if "seed" in recipe.model_fields_set else {"seed": True}
         wanted = {"recipe": recipe.model_dump(mode="json", exclude=unset), "model": sha256}
         key, params = secrets.token_hex(16), {"code": code} if code else {}
         try:

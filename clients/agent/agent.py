@@ -25,6 +25,7 @@ from typing import Protocol
 from murmur.aggregation.algorithm.installed import digest, installed
 from murmur.protocol.algorithms import stated
 from murmur.protocol.errors import (
+    BadRequest,
     MurmurError,
     NotApproved,
     NotAuthenticated,
@@ -38,6 +39,7 @@ from murmur.protocol.folders import require_writable
 from murmur.protocol.messages import COMPARE, CREATE, AgentInfo, Assignment, Poll
 
 from .. import logs
+from ..flower.defaults import app_defaults
 from ..identity import load_identity
 from ..settings import Settings, TaskEntry, load_settings, with_tasks
 from ..site.page_server import SitePage
@@ -120,6 +122,7 @@ class Agent:
                 self.page.start()
                 log.info("site page", extra={"url": self.page.url, "link": "murmur client site prints it"})
             threading.Thread(target=self._watch_switch, name="switch", daemon=True).start()
+            self._info = self._info.model_copy(update={"defaults": app_defaults(self.settings.tasks, self._stopped)})
             while not self._stopped.is_set():
                 self._stopped.wait(self._ask())
         finally:
@@ -171,6 +174,9 @@ class Agent:
             log.error("the coordinator does not accept this client", extra={"why": error.detail})
             return REFUSED_S
         except MurmurError as error:
+            if isinstance(error, BadRequest) and self._info.defaults:  # an older coordinator
+                self._info = self._info.model_copy(update={"defaults": {}})
+                return SHORTEST_S
             log.error("the coordinator refused a poll", extra={"code": error.code, "why": error.detail})
             return REFUSED_S
         if self._waiting_for_approval:

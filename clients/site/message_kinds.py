@@ -27,7 +27,7 @@ KINDS = {
     "reveal": ("Unmasking", "shares that unmask the sum and nothing else"),
     "failure": ("Refusal or error", "that this site does not deliver, with the reason that share_errors allows"),
     "enrolment": ("Enrolment", "this client's name and public key"),
-    INFO: ("About this agent", "release, task names, GPUs and CPU cores"),
+    INFO: ("About this agent", "release, task names, settings of Flower apps, GPUs and CPU cores"),
     OTHER: ("Another message", "unknown to this release"),
     "poll": ("Polls for work", "requests for work, with the progress of current work"),
     "progress": ("Heartbeats", "phase and step of the training"),

@@ -17,8 +17,8 @@ from murmur.clients.logs import FieldFormatter
 from murmur.clients.settings import parse_settings, write_settings
 from murmur.clients.site.stop_switch import Switch
 from murmur.protocol.encoding import b64
-from murmur.protocol.errors import OperatorError, ProtocolMismatch
-from murmur.protocol.messages import AnswerKind
+from murmur.protocol.errors import BadRequest, OperatorError, ProtocolMismatch
+from murmur.protocol.messages import AnswerKind, TrainDefaults
 
 from ...waiting import wait_until
 from ..conftest import FakeTrainer
@@ -110,6 +110,22 @@ def test_a_model_that_comes_with_its_assignment_is_not_downloaded(running, coord
     running.start(coordinator)
     until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
     assert any("/blobs/" in request for request in coordinator.requests) is not whole
+
+
+def test_settings_of_apps_are_left_out_for_a_coordinator_that_rejects_them(running, coordinator, monkeypatch):
+    rejected, answer = [], coordinator._poll
+
+    def older(name, poll):
+        if poll.info.defaults:
+            rejected.append(name)
+            raise BadRequest("info.defaults: Extra inputs are not permitted")
+        return answer(name, poll)
+
+    monkeypatch.setattr(coordinator, "_poll", older)
+    monkeypatch.setattr(agent_module, "app_defaults", lambda *_: {"digits": TrainDefaults(lr=0.1)})
+    running.start(coordinator)
+    until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
+    assert sorted(rejected) == [*NAMES]
 
 
 def test_agents_come_through_a_bad_network(running, coordinator):
