@@ -1,7 +1,7 @@
 """How well a study's curves, trees and network predict, compared with xgboost on the pooled rows.
 
 pip install xgboost-cpu shap rdata
-python -m benchmarks.study_models --splits 20             heart disease at four hospitals
+python -m benchmarks.study_models --splits 10             heart disease at four hospitals
 python -m benchmarks.study_models --crashes nassCDS.rda   car crashes: data/nassCDS.rda of the R package DAAG
 
 All models learn from the same three quarters of the rows. It also opens the exported files with xgboost and shap.
@@ -118,7 +118,7 @@ def _site(study: Study, rows: Array, folder: Path) -> StudySite:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--crashes", type=Path, help="use this file instead of the heart data")
-    parser.add_argument("--splits", type=int, default=3, help="random splits into training and test rows")
+    parser.add_argument("--splits", type=int, default=1, help="random splits into training and test rows")
     arguments, areas = parser.parse_args(), defaultdict[str, list[float]](list)
     study, tables = crashes(arguments.crashes) if arguments.crashes else heart()
     print(f"{sum(map(len, tables))} rows at {len(tables)} sites; mean area under the ROC curve:")
