@@ -70,7 +70,7 @@ def _with_files(given: Mapping[str, str]) -> dict[str, str]:
         if found.get(meant):
             raise OperatorError(f"{meant} and {name} are both set: remove one of them")
         try:
-            found[meant] = Path(path).read_text(encoding="utf-8-sig").strip()
+            found[meant] = toml.decode(Path(path).read_bytes()).strip()
         except (OSError, ValueError) as error:
             raise OperatorError(f"{name}: cannot read {path}: {getattr(error, 'strerror', error)}") from None
     return found

@@ -63,7 +63,7 @@ Pull = Callable[[str, Path], None]  # writes the blob of this SHA-256 to a file
 
 
 class Say(Protocol):
-    """Log why a sink takes nothing, empty once it does again; or why it has rejected an event for good."""
+    """Log why a sink fails, empty once it works again; or why it has rejected an event for good."""
 
     def __call__(self, sink: str, why: str, /, *, rejected: bool = False) -> object: ...
 
@@ -222,7 +222,7 @@ class Follower:
             told.due = now + max(asked_s, min(LONGEST_S, LOOK_S * 2**told.failures))
             if told.failures % AGAIN == 1:
                 why = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
-                log.warning("a sink takes nothing; it is tried again", extra={"sink": told.name, "why": why})
+                log.warning("tracker failed, retrying", extra={"sink": told.name, "why": why})
                 with suppress(MurmurError):  # the database itself may be unavailable
                     self._say(told.name, why)
             return

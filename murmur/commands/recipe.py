@@ -132,8 +132,8 @@ def problems(path: Path, changes: dict[str, Any]) -> list[tuple[int | None, str,
 
     try:
         text = toml.decode(path.read_bytes())
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
         fail(f"cannot read {path}: {why}", USAGE)
     try:
         values = toml.parse(text)

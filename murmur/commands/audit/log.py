@@ -10,6 +10,7 @@ import typer
 
 from murmur.commands.coordinator.group import Data, Json, connected
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
+from murmur.protocol.toml import decode
 
 if TYPE_CHECKING:
     from murmur.protocol.audit import AuditView
@@ -71,7 +72,7 @@ def verify_log(
 
 def _text(path: Path) -> str:
     try:
-        return path.read_text("utf-8", "replace")
+        return decode(path.read_bytes(), "replace")
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}", USAGE)
 

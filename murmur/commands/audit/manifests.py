@@ -13,6 +13,7 @@ from murmur import completion
 from murmur.commands.coordinator.group import Data, Json, connected
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json, print_table, shell_command
 from murmur.protocol.files import whole_file
+from murmur.protocol.toml import decode
 
 if TYPE_CHECKING:
     from murmur.privacy.verification import AuditFinding, Chain, Report
@@ -152,7 +153,7 @@ def read_manifests(paths: Iterable[Path]) -> dict[str, str]:
             fail(f"there are no manifests (.json, .jsonl) in {path}", USAGE)
         for file in files:
             try:
-                lines = file.read_bytes().decode("utf-8", "replace").split("\n")
+                lines = decode(file.read_bytes(), "replace").split("\n")
             except OSError as error:
                 fail(f"cannot read {file}: {error.strerror}", USAGE)
             texts = [(i, line) for i, line in enumerate(lines, 1) if line] or [(1, "")]
@@ -173,7 +174,7 @@ def trusted_keys(path: Path) -> dict[str, str]:
         known = {name: b64(key) for name, key in PeerJournal(settings.workdir).peers.items()}
         return known | settings.policy.trusted | {settings.name: load_identity(settings.key_file).public_b64}
     try:
-        values: Any = json.loads(path.read_text())
+        values: Any = json.loads(path.read_bytes())
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}", USAGE)
     except ValueError:

@@ -82,7 +82,7 @@ def read_claim(given: str) -> tuple[float, float | None]:
     except ValueError:
         pass
     try:
-        values = json.loads(Path(given).read_text())
+        values = json.loads(Path(given).read_bytes())
         return _epsilon(float(values["epsilon"]), given), float(values["delta"])
     except (OSError, ValueError, TypeError, KeyError):
         raise OperatorError(

@@ -629,7 +629,7 @@ def test_events_for_a_failing_sink_are_retried_less_and_less_often(
     for now in (0.0, 1.0, 2.0, 3.0, 4.0, 6.0):  # tried at 0, 2 (= 2 s later) and 6 (= 4 s later)
         follower.look(now)
     assert sink.heard == [1, 2, 3] * 3 and other.heard == [1, 2, 3, 4, 5, 6, 7]
-    assert [r.message for r in caplog.records] == ["a sink takes nothing; it is tried again"]
+    assert [r.message for r in caplog.records] == ["tracker failed, retrying"]
     sink.whole, sink.heard = True, []
     follower.look(100.0)
     follower.look(101.0)

@@ -66,7 +66,7 @@ def test_all_errors_in_a_recipe_are_reported_with_their_lines(tmp_path: Path):
     assert "Invalid TOML" in murmur("recipe", "check", path).err
     path.write_bytes(b"name = '\xff'")
     done = murmur("recipe", "check", path)
-    assert done.code == 2 and "it is not UTF-8" in done.err
+    assert done.code == 2 and "save the file as UTF-8" in done.err
 
 
 def test_a_recipe_for_tune_is_checked_without_what_only_tune_reads(tmp_path: Path):

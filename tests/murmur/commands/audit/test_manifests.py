@@ -14,6 +14,7 @@ import pytest
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings, write_settings
+from murmur.commands.audit.manifests import read_manifests, trusted_keys
 from murmur.protocol.encoding import b64, fingerprint
 
 from ....privacy.conftest import public_of
@@ -152,3 +153,11 @@ def test_checking_neither_imports_torch_nor_connects(folder: Path):
 def test_hashes_of_files_are_those_of_their_bytes(tmp_path: Path):
     (tmp_path / "a.safetensors").write_bytes(b"abc")
     assert auditing.model_hashes(tmp_path) == {"a.safetensors": hashlib.sha256(b"abc").hexdigest()}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_manifests_and_keys_are_read_as_windows_saves_them(tmp_path: Path, encoding: str):
+    file = tmp_path / "saved.json"
+    file.write_bytes('{"a":"4f0c"}\r\n'.encode(encoding))
+    assert read_manifests([file]) == {str(file): '{"a":"4f0c"}'}
+    assert trusted_keys(file) == {"a": "4f0c"}
