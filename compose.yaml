@@ -30,7 +30,11 @@ x-hospital: &hospital
   shm_size: 512m
   depends_on: [coordinator]
   entrypoint: [sh, -c]
-  command: ['until test -s "$$MURMUR_CLIENT_JOIN_FILE"; do sleep 1; done; exec murmur client join']
+  command:
+    - |
+      until test -s "$$MURMUR_CLIENT_JOIN_FILE"; do sleep 1; done
+      export OMP_NUM_THREADS=1  # four hospitals share this machine
+      exec murmur client join
   healthcheck:
     test: [CMD, murmur, client, health]
     interval: 30s

@@ -25,7 +25,7 @@ from .data_folder import LOCK, alone
 from .settings import Settings
 from .store import Store
 from .store.copying import copy_from_file, copy_to_file
-from .store.engine import open_engine
+from .store.engine import open_engine, wait_for_server
 from .store.migrate import current
 
 TRIES = 5
@@ -102,6 +102,7 @@ def _fill(url: str, file: Path) -> None:
     """Move a backup's rows to the database of the settings, which must be empty."""
     engine = open_engine(url)
     try:
+        wait_for_server(engine)
         if current(engine):
             raise OperatorError("the database in MURMUR_DATABASE is not empty: create a new one")
         copy_from_file(file, engine)

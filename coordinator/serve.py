@@ -18,6 +18,7 @@ from types import FrameType
 import uvicorn
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.folders import require_shared_memory
 from murmur.protocol.host_names import valid
 from murmur.protocol.joining import SYSTEM
 
@@ -54,6 +55,7 @@ def serve(settings: Settings, *, started: Callable[[Address], None]) -> None:
     Raises OperatorError if the port is in use or the settings are unsafe.
     """
     settings = settings.checked()
+    require_shared_memory("which the aggregation worker needs")
     with alone(settings.data):
         _serve(settings, started)
 

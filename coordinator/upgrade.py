@@ -14,6 +14,7 @@ from .backup import DATABASE, SMALL
 from .settings import Settings
 from .store.copying import copy_to_file
 from .store.database import Database
+from .store.engine import wait_for_server
 from .store.migrate import current, revisions
 
 log = logging.getLogger(__name__)
@@ -30,6 +31,7 @@ def back_up_before_migration(settings: Settings) -> Path | None:
         return None
     newest, known = revisions()
     with closing(Database(settings.database_url, clock=time.time)) as database:
+        wait_for_server(database.engine)
         found = current(database.engine)
         if found == newest or found not in known:
             return None

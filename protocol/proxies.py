@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
@@ -18,6 +19,9 @@ def proxy_options(url: str) -> dict[str, Any]:
 
 def tls_hint(error: object) -> str:
     """What to do about a certificate that could not be verified, to be added to the error; empty for others."""
+    if "certificate is not yet valid" in str(error) or "certificate has expired" in str(error):
+        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+        return f"; this machine's clock shows {now}. If that is wrong, set it with `sudo timedatectl set-ntp true`"
     return "; a proxy that inspects TLS must exempt this address" if "CERTIFICATE_VERIFY" in str(error) else ""
 
 

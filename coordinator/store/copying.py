@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from sqlalchemy import JSON, Connection, Engine, MetaData, Table, create_engine, func, insert, select, text
+from sqlalchemy.pool import NullPool
 
 from .migrate import current, migrate
 
@@ -19,11 +20,10 @@ def copy_to_file(engine: Engine, to: Path) -> None:
         with closing(sqlite3.connect(engine.url.database or "", timeout=30)) as connection:
             connection.execute("VACUUM INTO ?", (str(to),))
         return
-    target = create_engine(f"sqlite:///{to}")
+    target = create_engine(f"sqlite:///{to}", poolclass=NullPool)
     migrate(target, to=current(engine))
     with engine.execution_options(isolation_level="REPEATABLE READ").connect() as source, target.begin() as file:
         _copy_rows(source, file)
-    target.dispose()
 
 
 def copy_from_file(source: Path, engine: Engine) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Connection, Engine, ExceptionContext, create_engine, event
 from sqlalchemy.engine import URL, make_url
+from sqlalchemy.exc import OperationalError
 
 from murmur.protocol.errors import OperatorError
 
 BUSY_S = 5  # timeout for the write lock of another process, such as a backup
 SQLITE = (3, 37)
+START_S = 30  # for a server that starts at the same time as this process
 POOL_S = 10  # timeout for a free connection
 # libpq's settings, unless the URL has others: the system's defaults would take hours to detect a lost server.
 TIMEOUTS = {
@@ -37,6 +40,21 @@ def open_engine(url: str) -> Engine:
     if why := old_sqlite():
         raise OperatorError(why)
     return _sqlite(parsed)
+
+
+def wait_for_server(engine: Engine) -> None:
+    """Return when PostgreSQL accepts a connection; raises OperatorError with its reason if it does not in time."""
+    deadline = time.monotonic() + START_S
+    while engine.dialect.name == "postgresql":
+        try:
+            return engine.connect().close()
+        except OperationalError as error:
+            reason = str(error.orig).splitlines()[0]
+            if "authentication failed" in reason or time.monotonic() >= deadline:
+                raise OperatorError(
+                    f"cannot connect to the database: {reason}. Start it, or correct MURMUR_DATABASE and its password"
+                ) from None
+            time.sleep(1)
 
 
 def old_sqlite() -> str:

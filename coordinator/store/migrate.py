@@ -51,10 +51,10 @@ def migrate(engine: Engine, to: str = "head") -> None:
         found = MigrationContext.configure(connection).get_current_revision()
         if found == newest:
             return
-        if found is not None and found not in known:
+        if newer := {found, to} - {None, "", "head", *known}:  # `to` is another database's schema when rows are copied
             raise OperatorError(
-                f"the database has schema {found!r} of a newer release: install that release (for containers, its "
-                "image) again, or restore a backup with `murmur coordinator restore`"
+                f"the database has schema {newer.pop()!r} of a newer release: install that release (for containers, "
+                "its image) again, or restore a backup with `murmur coordinator restore`"
             )
         config.attributes["connection"] = connection
         command.upgrade(config, to)
