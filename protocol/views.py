@@ -290,12 +290,16 @@ class RunEstimate(View):
 
 
 class SiteReport(View):
-    """What a client reported in a plain round: its weight, and the means of its metrics if its policy shows them."""
+    """What a client reported in a plain round: its weight, and the means of its metrics unless its policy hides them.
+
+    compare: it allows pages to show them. Agents of release 0.1 have no such policy: they neither allow nor hide.
+    """
 
     client: str
     version: int
     weight: float
     metrics: dict[str, float] = {}
+    compare: bool = False
 
 
 class RunDetail(View):

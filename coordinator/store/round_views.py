@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import Connection, RowMapping, and_, func, select
 
-from murmur.protocol.messages import COMPARE
+from murmur.protocol.messages import COMPARE, ROUNDS
 from murmur.protocol.views import AssignmentView, MetricPoint, Phase, RoundView, SiteReport
 
 from . import worlds
@@ -64,27 +64,24 @@ def metrics_between(c: Connection, run_id: str, first: int, last: int) -> tuple[
 
 
 def site_reports(c: Connection, run_id: str) -> tuple[SiteReport, ...]:
-    """What the clients of the newest committed round said of themselves; it measured the version before it.
-
-    A client has metrics only while its policy allows showing them.
-    """
+    """What the clients of the newest committed round said of themselves; it measured the version before it."""
     committed = (attempt.c.run == run_id, attempt.c.state == "committed")
     newest = c.scalar(select(attempt.c.round).where(*committed).order_by(attempt.c.round.desc()).limit(1)) or 0
     query = select(assignment.c.client, arrived.c.weight, arrived.c.metrics, client.c.info)
     query = query.select_from(assignment).join(client)
     query = query.join(arrived, arrived.c.assignment == assignment.c.id).order_by(assignment.c.client)
     query = query.where(assignment.c.run == run_id, assignment.c.round == newest)
-    return tuple(
-        SiteReport(
-            client=row.client,
-            version=newest - 1,
-            weight=row.weight,
-            metrics={n: m["sum"] / m["count"] for n, m in (row.metrics or {}).items() if m["count"]}
-            if COMPARE in row.info.get("knows", ())
-            else {},
+    found: list[SiteReport] = []
+    for row in c.execute(query.where(assignment.c.state == "counted", arrived.c.weight.is_not(None))):
+        knows = row.info.get("knows", ())
+        hidden = ROUNDS in knows and COMPARE not in knows  # the policy came in the same release as ROUNDS
+        means = {n: m["sum"] / m["count"] for n, m in (row.metrics or {}).items() if m["count"] and not hidden}
+        found.append(
+            SiteReport(
+                client=row.client, version=newest - 1, weight=row.weight, metrics=means, compare=COMPARE in knows
+            )
         )
-        for row in c.execute(query.where(assignment.c.state == "counted", arrived.c.weight.is_not(None)))
-    )
+    return tuple(found)
 
 
 def pieces(first: int, last: int, size: int) -> Iterator[tuple[int, int]]:

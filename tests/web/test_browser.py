@@ -472,3 +472,4 @@ def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, a
     page.goto(f"{address}/runs")
     page.get_by_text("Columns", exact=True).click()
     assert page.locator(".columns-of input").first.bounding_box()["width"] < 30
+    assert page.locator(".columns-of input:checked").count() == 3  # those that the table has

@@ -1,7 +1,7 @@
 """How well a version works for each client, from their own reports, and which client has the largest weight.
 
 Only for plain runs: with secure aggregation, data of individual clients is unknown.
-Reports have metrics only if the policy of their site allows it.
+A client is shown only if its policy allows it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Fairness:
 
 def fairness(detail: RunDetail) -> Fairness | None:
     """None if there is no data on individual clients, or only one client."""
-    shown = [r for r in detail.reports if r.metrics]
+    shown = [r for r in detail.reports if r.compare and r.metrics]
     known = [n for n in ("accuracy", *detail.run.recipe.metrics) if all(n in r.metrics for r in shown)]
     if not known:
         return None

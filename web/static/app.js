@@ -128,3 +128,8 @@ for (const select of document.querySelectorAll("select[data-submit]")) {
   select.form.querySelector("button").hidden = true;
   select.addEventListener("change", () => select.form.submit());
 }
+
+// A choice of columns starts from the default ones, which otherwise follow the runs that are listed.
+document.querySelector(".columns-of summary")?.addEventListener("click", () => {
+  for (const box of document.querySelectorAll(".columns-of [data-default]")) box.checked = true;
+}, { once: true });

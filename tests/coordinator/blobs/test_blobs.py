@@ -317,3 +317,9 @@ def test_s3_without_its_library_says_what_to_install(tmp_path: Path, monkeypatch
     monkeypatch.setitem(sys.modules, "obstore", None)
     with pytest.raises(OperatorError, match="pip install obstore"):
         open_blobs("s3://bucket", tmp_path)
+
+
+def test_an_upload_is_hashed_without_ending_it(blobs: Blobs):
+    assert blobs.part_sha256("first") == ""
+    blobs.append("first", 0, b"abc", limit_bytes=3)
+    assert blobs.part_sha256("first").startswith("ba7816bf") and blobs.part_size("first") == 3

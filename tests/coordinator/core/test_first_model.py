@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,8 @@ from murmur.clients.settings import Policy
 from murmur.clients.site.policy import check_assignment
 from murmur.clients.site.record import terms_of
 from murmur.coordinator.core.conductor import NO_CREATOR, NOT_CREATED
+from murmur.coordinator.sinks.files import CsvSink
+from murmur.coordinator.sinks.following import tell
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, TooLarge
 from murmur.protocol.messages import CREATE, Complete, Failure, Kind, UploadOffer
 from murmur.protocol.recipe import parse_recipe
@@ -128,3 +131,11 @@ def test_the_hash_of_a_stored_version_does_not_replace_its_upload(world: World, 
     a.send(zeros)
     world.tick()
     assert world.store.runs.view(run).has_model
+
+
+def test_trackers_get_past_a_run_without_a_model_and_a_deleted_one(world: World, tmp_path: Path):
+    run, console, sink = start(world, []), service(world), CsvSink(tmp_path / "metrics.csv")
+    console.stop_run(run, "ada")
+    assert tell(sink, console, lambda *_: None, console.events(0)) == []
+    console.delete_run(run, "ada")
+    assert len(tell(sink, console, lambda *_: None, console.events(0))) == 2  # its start and its end

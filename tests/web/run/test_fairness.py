@@ -18,7 +18,7 @@ def detail(*reports: tuple[str, float, dict[str, float]]) -> RunDetail:
         {"id": "r", "name": "r", "state": "running", "recipe": recipe, "round": 3, "rounds": 9, "version": 3}
         | {"created_at": AT, "finished_at": None}
     )
-    found = [SiteReport(client=c, version=2, weight=w, metrics=m) for c, w, m in reports]
+    found = [SiteReport(compare=True, client=c, version=2, weight=w, metrics=m) for c, w, m in reports]
     return RunDetail(run=run, current=None, reports=tuple(found))
 
 
