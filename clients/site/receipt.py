@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, parse_json, unb64
 from murmur.protocol.errors import BadRequest, OperatorError
+from murmur.protocol.toml import decode
 
 from ..identity import Identity
 from ..settings import Settings
@@ -61,7 +62,7 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
     The caller must check whose key it is.
     """
     try:
-        found = parse_json(data, limit_bytes=LIMIT_BYTES)
+        found = parse_json(decode(data, "replace").encode(), limit_bytes=LIMIT_BYTES)
         body = {name: value for name, value in found.items() if name != "signature"}
         public_key, signature = unb64(found["public_key"]), unb64(found["signature"])
         known = found["format"] == FORMAT

@@ -225,6 +225,7 @@ def receipt(party):
 
 def test_a_receipt_says_what_left_and_its_signature_holds(receipt, identities):
     found = verify_receipt(receipt())
+    assert verify_receipt(receipt().decode().encode("utf-16"))["sent"] == found["sent"]  # as PowerShell saves it
     assert found["client"] == "alpha" and found["fingerprint"] == identities["alpha"].fingerprint
     assert [m["kind"] for m in found["sent"]] == ["advert", "shares", "failure"]
     assert found["asked"][0]["about"]["run"] == "r" and [c["kind"] for c in found["counted"]] == ["download"]
