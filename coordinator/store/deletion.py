@@ -65,7 +65,8 @@ class Deletion:
     def apply_rules(self) -> None:
         """Give up the files that the retention rules don't keep."""
         for rule in self.rules():
-            due = _due(rule, self._db.clock())
+            unchanged = select(retention).filter_by(model=rule.model or "", every=rule.every, days=rule.days).exists()
+            due = [unchanged, *_due(rule, self._db.clock())]
             with self._db.read() as c:
                 runs = c.scalars(select(version.c.run).distinct().where(*_UNNAMED, *due)).all()
             for at in range(0, len(runs), BATCH):

@@ -60,7 +60,7 @@ class Tallies:
         ]
 
     def add_ended(self) -> bool:
-        """Add some ended runs whose epsilon is final; returns whether there were any."""
+        """Add some ended runs whose epsilon is final; returns whether it added any."""
         final = or_(run.c.epsilon.is_(None), run.c.epsilon["accountant"].as_string() == "pld")
         with self._db.read() as c:
             ids = c.scalars(select(run.c.id).where(_OPEN, run.c.state != "running", final).limit(BATCH)).all()
@@ -70,7 +70,7 @@ class Tallies:
             rows = c.execute(union_all(*_by_name(_assignments(which)), *_by_name(_privacy(which)))).all()
         with self._db.write() as t:
             if t.scalar(select(run.c.id).where(which, run.c.tallied).limit(1)):  # another process was faster
-                return True
+                return False
             t.execute(update(run).where(which).values(tallied=True))
             for client, name, value in (row for row in rows if row.value):
                 more = update(tally).where(tally.c.client == client, tally.c.name == name)

@@ -186,10 +186,10 @@ def delete(
     """Delete the file of a version. Its metrics and lineage stay."""
     from murmur.commands.run.report import find_version
 
-    if "@" not in version:
-        fail("name one version, as in heart@17; `murmur run delete` deletes a whole run", USAGE)
     with exit_on_error(), connected(data) as c:
         found = find_version(c, version)
+        if "@" not in version:
+            fail(f"name one version, as in {found.run}@{found.n}; `murmur run delete` deletes a whole run", USAGE)
         c.delete_version(found.run, found.n)
     out.print(f"the file of {found.run}@{found.n} is deleted")
 

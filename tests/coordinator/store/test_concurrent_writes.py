@@ -23,9 +23,11 @@ from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
+from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import Made
 from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.registry import Retention
 from murmur.protocol.views import PrivacyView
 
 from ..harness import World
@@ -58,6 +60,10 @@ def prepare(store: Store) -> None:
     store.runs.pause("paused", "paused by ada", by="ada")
     store.runs.start("ended", PLAIN, sha256="0" * 64, size=1, by="ada")
     store.runs.stop("ended", by="ada")
+    with store.db.write() as t:
+        for n in range(1, 5):
+            add_version(t, {"run": "ended", "n": n, "sha256": "7" * 64, "bytes": 1, "contributors": []})
+    store.deletion.set_rule(Retention(days=0), by="ada")
     store.rounds.choose(READY, {"a": 0}, State.COLLECTING, 0)
     store.rounds.move(READY, State.COLLECTING, State.AGGREGATING)
     store.rounds.choose(WORKING, {"a": 0, "b": 0}, State.COLLECTING, 0)
@@ -115,6 +121,11 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "clients.issue_token": lambda s: s.clients.issue_token("a", "bearer", lifetime_s=DAY_S),
     "deletion.prune": lambda s: s.deletion.prune("ended", every=0, by="ada"),
     "deletion.delete": lambda s: s.deletion.delete("ended", by="ada"),
+    "deletion.delete_version": lambda s: s.deletion.delete_version("ended", 0, by="ada"),
+    "deletion.set_rule": lambda s: s.deletion.set_rule(Retention(every=1), by="ada"),
+    "deletion.remove_rule": lambda s: s.deletion.remove_rule(None, by="ada"),
+    "deletion.apply_rules": lambda s: s.deletion.apply_rules(),
+    "tallies.add_ended": lambda s: s.tallies.add_ended(),
     "events.sink": lambda s: s.events.sink("0-csv", "away"),
     "ledger.report": lambda s: s.ledger.report("ready", EPSILON),
     "registry.promote": lambda s: s.registry.promote("open", 0, "production", by="ada"),
@@ -137,6 +148,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "signs.note": progress,
     "studies.publish": lambda s: s.studies.publish("heart", "5" * 64, {}, by="ada"),
     "studies.publish another": lambda s: s.studies.publish("heart", "6" * 64, {}, by="bob"),
+    "studies.release": lambda s: s.studies.release("heart", ["a", "b", "c"], by="ada"),
     "simulations.start": lambda s: s.simulations.start("other", PLAIN, {}, SIMULATED, by="ada"),
     "simulations.resume": lambda s: s.simulations.resume("simulated", by="ada"),
     "simulations.commit": lambda s: s.simulations.commit(Key("simulated", 1, 1), 1, SIMULATED, {}, {}, facts={}),

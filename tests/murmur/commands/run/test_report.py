@@ -71,7 +71,7 @@ class Scripted(Client):
     def aliases(self, model: str | None = None) -> list[AliasView]:
         return []
 
-    def versions(self, run: str | None = None) -> list[VersionView]:
+    def versions(self, run: str | None = None, **_: object) -> list[VersionView]:
         self.listed.append(run)
         return [v for v in self.known if run in (None, v.run)]
 
@@ -158,13 +158,13 @@ def test_a_whole_cohort_has_no_table_of_the_missing(capsys: pytest.CaptureFixtur
 
 
 def test_a_version_is_found_by_run_number_and_hash_with_who_is_in_it():
-    coordinator = Scripted(versions=(version(1), version(0), version(7, "other")))
+    coordinator = Scripted(versions=(version(1), version(0), version(7, "other", sha256="7abc" * 16)))
     assert runs.find_version(coordinator, "r@0").n == 0
     assert runs.find_version(coordinator, "r").n == 1
     assert coordinator.listed == ["r", "r"]  # lists one run, to get its names
-    assert runs.find_version(coordinator, "7other00").run == "other"
+    assert runs.find_version(coordinator, "7abc7abc").run == "other"
     assert coordinator.listed[-1] == "other"
-    for unknown in ("r@9", "nobody", "nobody@1", "7other", "r@production"):
+    for unknown in ("r@9", "nobody", "nobody@1", "7abc7a", "r@production"):
         with pytest.raises(NotFound):
             runs.find_version(coordinator, unknown)
 
