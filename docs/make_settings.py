@@ -58,7 +58,9 @@ options = {data = "/data/patients.csv"}
 VARIABLES_HEAD = """# Environment variables
 
 Every setting of a coordinator or an agent can be an environment variable. For mounted secrets, set `MURMUR_X_FILE` to
-the path of a file with the value of `MURMUR_X`. Lists and tables are JSON. [Install](install.md) has examples.
+the path of a file with the value of `MURMUR_X`. This also works for the keys of S3, such as
+`AWS_SECRET_ACCESS_KEY_FILE`. Lists and tables are JSON. Set a task's option whose name ends in `file` as part of its
+table, `…__OPTIONS`. [Install](install.md) has examples.
 
 ## Coordinator
 

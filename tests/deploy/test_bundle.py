@@ -1,4 +1,4 @@
-"""`murmur bundle` and its install.sh. Real images are in test_images.py."""
+"""`murmur bundle` and its install.sh."""
 
 import shutil
 import subprocess

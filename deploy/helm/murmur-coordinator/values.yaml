@@ -20,6 +20,7 @@ blobs:
   secret: ""  # a secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, if needed, AWS_REGION and AWS_ENDPOINT_URL
 
 # A secret of type kubernetes.io/tls with a certificate that agents' machines trust. Empty: the coordinator's own CA.
+# If it is from a private CA, commands in the pod need the setting SSL_CERT_FILE: /tls/ca.crt
 tls:
   secret: ""
 

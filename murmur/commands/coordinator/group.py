@@ -142,7 +142,8 @@ def invite(
         if compose:
             to_send.write(view)
     if compose and not json_:
-        out.print(f"Send the folder {plain(folder)} to {name}. There, `docker compose up -d` starts the agent.")
+        out.print(f"Send the folder {plain(folder.absolute())} to {name}.", soft_wrap=True)
+        out.print("There, they name their data in .env, and run `docker compose up -d`.")
         err.print(f"[dim]It has an invitation, which works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
     elif json_:
         print_json(view.model_dump(mode="json"))
