@@ -61,7 +61,7 @@ def test_a_killed_simulation_resumes_by_its_id_or_as_the_last_of_its_command(
     assert killed.state == "running" and 3 <= killed.round < 60  # a killed process can't update the state
     assert ended_after(killed.round + 3, signal.SIGTERM, data, *given, "--resume", killed.id) == 128 + signal.SIGTERM
     (held,) = runs(data)
-    assert held.state == "paused" and f"murmur simulate --resume {killed.id} goes on" in held.reason
+    assert held.state == "paused" and f"continue with murmur simulate --resume {killed.id}" in held.reason
     again = json.loads(murmur("simulate", PLANTED, *given, "--data", data, "--resume", "last", "--json").out)
     assert again["run"] == killed.id and again["versions"] == whole["versions"]
     assert again.get("world") == whole.get("world")
