@@ -124,7 +124,7 @@ class Demo:
 
         def online() -> bool | None:
             self._check(children)
-            return all(v.online for v in client.clients()) or None
+            return all(v.online and (v.info.get("studies") or not with_study) for v in client.clients()) or None
 
         until(online, "the hospitals did not come online")
 
