@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import threading
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup, escape
 from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
@@ -64,9 +65,19 @@ def static_app() -> Static:
     return Static(directory=STATIC)
 
 
+class _Templates(Environment):
+    """Compiles a template once. Jinja would in every thread that asks meanwhile, as after a restart."""
+
+    _loading = threading.RLock()
+
+    def get_template(self, *args: Any, **kwargs: Any) -> Template:
+        with self._loading:
+            return super().get_template(*args, **kwargs)
+
+
 def environment() -> Environment:
     """Jinja's environment with automatic escaping, and errors for undefined names."""
-    env = Environment(
+    env = _Templates(
         loader=FileSystemLoader(HERE / "templates"),
         autoescape=True,
         undefined=StrictUndefined,
