@@ -45,7 +45,7 @@ def test_every_test_that_the_threats_name_is_there():
 
 
 def test_every_file_that_the_architecture_names_is_there():
-    text = (ROOT / "docs" / "architecture.md").read_text()
+    text = "".join((ROOT / "docs" / page).read_text() for page in ("architecture.md", "internals.md"))
     named = re.findall(r"`((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)`", text)
     folders = (ROOT, ROOT / "simulation" / "backends" / "batched")
     assert named and not [name for name in named if not any((folder / name).exists() for folder in folders)]
