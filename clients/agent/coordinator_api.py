@@ -14,14 +14,11 @@ from murmur.protocol.algorithms import ALGORITHMS_HEADER
 from murmur.protocol.errors import PeerError, TooLarge, Unavailable, WrongOffset
 from murmur.protocol.messages import (
     CLONED_HEADER,
+    FEATURES,
     INLINE_BYTES,
     INLINE_HEADER,
     KNOWS_HEADER,
-    MODEL,
     POLL_HEADER,
-    ROUNDS,
-    TOTAL_WEIGHT,
-    WIDE_RING,
     Accepted,
     AnswerKind,
     AskStudy,
@@ -100,9 +97,8 @@ class Link(Channel):
             headers = {"Prefer": f"wait={wait_s}"}  # RFC 7240; other servers ignore it
             headers |= {
                 POLL_HEADER: f"{self._instance}.{self._polls}",
-                KNOWS_HEADER: f"{MODEL},{ROUNDS},{TOTAL_WEIGHT},{WIDE_RING}",
+                KNOWS_HEADER: ",".join((FEATURES, *self.allows)),
             }
-            headers[KNOWS_HEADER] += "".join(f",{word}" for word in self.allows)
             headers |= {ALGORITHMS_HEADER: self.algorithms} if self.algorithms else {}
             try:
                 with self.open(

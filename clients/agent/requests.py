@@ -34,7 +34,7 @@ from murmur.protocol.errors import (
     Unavailable,
     from_problem,
 )
-from murmur.protocol.messages import Message, Token
+from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Message, Token
 from murmur.protocol.proxies import proxy_for, tls_hint
 from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
 
@@ -195,7 +195,8 @@ class Channel:
         self._http.close()
 
     def _post_signed(self, path: str, body: bytes, kind: type[M]) -> M:
-        request = self._http.build_request("POST", path, content=body, headers={"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json", KNOWS_HEADER: FEATURES}
+        request = self._http.build_request("POST", path, content=body, headers=headers)
         signature = sign(
             "POST",
             request.url.raw_path.decode(),

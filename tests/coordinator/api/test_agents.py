@@ -9,11 +9,15 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fastapi.testclient import TestClient
 
+from murmur.clients.identity import Identity
 from murmur.coordinator.api import agents as agents_api
 from murmur.coordinator.api.http import MAX_BODY_BYTES, Parts
 from murmur.coordinator.service.sign_in import hash_token
+from murmur.protocol.messages import WIDE_RING, Enrol
 from murmur.protocol.tensors import Layout, TensorSpec
 
+from ...fixtures import dialogue
+from ...fixtures.release import identity
 from ..harness import MODEL, plain_file
 from ..http_agents import INFO, Caller, enrolled, facts, refused, upload
 
@@ -241,3 +245,12 @@ def test_a_cloned_agent_is_refused_and_the_first_one_is_told(
         assert poll(process, n).status_code == 200
     refused(poll(second, 5), 409, "conflict")
     assert poll(first, 6).headers["Murmur-Cloned"] == "1"
+
+
+def test_an_agents_features_are_known_before_its_first_poll(http: TestClient, parts: Parts):
+    """Otherwise a run that starts right after the approval has a coarse first round."""
+    token, key = "a-invitation-token", Identity(identity("a")).public_b64
+    dialogue.perform(parts, {"do": "invite", "client": "a", "token": token})
+    link = dialogue.link_over("a", dialogue.Recorder(http, "a", []))
+    link.enrol(Enrol(token=token, name="a", public_key=key, info=dialogue.INFO))
+    assert parts.store.clients.all_know(["a"], WIDE_RING)

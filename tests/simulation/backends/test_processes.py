@@ -112,8 +112,8 @@ import sys
 sys.path[:0] = [sys.argv[1]]
 import tasks
 from murmur.protocol.recipe import parse_recipe
-from murmur.simulation import places, simulate
-places.memory_disk = lambda: sys.argv[2]
+from murmur.simulation import interruption, simulate, workdir
+workdir.memory_disk = interruption.memory_disk = lambda: sys.argv[2]
 recipe = parse_recipe(
     {"name": "t", "task": "t", "rounds": 100000, "secure": {"on": False}, "train": {"epochs": 50}}
 )
