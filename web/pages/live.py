@@ -24,7 +24,7 @@ from .content import PAGES
 
 log = logging.getLogger(__name__)
 
-COALESCE_S = 0.25  # events within this time are shown together, because faster changes are not noticeable
+COALESCE_S = 0.5  # events within this time are shown together; clients report their progress once a second
 PING_S = 15.0  # proxies close connections that are silent for 30 to 60 s
 RETRY_MS = 2000
 MOST_EVENTS = 200  # after more events, everything is considered stale
