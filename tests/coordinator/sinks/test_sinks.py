@@ -368,9 +368,10 @@ def test_a_404_that_is_not_mlflows_own_is_no_missing_experiment():
         sink.began(Coordinator().run("r").run)
 
 
-@pytest.fixture
-def mlflow(tmp_path: Path) -> Iterator[str]:
-    """The address of a real tracking server; MURMUR_TEST_MLFLOW names its command, if it is installed separately."""
+@pytest.fixture(scope="session")
+def mlflow_command(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Installs MLflow, unless it is on the PATH or MURMUR_TEST_MLFLOW names its command."""
+    tmp_path = tmp_path_factory.mktemp("mlflow")
     command = os.environ.get("MURMUR_TEST_MLFLOW") or shutil.which("mlflow")
     if command is None:
         venv.create(tmp_path / "venv", with_pip=True)
@@ -379,6 +380,12 @@ def mlflow(tmp_path: Path) -> Iterator[str]:
         if tried.returncode:
             pytest.skip(f"mlflow is not installed, and pip cannot install it: {tried.stderr.strip()[-300:]}")
         command = str(tmp_path / "venv/bin/mlflow")
+    return command
+
+
+@pytest.fixture
+def mlflow(tmp_path: Path, mlflow_command: str) -> Iterator[str]:
+    """The address of a real tracking server."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -386,7 +393,7 @@ def mlflow(tmp_path: Path) -> Iterator[str]:
     where = ("server", "--host", "127.0.0.1", "--port", str(port), "--workers", "1", *stores)
     clean = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     with (tmp_path / "log").open("wb") as log:
-        server = subprocess.Popen([command, *where], stdout=log, stderr=log, env=clean, start_new_session=True)
+        server = subprocess.Popen([mlflow_command, *where], stdout=log, stderr=log, env=clean, start_new_session=True)
     try:
         began = time.monotonic()
         while True:
