@@ -155,7 +155,7 @@ class Agent:
         """Poll once and handle the response; returns the seconds until the next poll. A stopped site does not poll."""
         if self._site.switch.stopped():
             return SWITCH_S
-        busy = {key: conversation.sign for key, (conversation, _) in list(self._conversations.items())}
+        busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
         try:
             work = self._link.poll(Poll(info=self._about(), busy=busy))
         except NotApproved:

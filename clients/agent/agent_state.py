@@ -8,7 +8,7 @@ from typing import Protocol
 
 import httpx
 
-from murmur.protocol.messages import Progress as Sign
+from murmur.protocol.messages import Progress as Heartbeat
 
 from ..identity import Identity
 from ..job import Job, Progress, Result
@@ -58,7 +58,7 @@ class AgentState:
         self.switch = Switch(settings.directory)
         self.studies = Studies(settings)
         self.turn = threading.Lock()
-        self.front = Sign(phase="waiting")
+        self.front = Heartbeat(phase="waiting")
         self.trained: Trains | None = None
 
     def before_sending(self, request: httpx.Request) -> None:

@@ -47,7 +47,7 @@ class Store:
         self.registry = Registry(self.db)
         self.records = Records(self.db)
         self.tallies = Tallies(self.db)
-        self.signs = HeartbeatStore(self.db)
+        self.heartbeats = HeartbeatStore(self.db)
         self.deletion = Deletion(self.db)
         self.simulations = Simulations(self.db)
         self.studies = Studies(self.db)

@@ -68,7 +68,7 @@ def callers(http: TestClient, parts: Parts) -> list[Caller]:
     """Three organizations with an assignment each, in a plain round that is collecting."""
     made = [enrolled(http, parts, name) for name in "abc"]
     for caller in made:
-        parts.store.signs.note([ClientSeen(caller.name, {})], [])
+        parts.store.heartbeats.note([ClientSeen(caller.name, {})], [])
     with parts.blobs.new() as path:
         write_file(path, {t.name: np.zeros(t.shape, np.float32) for t in MODEL.tensors}, MODEL)
         size, sha256 = path.stat().st_size, parts.blobs.adopt(path)

@@ -400,9 +400,9 @@ def test_a_masked_rounds_progress_does_not_say_how_many_steps(double, party, mas
     thread = threading.Thread(target=talk.run)
     thread.start()
     deadline = time.monotonic() + 60
-    while talk.sign.step < 5 and time.monotonic() < deadline:
+    while talk.heartbeat.step < 5 and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert talk.sign.phase == "training" and talk.sign.steps == steps
+    assert talk.heartbeat.phase == "training" and talk.heartbeat.steps == steps
     time.sleep(0.1)
     talk.cancel(TooLate("enough"))
     thread.join(60)

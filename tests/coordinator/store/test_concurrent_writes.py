@@ -82,7 +82,7 @@ def accept(store: Store, digit: str) -> bool:
 
 def progress(store: Store) -> object:
     said = Progress(phase="training", step=3, steps=9, bytes=0)
-    refused = store.signs.note([ClientSeen("a", {})], [Heartbeat("a", WORKING.assignment("a"), 1, said)])
+    refused = store.heartbeats.note([ClientSeen("a", {})], [Heartbeat("a", WORKING.assignment("a"), 1, said)])
     return list(map(repr, refused))
 
 
@@ -145,7 +145,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "runs.stop working": lambda s: s.runs.stop("working", by="ada"),
     "runs.pause": lambda s: s.runs.pause("working", "disk full"),
     "runs.resume": lambda s: s.runs.resume("paused", by="ada"),
-    "signs.note": progress,
+    "heartbeats.note": progress,
     "studies.publish": lambda s: s.studies.publish("heart", "5" * 64, {}, by="ada"),
     "studies.publish another": lambda s: s.studies.publish("heart", "6" * 64, {}, by="bob"),
     "studies.release": lambda s: s.studies.release("heart", ["a", "b", "c"], by="ada"),
@@ -292,7 +292,7 @@ class Races:
                     elif now != row:
                         t.execute(update(table).where(*map(eq, table.primary_key, key)), row)
         self.now = dict(self.before)
-        self.store.signs = HeartbeatStore(self.store.db)  # it caches the events that it wrote
+        self.store.heartbeats = HeartbeatStore(self.store.db)  # it caches the events that it wrote
         self.said.clear()
 
 

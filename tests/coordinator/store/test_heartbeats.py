@@ -39,7 +39,9 @@ def part(world: World, run: str, client: str):
 def test_many_signs_share_a_transaction_and_each_is_answered_for_itself(world: World, agents: list[Agent]):
     run = working(world, agents)
     stranger = Heartbeat("a", agents[1].assignment.id, 1, Progress(phase="training", step=1))
-    found = world.store.signs.note([], [sign(agents[0], 3), stranger, sign(agents[1], 4, fence=9), sign(agents[2], 5)])
+    found = world.store.heartbeats.note(
+        [], [sign(agents[0], 3), stranger, sign(agents[1], 4, fence=9), sign(agents[2], 5)]
+    )
     assert [type(f) for f in found] == [type(None), NotFound, TooLate, type(None)]
     assert [part(world, run, name).step for name in "abc"] == [3, 0, 5]
 
@@ -48,7 +50,7 @@ def test_the_log_keeps_one_event_of_progress(world: World, agents: list[Agent]):
     working(world, agents)
     for step in range(1, 6):
         world.now += 2
-        world.store.signs.note([], [sign(agent, step) for agent in agents])
+        world.store.heartbeats.note([], [sign(agent, step) for agent in agents])
     assert [e.kind for e in world.store.events.recent()].count("progress") == 1
 
 
@@ -56,8 +58,8 @@ def test_a_client_that_repeats_itself_is_heard_but_gets_no_further(world: World,
     run = working(world, agents)
     for _ in range(8):  # never silent for 10 s; an unknown client may be silent for five times that between two steps
         world.now += 9
-        world.store.signs.note([], [sign(agent, 7) for agent in agents[:1]])
-        world.store.signs.note([], [sign(agent, int(world.now)) for agent in agents[1:]])
+        world.store.heartbeats.note([], [sign(agent, 7) for agent in agents[:1]])
+        world.store.heartbeats.note([], [sign(agent, int(world.now)) for agent in agents[1:]])
         world.tick()
     assert (part(world, run, "a").state, part(world, run, "a").reason) == (
         "dropped",
@@ -68,9 +70,9 @@ def test_a_client_that_repeats_itself_is_heard_but_gets_no_further(world: World,
 
 def test_a_client_that_is_silent_is_dropped_though_it_had_got_on(world: World, agents: list[Agent]):
     run = working(world, agents)
-    world.store.signs.note([], [sign(agent, 1) for agent in agents])
+    world.store.heartbeats.note([], [sign(agent, 1) for agent in agents])
     world.now += 6
-    world.store.signs.note([], [sign(agent, 2) for agent in agents[1:]])
+    world.store.heartbeats.note([], [sign(agent, 2) for agent in agents[1:]])
     world.tick(seconds=6)
     assert part(world, run, "a").reason == "no contact for 10 s while collecting"
     assert part(world, run, "b").state == "working"
@@ -87,9 +89,9 @@ def test_how_long_a_client_may_take_between_two_steps(gaps: list[float], allowed
 
 def test_a_slow_client_is_known_by_its_last_assignments(world: World, agents: list[Agent]):
     working(world, agents)
-    world.store.signs.note([], [sign(agents[0], 1)])
+    world.store.heartbeats.note([], [sign(agents[0], 1)])
     world.now += 40
-    world.store.signs.note([], [sign(agents[0], 2)])
+    world.store.heartbeats.note([], [sign(agents[0], 2)])
     assert world.store.rounds.gaps_s("a") == []
     agents[0].upload_plain(1.0, 1)
     assert world.store.rounds.gaps_s("a") == [40.0]
@@ -99,14 +101,14 @@ def test_a_client_that_was_dropped_alive_is_given_longer_the_next_time(world: Wo
     working(world, agents)
     for _ in range(8):
         world.now += 9
-        world.store.signs.note([], [sign(agents[0], 7)] + [sign(agent, int(world.now)) for agent in agents[1:]])
+        world.store.heartbeats.note([], [sign(agents[0], 7)] + [sign(agent, int(world.now)) for agent in agents[1:]])
         world.tick()
     (gap_s,) = world.store.rounds.gaps_s("a")
     assert 50 < gap_s < 60 and pace_s(10.0, [gap_s]) == 3 * gap_s
 
 
 def test_a_client_in_a_long_poll_is_online_for_its_duration(world: World, agents: list[Agent]):
-    world.store.signs.note([ClientSeen("a", {}, 300.0)], [])
+    world.store.heartbeats.note([ClientSeen("a", {}, 300.0)], [])
     world.now += 350
     assert world.store.clients.eligible() == ["a"]
     world.now += 20  # after 300 s and 60 s of grace
@@ -115,15 +117,15 @@ def test_a_client_in_a_long_poll_is_online_for_its_duration(world: World, agents
 
 def test_a_returning_client_is_logged(world: World, agents: list[Agent]):
     before = world.store.events.newest()
-    world.store.signs.note([ClientSeen("a", {})], [])
+    world.store.heartbeats.note([ClientSeen("a", {})], [])
     world.now += 100
-    world.store.signs.note([ClientSeen("a", {})], [])
+    world.store.heartbeats.note([ClientSeen("a", {})], [])
     assert [e.data for e in world.store.events.since(before)] == [{"client": "a", "online": True}]
 
 
 def test_heartbeats_from_coroutines_are_answered_after_their_commit(world: World, agents: list[Agent]):
     run = working(world, agents)
-    heartbeats = Heartbeats(world.store.signs)
+    heartbeats = Heartbeats(world.store.heartbeats)
 
     async def beat() -> list[list[object]]:
         return list(await asyncio.gather(*(heartbeats.note([], [sign(a, n + 1)]) for n, a in enumerate(agents))))
@@ -137,7 +139,7 @@ def test_the_row_keeps_when_each_phase_began(world: World, agents: list[Agent]):
     run, began = working(world, agents), world.now
     for after, phase, step in ((1, "downloading", 0), (3, "training", 1), (4, "training", 2)):
         world.now = began + after
-        world.store.signs.note([], [sign(agents[0], step, phase=phase)])
+        world.store.heartbeats.note([], [sign(agents[0], step, phase=phase)])
     kept = [(p.name, p.at.timestamp() - began) for p in part(world, run, "a").phases]
     assert kept == [("waiting", 0), ("downloading", 1), ("training", 3)]
     assert [p.name for p in part(world, run, "b").phases] == ["waiting"]
@@ -147,7 +149,7 @@ def test_what_a_client_sent_stays_known_while_it_waits(world: World, agents: lis
     run = working(world, agents)
     agents[0].upload_plain(0.5, 2)
     sent = part(world, run, "a").bytes
-    world.store.signs.note([], [sign(agents[0], 0, phase="waiting")])
+    world.store.heartbeats.note([], [sign(agents[0], 0, phase="waiting")])
     assert sent > 0 and part(world, run, "a").bytes == sent
 
 
@@ -155,7 +157,7 @@ def test_an_agent_that_goes_to_and_fro_does_not_fill_its_row(world: World, agent
     run = working(world, agents)
     for step in range(100):
         world.now += 1
-        world.store.signs.note([], [sign(agents[0], step, phase=("training", "waiting")[step % 2])])
+        world.store.heartbeats.note([], [sign(agents[0], step, phase=("training", "waiting")[step % 2])])
     assert len(part(world, run, "a").phases) == MOST_PHASES
 
 
