@@ -58,7 +58,7 @@ def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.syspath_prepend(tmp_path)
     write_site(tmp_path)
     shutil.copy("patients.csv", "test.csv")
-    found = {" ".join(command[:2]): command for command in commands("README.md")}
+    found = {" ".join(command[:2]): command for command in reversed([*commands("README.md")])}  # the first of each
     with ExitStack() as stack:
         serve = [*found["coordinator serve"][:2], "--port", "0"]  # on this machine only
         stack.enter_context(running("coordinator", serve))

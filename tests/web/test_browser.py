@@ -414,11 +414,12 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(
     page.get_by_label("Alias").fill("production")
     page.get_by_role("button", name="Promote version 17").click()
     page.get_by_role("heading", name="heart-disease").wait_for()
-    moved = other.get_by_role("table", name="Aliases").get_by_role("row", name="production")
-    moved.get_by_role("link", name="Version 17").wait_for()  # without a reload
-    page.get_by_role("button", name="Roll back to version 16").click()
-    moved.get_by_role("link", name="Version 16").wait_for()
-    assert "rolled back" in page.get_by_role("table", name="Every move").inner_text()
+    moved = other.get_by_role("table", name="Aliases").locator(".named", has_text="production")
+    moved.get_by_role("link", name="Version 17", exact=True).wait_for()  # without a reload
+    page.locator("summary", has_text="Roll back").click()
+    page.get_by_role("button", name="Roll back production").click()
+    moved.get_by_role("link", name="Version 16", exact=True).wait_for()
+    assert "rolled back" in page.get_by_role("table", name="Alias history").inner_text()
     assert page.complaints == other.complaints == []
 
 
