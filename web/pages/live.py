@@ -11,6 +11,7 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from fastapi.sse import format_sse_event
 from starlette.concurrency import run_in_threadpool
@@ -24,7 +25,7 @@ from .content import PAGES
 
 log = logging.getLogger(__name__)
 
-COALESCE_S = 0.5  # events within this time are shown together; clients report their progress once a second
+COALESCE_S = 0.25  # events within this time are shown together, because faster changes are not noticeable
 PING_S = 15.0  # proxies close connections that are silent for 30 to 60 s
 RETRY_MS = 2000
 MOST_EVENTS = 200  # after more events, everything is considered stale
@@ -93,7 +94,7 @@ class Live:
                     sent[name] = part.html
                     after = max(after, part.version)
                     # Only the last message has the id, so that a viewer disconnected in between gets all of them again.
-                    yield format_sse_event(event=name, data_str=part.html, id=str(after) if i == len(fresh) else None)
+                    yield _message(name, part.html, str(after) if i == len(fresh) else None)
                 # wait_for in Python 3.11 can swallow the cancellation of a viewer's stream
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(max(0.0, ping_at - loop.time())):
@@ -200,3 +201,9 @@ class Live:
             version = old.version if old and old.html == html else newest
             channel.parts[name] = Fragment(version, newest, now, html)
         channel.wake()
+
+
+@lru_cache(maxsize=64)
+def _message(name: str, html: str, id: str | None) -> bytes:
+    """A fragment as an event, encoded once for all its viewers."""
+    return format_sse_event(event=name, data_str=html, id=id)
