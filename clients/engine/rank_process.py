@@ -25,10 +25,10 @@ from ..error_text import headline, public_text, traceback_text
 from ..job import Cancelled, Job, Result
 from ..logs import by_lines, to_stderr
 from ..task import Task, load_task
+from .first_model import create_first_model
 from .loop import run_job
 from .parallel.ranks import Ranks, out_of_memory
 from .session import Session
-from .state import initial_model
 
 TRACEBACK_CHARS = 3000  # the end, which has the relevant line; a message's limit is 4096
 
@@ -80,7 +80,7 @@ def main(
 def _create(task: Task, job: Job, rank: int) -> Result:
     """Write the first model of a run; the other ranks have nothing to do."""
     if rank == 0:
-        initial_model(task, job.seed, job.update)
+        create_first_model(task, job.seed, job.update, random_only=job.random_only)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
 
 

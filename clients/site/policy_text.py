@@ -73,6 +73,8 @@ def in_words(policy: Policy) -> list[str]:
         if p.create_models
         else _("It does not create the first model of a run.")
     )
+    if p.create_models == "random":
+        said.append(_("It refuses if that model has loaded or computed weights."))
     said.append(
         {
             True: _("The coordinator receives the last lines of errors, which may quote data."),

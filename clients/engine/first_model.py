@@ -1,0 +1,45 @@
+"""Creates a run's first model at a site. It leaves unmasked, so by default only random weights are allowed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+
+from murmur.protocol.errors import OperatorError
+
+from ..task import Task
+from .state import initial_model
+
+
+def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) -> None:
+    """Write the task's initial model.
+
+    random_only: raise OperatorError for a tensor that another seed leaves unchanged, unless it is all 0 or all 1. It
+    may have been loaded from a private file or computed from the site's data.
+    """
+    initial_model(task, seed, path)
+    if not random_only:
+        return
+    other = path.with_name(f"{path.name}.other")
+    try:
+        initial_model(task, seed + 1, other)
+        fixed = _fixed_tensor(path, other)
+    finally:
+        other.unlink(missing_ok=True)
+    if fixed is not None:
+        path.unlink()
+        raise OperatorError(
+            f"the model's tensor {fixed!r} is not random, so it may be private. Start the run with --task or --init, "
+            "or ask the site to set create_models = true in its policy"
+        )
+
+
+def _fixed_tensor(one: Path, other: Path) -> str | None:
+    with safe_open(one, "pt") as first, safe_open(other, "pt") as second:
+        for name in first.keys():  # noqa: SIM118 (not iterable)
+            tensor = first.get_tensor(name)
+            if torch.equal(tensor, second.get_tensor(name)) and not any((tensor == n).all() for n in (0, 1)):
+                return name
+    return None

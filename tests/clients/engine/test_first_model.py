@@ -1,0 +1,35 @@
+"""A site's first model leaves unmasked, so it must not hold what the site has loaded or computed."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from murmur.clients.engine.first_model import create_first_model
+from murmur.clients.error_text import public_text
+from murmur.protocol.errors import OperatorError
+
+
+def task(mean_age: float) -> SimpleNamespace:
+    def model() -> nn.Module:
+        made = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 2))
+        made[0].running_mean = torch.tensor([mean_age])
+        return made
+
+    return SimpleNamespace(model=model)
+
+
+def test_a_statistic_of_the_data_stays_at_the_site(tmp_path: Path):
+    with pytest.raises(OperatorError, match=r"'0\.running_mean' is not random") as caught:
+        create_first_model(task(54.5), 0, tmp_path / "model", random_only=True)
+    assert not [*tmp_path.iterdir()]
+    assert "create_models = true" in public_text(caught.value)
+
+
+@pytest.mark.parametrize(("mean_age", "random_only"), [(0.0, True), (54.5, False)])
+def test_a_random_or_allowed_model_is_written(tmp_path: Path, mean_age: float, random_only: bool):
+    create_first_model(task(mean_age), 0, tmp_path / "model", random_only=random_only)
+    assert load_file(tmp_path / "model")["0.running_mean"].item() == mean_age
