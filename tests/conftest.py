@@ -17,6 +17,40 @@ from filelock import FileLock
 from jinja2 import Environment, FileSystemBytecodeCache
 from sqlalchemy import Engine
 
+INTEGRATION = (  # paths below tests/, by their start
+    # real processes, or a browser
+    "clients/agent/test_agent.py",
+    "clients/checks/test_site_check.py",
+    "clients/engine/parallel/test_gradient_exchange.py",
+    "clients/engine/test_plans.py",
+    "clients/trainer/",
+    "e2e/test_tls.py",
+    "faults/",
+    "murmur/test_cli.py",
+    "simulation/backends/test_processes.py",
+    "test_twice.py",
+    "test_wheel.py",
+    "web/test_browser.py",
+    # compilers
+    "clients/engine/test_compiled.py",
+    "simulation/backends/batched/test_dense.py",
+    "simulation/backends/batched/test_pooled.py",
+    # generated requests and crashes
+    "coordinator/api/test_malformed.py",
+    "coordinator/api/test_openapi.py",
+    "coordinator/api/test_repeats.py",
+    "coordinator/test_algorithm_crashes.py",
+    "coordinator/test_crash",
+    "coordinator/test_stateful.py",
+)
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark the tests of `make test-integration`: the files above, and those with PostgreSQL or several ranks."""
+    on_postgres = hasattr(item, "callspec") and item.callspec.params.get("database") == "postgres"
+    if on_postgres or "in_ranks" in item.fixturenames or item.nodeid.removeprefix("tests/").startswith(INTEGRATION):
+        item.add_marker("integration")
+
 
 def pytest_configure() -> None:
     """Prepare what the tests' processes inherit.
