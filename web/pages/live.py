@@ -25,7 +25,7 @@ from .content import PAGES
 
 log = logging.getLogger(__name__)
 
-COALESCE_S = 0.25  # events within this time are shown together, because faster changes are not noticeable
+COALESCE_S = 0.5  # events within this time are shown together; agents report about once a second
 PING_S = 15.0  # proxies close connections that are silent for 30 to 60 s
 RETRY_MS = 2000
 MOST_EVENTS = 200  # after more events, everything is considered stale
@@ -90,11 +90,14 @@ class Live:
             while self._follower is not None and not self._follower.done():
                 changed = channel.changed  # read before the fragments, so that no change is missed
                 fresh = {name: part for name, part in channel.parts.items() if sent.get(name) != part.html}
+                messages: list[bytes] = []
                 for i, (name, part) in enumerate(fresh.items(), start=1):
                     sent[name] = part.html
                     after = max(after, part.version)
                     # Only the last message has the id, so that a viewer disconnected in between gets all of them again.
-                    yield _message(name, part.html, str(after) if i == len(fresh) else None)
+                    messages.append(_message(name, part.html, str(after) if i == len(fresh) else None))
+                if messages:
+                    yield b"".join(messages)  # one write to the socket
                 # wait_for in Python 3.11 can swallow the cancellation of a viewer's stream
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(max(0.0, ping_at - loop.time())):
