@@ -316,6 +316,7 @@ def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
 def test_signing_in_by_keyboard_alone(window: Callable, address: str) -> None:
     page = window("")
     page.goto(address + "/runs")
+    page.locator("#user:focus").wait_for()  # autofocus comes with a rendered frame, which can follow the load event
     page.keyboard.type("ada")
     page.keyboard.press("Tab")
     page.keyboard.type("right")
