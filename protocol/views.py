@@ -140,12 +140,12 @@ class WorldRound(View):
 class RoundView(View):
     """The latest attempt of a round. `state` is a value of coordinator.rounds.State.
 
-    kind: "create" is round 0, in which one client creates the first model. It is in no list of rounds.
+    n: in round 0, one client creates the first model. It is in no list of rounds.
     world: only for rounds in a simulated world; the clients' times are then simulated, counted from `opened_at`.
     """
 
     n: int
-    kind: Literal["train", "evaluate", "create"]
+    kind: Literal["train", "evaluate"]
     attempt: int
     state: str
     reason: str = ""

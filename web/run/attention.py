@@ -57,7 +57,7 @@ def _heard(a: AssignmentView, round: RoundView) -> datetime:
 
 def _after_loss(round: RoundView, silent: int) -> str:
     """What happens if the silent clients do not come back, and what to do."""
-    if round.kind == "create":
+    if round.n == 0:
         return _("Another client is then asked for the first model.")
     count = summary.cohort(round)
     left = count.left - silent

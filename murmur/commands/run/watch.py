@@ -185,7 +185,8 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
 
 def _phase(current: RoundView) -> str:
     said = told(current.reason) if current.state == "selecting" and current.reason else current.state
-    return {"evaluate": "final evaluation: ", "create": "first model: "}.get(current.kind, "") + plain(said)
+    what = "first model: " if current.n == 0 else "final evaluation: " if current.kind == "evaluate" else ""
+    return what + plain(said)
 
 
 def _left(run: RunView, now: datetime) -> str:

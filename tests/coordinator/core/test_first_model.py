@@ -95,7 +95,8 @@ def test_a_site_with_another_model_is_the_first_cause_if_it_fails_first(world: W
 
 def test_agents_that_do_not_offer_it_are_never_asked(world: World, agents: list[Agent]):
     current = world.store.runs.detail(start(world, [])).current
-    assert current and (current.kind, current.reason) == ("create", NO_CREATOR)
+    assert current and (current.n, current.reason) == (0, NO_CREATOR)
+    assert current.kind == "train"  # Python clients of earlier releases reject new kinds
     assert not any(agent.poll() for agent in agents)
 
 
