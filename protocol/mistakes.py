@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
+
+PATTERNS = {  # of values that people type; pydantic's message is the regular expression
+    "[a-z0-9][a-z0-9_.-]{0,63}": (
+        "use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit"
+    ),
+    "[0-9a-f]{64}": "use a SHA-256 of 64 lowercase hexadecimal digits",
+    "[A-Za-z]{1,32}": "use the name of a class in torch.optim, such as SGD or AdamW",
+    "https?://": "use an address that starts with http:// or https:// and has no spaces",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,13 +37,20 @@ class Mistake:
 
 def mistakes(error: ValidationError, model: type[BaseModel]) -> list[Mistake]:
     """All errors in values for this model, in the order of the model's fields."""
-    return [_mistake(found["loc"], found["type"], found["msg"], model) for found in error.errors()]
+    return [_mistake(found["loc"], found["type"], explain(found), model) for found in error.errors()]
 
 
 def in_one_line(errors: Sequence[Any], most: int = 5) -> str:
     """The first validation errors of a request, as one line."""
-    said = ((".".join(map(str, e["loc"])) or "body", e["msg"].removeprefix("Value error, ")) for e in errors[:most])
+    said = ((".".join(map(str, e["loc"])) or "body", explain(e)) for e in errors[:most])
     return "; ".join(f"{where.removeprefix('body.')}: {what}" for where, what in said)
+
+
+def explain(error: Mapping[str, Any]) -> str:
+    """The message of one of pydantic's errors."""
+    pattern = error.get("ctx", {}).get("pattern", "")
+    rule = next((rule for part, rule in PATTERNS.items() if part in pattern), None)
+    return rule or error["msg"].removeprefix("Value error, ")
 
 
 def _mistake(loc: tuple[str | int, ...], kind: str, message: str, model: type[BaseModel]) -> Mistake:
@@ -46,7 +62,7 @@ def _mistake(loc: tuple[str | int, ...], kind: str, message: str, model: type[Ba
         return Mistake(
             path, "there is no such key; " + (f"{near[0]!r} is near" if near else f"there are {', '.join(known)}")
         )
-    return Mistake(path, message.removeprefix("Value error, "))
+    return Mistake(path, message)
 
 
 def _section(model: type[BaseModel], tables: list[str]) -> type[BaseModel]:

@@ -19,6 +19,7 @@ from pydantic import (
 )
 
 from .errors import OperatorError
+from .mistakes import mistakes
 from .thresholds import MaskGraph, default_threshold, holders, mask_graph
 
 Algorithm = Literal["plain", "scaffold", "fednova"]
@@ -296,7 +297,7 @@ def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
     try:
         return Train.model_validate(values)
     except ValidationError as error:
-        said = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
+        said = "; ".join(map(str, mistakes(error, Train)))
         raise OperatorError(f"{who} asks for settings that [train] does not take: {said}") from None
 
 

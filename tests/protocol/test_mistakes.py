@@ -1,7 +1,9 @@
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import in_one_line, line_of, mistakes
+from murmur.protocol.recipe import parse_recipe
 
 TEXT = """name = "a"
 rounds = -1
@@ -47,3 +49,16 @@ def test_what_is_no_key_of_the_file_is_not_proposed():
 def test_a_requests_mistakes_are_named_without_its_body():
     errors = [{"loc": ("body", "name"), "msg": "Value error, too long"}, {"loc": (), "msg": "no JSON"}]
     assert in_one_line(errors) == "name: too long; body: no JSON"
+
+
+@pytest.mark.parametrize(
+    ("values", "said"),
+    [
+        ({"name": "Heart Study"}, "name: use up to 64 lowercase letters"),
+        ({"train": {"optimizer": "torch.optim.Adam"}}, "train.optimizer: use the name of a class in torch.optim"),
+        ({"strategy": {"sha256": "abc"}}, "strategy.sha256: use a SHA-256"),
+    ],
+)
+def test_a_pattern_is_explained_in_words(values, said):
+    with pytest.raises(OperatorError, match=said):
+        parse_recipe({"name": "heart", "task": "heart"} | values)

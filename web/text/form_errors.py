@@ -18,7 +18,7 @@ SAID = {
     r"Input should be a (?:valid|finite) number.*": "Enter a number.",
     r"Input should be a valid boolean.*": "Enter true or false.",
     r"Input should be (\d+(?:, \d+)* or \d+|'[^']*'(?:, '[^']*')*(?: or '[^']*')?)": "Choose {n}.",
-    r"String should match pattern .*": NAME_RULE,
+    r"use up to 64 lowercase .*": NAME_RULE,
     r"String should have at most (\d+) characters?": "Use up to {n} characters.",
     r"Field required": "Required.",
 }

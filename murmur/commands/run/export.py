@@ -9,6 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 from murmur.client import Client
 from murmur.coordinator.sinks import SinkSettings, open_sink, tell
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.mistakes import explain
 from murmur.protocol.views import OVER
 
 SHOWN = 3  # rejected events in the message
@@ -22,7 +23,7 @@ def export(client: Client, run: str, to: str, where: str, *, follow: bool) -> No
     except ValidationError as error:
         found = error.errors()[0]
         kinds = found["type"] == "union_tag_invalid"
-        said = "choose csv, jsonl, tensorboard or mlflow" if kinds else f"{found['loc'][-1]}: {found['msg']}"
+        said = "choose csv, jsonl, tensorboard or mlflow" if kinds else f"{found['loc'][-1]}: {explain(found)}"
         raise OperatorError(f"--to {to} --out {where}: {said}") from None
     client.run(run)  # raises an error for an unknown run
     with closing(open_sink(settings)) as sink:
