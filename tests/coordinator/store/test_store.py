@@ -1,5 +1,6 @@
 """The store on both databases: migrations create the schema, and no concurrent write is lost."""
 
+import socket
 import threading
 from contextlib import ExitStack
 
@@ -95,6 +96,15 @@ def test_a_full_pool_is_unavailable(database: str, monkeypatch: pytest.MonkeyPat
     with db.read():
         pass
     db.close()
+
+
+def test_an_outage_is_reported_in_one_line_without_the_address():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        db = Database(f"postgresql+psycopg://murmur@127.0.0.1:{closed.getsockname()[1]}/murmur", clock=lambda: 0.0)
+        with pytest.raises(Unavailable) as raised:
+            db.now()
+    assert raised.value.detail == "the database is unavailable: Connection refused"
 
 
 def test_a_standby_is_unavailable_and_after_it_no_old_connection_is_used(world: World):
