@@ -118,6 +118,23 @@ def test_runs_and_versions_of_the_previous_release_are_listed(upgraded: tuple[Wo
         assert run.best[m.name].value == (min if fall else max)(values.values())
 
 
+def test_the_seed_of_a_masked_run_of_the_previous_release_counts_as_used(
+    released: tuple[str, dict[str, Any]], tmp_path: Path
+):
+    url, largest = released[0], (1 << 63) - 1
+    engine = create_engine(url)
+    with engine.begin() as c:
+        for run, recipe in c.execute(select(tables.run.c.id, tables.run.c.recipe)).all():
+            seed = largest if recipe["secure"]["on"] else largest - 1
+            c.execute(tables.run.update().filter_by(id=run).values(recipe=recipe | {"seed": seed}))
+    engine.dispose()
+    store = World(tmp_path, url).store
+    (masked,) = (run.recipe for run in store.runs.all() if run.recipe.secure.on)
+    assert store.runs.repeated_by(masked)
+    assert not store.runs.repeated_by(masked.model_copy(update={"seed": largest - 1}))
+    store.close()
+
+
 def everybody(world: World, known: dict[str, Any]) -> dict[str, Member]:
     return {name: recall(world, name, agent, agent.get("said", {})) for name, agent in known["agents"].items()}
 
