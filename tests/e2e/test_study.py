@@ -72,6 +72,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         for hospital in HEADERS:
             admit(sites, hospital)
         sites.until(lambda: sum(s["ready"] for s in sites.told("study", "status", "heart")["sites"]) == 3, "the sites")
+        assert "The agent is already running." in murmur("client", "check", "--dir", "va").out
         found = sites.told("study", "stats", "heart", "--watch")
         assert (found["rows"], found["sites"]) == (797, 3)
         fitted = sites.told("study", "fit", "heart", formula, "--watch")

@@ -86,13 +86,16 @@ def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
             if not as_json:
                 _tell_new_dictionary(settings, study, path)
     if not as_json:
-        next_step = (
-            f"Next: {_command('join', directory)}"
-            if fits
-            else f"Correct the table or map.toml, then: {_command('check', directory)}"
-        )
-        out.print(next_step, soft_wrap=True)
+        out.print(_next_step(directory, fits=fits), soft_wrap=True)
     return fits
+
+
+def _next_step(directory: Path, *, fits: bool) -> str:
+    from murmur.commands.client.site import running
+
+    if not fits:
+        return f"Correct the table or map.toml, then: {_command('check', directory)}"
+    return "The agent is already running." if running(directory) else f"Next: {_command('join', directory)}"
 
 
 def _tell_new_dictionary(settings: Settings, name: str, path: Path) -> None:
