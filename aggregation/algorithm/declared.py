@@ -27,6 +27,8 @@ def declared(algorithm: Algorithm, version: Version, **about: Any) -> CustomAlgo
     """
     who, changes, sends, model = type(algorithm).__name__, list[str](), list[SentTensor](), version.model
     for key, value in algorithm.sends(model).items():
+        if key in version.buffers:
+            raise OperatorError(f"{who}.sends declares {key!r}, the name of a buffer of the model: choose another name")
         if isinstance(value, Sent):
             sends.append(SentTensor(name=key, shape=tuple(value.shape), most=value.most, wide=value.wide))
         elif isinstance(value, Tensor) and key in model and value.shape == model[key].shape:  # pyright: ignore[reportUnnecessaryIsInstance]: users write it

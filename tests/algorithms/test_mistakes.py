@@ -10,12 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.algorithms.power_of_choice import PowerOfChoice
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.sections import Dp
-from murmur.simulation import History
+from murmur.simulation import History, from_arrays, simulate
+from murmur.simulation.partitioning import iid
 
 Run = Callable[..., History]
 CLIENTS, EXAMPLES = Dp(mode="central", noise_multiplier=1), Dp(mode="local")
@@ -123,3 +125,35 @@ def test_a_mistake_is_named(run: Run, algorithm: Any, said: str, changes: dict[s
 def test_whatever_holds_numbers_can_be_sent(run: Run, value: Any) -> None:
     model = run(Sends(value), rounds=1).state_dict()
     assert all(torch.equal(t, torch.full_like(t, 2)) for t in model.values())
+
+
+class Namesake(Algorithm):
+    key: str
+
+    def sends(self, model: Tensors) -> dict[str, Any]:
+        return {self.key: Sent((2,), most=3)}
+
+    def work(self, site: Site) -> dict[str, Any]:
+        return {self.key: [2.0, 3.0]}
+
+    def step(self, server: Server, mean: Tensors) -> None:
+        server.model = Tensors({**server.model, **{name: t.float() for name, t in mean.items()}})
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_a_sent_tensor_may_have_the_name_of_a_parameter_but_not_of_a_buffer(secure: bool) -> None:
+    clients = from_arrays(torch.randn(12, 2), torch.arange(12) % 2, lambda: torch.nn.BatchNorm1d(2), by=iid(12, 3))
+    model = simulate(clients, algorithm=Namesake("bias"), rounds=1, secure=secure).state_dict()
+    assert (model["bias"].tolist(), model["running_mean"].tolist()) == ([2, 3], [0, 0])
+    with pytest.raises(OperatorError, match="'running_mean', the name of a buffer"):
+        simulate(clients, algorithm=Namesake("running_mean"), rounds=1, secure=secure)
+
+
+class OnlyData:
+    def data(self, split: str) -> TensorDataset:
+        return TensorDataset(torch.ones(4, 2))
+
+
+def test_sites_without_a_model_may_send_what_the_server_keeps_under_the_same_name() -> None:
+    history = simulate({name: OnlyData() for name in "abc"}, algorithm=Namesake("centre"), rounds=2)
+    assert history.state_dict()["centre"].tolist() == [2, 3]
