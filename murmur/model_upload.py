@@ -19,13 +19,13 @@ PAUSE_S = 1.0
 UNKNOWN = (404, 405)  # response of 0.1 coordinators to these requests
 
 
-class Ask(Protocol):
+class SendRequest(Protocol):
     """Send a request to the coordinator; raises the error in its response."""
 
     def __call__(self, method: str, path: str, **options: Any) -> httpx.Response: ...
 
 
-def send_model(ask: Ask, path: Path) -> str:
+def send_model(ask: SendRequest, path: Path) -> str:
     """Upload a canonical safetensors file unless the coordinator has it; returns its SHA-256."""
     with path.open("rb") as file:
         sha256, size = hashlib.file_digest(file, "sha256").hexdigest(), file.tell()

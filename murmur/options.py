@@ -13,7 +13,7 @@ from murmur.protocol import toml
 SECURE = ("real", "ideal", "off")
 
 
-def pairs(given: list[str] | None) -> dict[str, str]:
+def parse_pairs(given: list[str] | None) -> dict[str, str]:
     """Each key with its value, as text."""
     found: dict[str, str] = {}
     for item in given or ():
@@ -24,7 +24,7 @@ def pairs(given: list[str] | None) -> dict[str, str]:
     return found
 
 
-def values(given: list[str] | None) -> dict[str, Any]:
+def parse_values(given: list[str] | None) -> dict[str, Any]:
     """Pairs whose values are parsed as TOML, or else used as text."""
 
     def value(text: str) -> Any:
@@ -33,12 +33,12 @@ def values(given: list[str] | None) -> dict[str, Any]:
         except ValueError:
             return text
 
-    return {key: value(text) for key, text in pairs(given).items()}
+    return {key: value(text) for key, text in parse_pairs(given).items()}
 
 
-def changes(given: list[str] | None) -> dict[str, Any]:
+def parse_changes(given: list[str] | None) -> dict[str, Any]:
     """Convert `--set train.lr=0.1` to arguments of load_recipe."""
-    return {key.replace(".", "__"): value for key, value in values(given).items()}
+    return {key.replace(".", "__"): value for key, value in parse_values(given).items()}
 
 
 class SecureCommand(TyperCommand):

@@ -14,7 +14,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.views import OVER, RunDetail
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, joined
-from murmur.simulation.search.search import Attempt, Pruned, Pruner, Search, Trial, search
+from murmur.simulation.search.search import Pruned, Pruner, RunningTrial, Search, Trial, search
 from murmur.simulation.search.space import Value, parse_space
 
 if TYPE_CHECKING:
@@ -65,12 +65,12 @@ def tune(
             )
         if first_model is None:
             raise OperatorError("runs on a coordinator need a first model: use first_model, --task or --init")
-        backend: Simulated | OnCoordinator = OnCoordinator(coordinator, first_model, Path(folder).resolve().name)
+        backend: SimulatedTrials | OnCoordinator = OnCoordinator(coordinator, first_model, Path(folder).resolve().name)
     else:
         source = federation if federation is not None else place
         if source is None:
             raise OperatorError("name a federation to simulate, as for murmur.simulate")
-        backend = Simulated(_federation(source, clients, options))
+        backend = SimulatedTrials(_federation(source, clients, options))
 
     def chosen(name: str, given: Any, otherwise: Any) -> Any:
         return given if given is not None else said.get(name, otherwise)
@@ -134,7 +134,7 @@ def _federation(source: Any, clients: int | None, options: Mapping[str, Any] | N
     return as_federation(source, clients, options)
 
 
-class Simulated:
+class SimulatedTrials:
     """Runs trials in the simulator, with clients that are created once."""
 
     def __init__(self, federation: Federation) -> None:
@@ -146,7 +146,7 @@ class Simulated:
             return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds}
         return {client: found * recipe.rounds for client, found in self._training(recipe, self._federation.ids).items()}
 
-    def run(self, attempt: Attempt) -> Mapping[str, float]:
+    def run(self, attempt: RunningTrial) -> Mapping[str, float]:
         from murmur.simulation import simulate
 
         recipe, before = attempt.recipe, dict(attempt.spent)
@@ -197,7 +197,7 @@ class OnCoordinator:
         """The cost of client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
         return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds} if recipe.dp.of_clients else {}
 
-    def run(self, attempt: Attempt) -> Mapping[str, float]:
+    def run(self, attempt: RunningTrial) -> Mapping[str, float]:
         run = attempt.kept("run") or self._start(attempt)
         attempt.keep("run", run)
         try:
@@ -214,7 +214,7 @@ class OnCoordinator:
             raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
         return {m.name: m.value for m in detail.metrics if m.version == detail.run.version}
 
-    def _start(self, attempt: Attempt) -> str:
+    def _start(self, attempt: RunningTrial) -> str:
         """Start the attempt's run, or find the one that was started just before this search was killed."""
         name = f"{attempt.recipe.name[:30]}.{_name(self._search)[:24]}.{attempt.n}"
         recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed})  # the same in all trials
@@ -224,13 +224,13 @@ class OnCoordinator:
         with self._first_model(recipe) as path:
             return self._client.start_run(recipe, path)
 
-    def _tell(self, attempt: Attempt, detail: RunDetail) -> None:
+    def _tell(self, attempt: RunningTrial, detail: RunDetail) -> None:
         self._spend(attempt, detail)
         for version in sorted({m.version for m in detail.metrics} - {0}):
             attempt.report(version, {m.name: m.value for m in detail.metrics if m.version == version})
 
     @staticmethod
-    def _spend(attempt: Attempt, detail: RunDetail) -> None:
+    def _spend(attempt: RunningTrial, detail: RunDetail) -> None:
         if detail.run.privacy and attempt.recipe.dp.of_clients and detail.run.privacy.spent:
             attempt.spend({ALL_CLIENTS: (event_of(attempt.recipe.dp),) * detail.run.privacy.spent})
 

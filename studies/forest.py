@@ -34,7 +34,7 @@ def descend(model: Mapping[str, Tensor], bins: Tensor, tree: int, levels: int) -
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class Splits:
     """The best split of each node of a level, (L,) each; gain: 0 or less where there is none.
 
     left: 1 if missing values go left. values, rows: (L, 2), of both children; own: (L,), of the node itself.
@@ -62,7 +62,7 @@ class Level:
                 model["cover"][tree, 2 * at + 1 : 2 * at + 3] = rounded(self.rows[node])
 
 
-def grown(sums: Tensor, ridge: float, fewest: int) -> Level:
+def grown(sums: Tensor, ridge: float, fewest: int) -> Splits:
     """sums: (L, C, BINS, 3), gradients, Hessians and rows. fewest: rows in a child."""
     whole = sums[:, 0].sum(1)  # (L, 3), the same for each column
     below, missing = sums[:, :, :MISSING].cumsum(2)[:, :, :-1], sums[:, :, MISSING, None]
@@ -81,7 +81,7 @@ def grown(sums: Tensor, ridge: float, fewest: int) -> Level:
     side, rest = best // (gain.shape[2] * cuts), best % (gain.shape[2] * cuts)
     column, cut = rest // cuts, rest % cuts
     children = torch.stack([left[nodes, side, column, cut], right[nodes, side, column, cut]], 1)
-    return Level(
+    return Splits(
         column=column,
         cut=cut,
         left=side,

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
 from murmur.studies.risk_model import RiskModel
-from murmur.tables.blocks import Block, open_blocks
+from murmur.tables.blocks import RowBlock, open_blocks
 from murmur.tables.columns import Column, Source
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_units
@@ -29,7 +29,7 @@ from .result import dictionary_text, read_result
 CALLED = {"logistic": "risk", "poisson": "expected", "linear": "predicted"}
 
 
-class Model(Protocol):
+class FittedModel(Protocol):
     """A fitted model of a study."""
 
     @property
@@ -79,7 +79,7 @@ class BinnedModel:
         return self.kind.log_odds(self.version, bins).sigmoid().numpy()
 
 
-def load_model(version: Mapping[str, Tensor]) -> tuple[Model, Study]:
+def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     """The model of a version's tensors, and its dictionary. Raises OperatorError if it predicts nothing."""
     result, study = read_result(version)
     if result["kind"] in RISK_MODELS:
@@ -96,7 +96,7 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[Model, Study]:
     return RegressionModel(CALLED[result["family"]], needed, result, study, weights), study
 
 
-def predicted(model: Model, study: Study, path: Path, mapping: TableMapping) -> Iterator[Sequence[Any]]:
+def predicted(model: FittedModel, study: Study, path: Path, mapping: TableMapping) -> Iterator[Sequence[Any]]:
     """The table's rows with a prediction, if there is one, and the names of missing values; the header first.
 
     A block of rows is in memory at a time. Raises OperatorError for what `murmur table check` refuses.
@@ -123,14 +123,14 @@ def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tenso
     return {**version, "edges": (low + (version["edges"] + 1) / 2 * (high - low)).float(), "used": torch.ones(len(low))}
 
 
-def _rows(found: Array, columns: Mapping[str, Array], block: Block) -> Iterator[Sequence[Any]]:
+def _rows(found: Array, columns: Mapping[str, Array], block: RowBlock) -> Iterator[Sequence[Any]]:
     unknown = {name: mask.tolist() for name, column in columns.items() if (mask := np.isnan(column)).any()}
     for at, (row, value) in enumerate(zip(block.rows, found.tolist(), strict=True)):
         lacking = ", ".join(name for name, missing in unknown.items() if missing[at])
         yield [*row, f"{value:.6g}" if value == value else "", lacking]
 
 
-def _values(name: str, column: Column, cells: list[str], block: Block, source: Source) -> tuple[list[Value], Source]:
+def _values(name: str, column: Column, cells: list[str], block: RowBlock, source: Source) -> tuple[list[Value], Source]:
     """A block's values. Once one block shows what the decimal mark is, it is the one of all further blocks."""
     values = convert(name, column, cells, block.numbers, source)
     if source.decimal or column.categories or not any("," in cell or "." in cell for cell in cells):
@@ -140,7 +140,7 @@ def _values(name: str, column: Column, cells: list[str], block: Block, source: S
 
 
 def _same(
-    name: str, column: Column, cells: list[str], block: Block, source: Source, mark: str, values: list[Value]
+    name: str, column: Column, cells: list[str], block: RowBlock, source: Source, mark: str, values: list[Value]
 ) -> bool:
     try:
         return convert(name, column, cells, block.numbers, source.model_copy(update={"decimal": mark})) == values

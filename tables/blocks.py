@@ -28,7 +28,7 @@ BLOCK = 50_000  # rows
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Block:
+class RowBlock:
     """rows: all cells as text. numbers: of the rows in the file, as spreadsheets show them."""
 
     rows: list[Row]
@@ -44,7 +44,7 @@ class Blocks:
 
     header: Row
     places: dict[str, int]
-    blocks: Iterator[Block]
+    blocks: Iterator[RowBlock]
     units: dict[int, str] = field(default_factory=dict[int, str])
 
 
@@ -90,7 +90,7 @@ def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
     head = [*table.columns]
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
     at, units = places(path, table.there, names), {head.index(name): unit for name, unit in table.units.items()}
-    return Blocks(header=head, places=at, blocks=iter([Block(rows=rows, numbers=table.rows)]), units=units)
+    return Blocks(header=head, places=at, blocks=iter([RowBlock(rows=rows, numbers=table.rows)]), units=units)
 
 
 def _whole_lines(data: bytes) -> bytes:
@@ -114,7 +114,7 @@ def _dialect(
     return min(found, key=lambda one: one[0])[1:]
 
 
-def _blocks(path: Path, rows: Iterator[Row], at: int, head: Row, *, named: bool) -> Iterator[Block]:
+def _blocks(path: Path, rows: Iterator[Row], at: int, head: Row, *, named: bool) -> Iterator[RowBlock]:
     """named: each row begins with a name of its own, which the header lacks."""
     width, block, numbers, first = len(head), list[Row](), list[int](), True
     try:
@@ -141,6 +141,6 @@ def _blocks(path: Path, rows: Iterator[Row], at: int, head: Row, *, named: bool)
         yield _checked(path, head, block, numbers)
 
 
-def _checked(path: Path, head: Row, rows: list[Row], numbers: list[int]) -> Block:
+def _checked(path: Path, head: Row, rows: list[Row], numbers: list[int]) -> RowBlock:
     check_repeated_header(path, head, [*zip(numbers, rows, strict=True)])
-    return Block(rows=rows, numbers=numbers)
+    return RowBlock(rows=rows, numbers=numbers)

@@ -8,22 +8,22 @@ from typing import Protocol
 
 import httpx
 
-from murmur.protocol.messages import Progress as Heartbeat
+from murmur.protocol.messages import Progress
 
 from ..identity import Identity
-from ..job import Job, Progress, Result
+from ..job import Job, JobProgress, Result
 from ..local_state import LocalState
 from ..settings import Settings
 from ..site.message_kinds import describe
 from ..site.privacy_ledger import FILE as LEDGER
-from ..site.privacy_ledger import Ledger
+from ..site.privacy_ledger import SiteLedger
 from ..site.record import FILE as RECORD
 from ..site.record import Record
 from ..site.stop_switch import Switch, refusal
-from .model_cache import Models
+from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .resumable import WorkStore
-from .studies import Studies
+from .studies import SiteStudies
 
 LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
 
@@ -31,7 +31,7 @@ LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the co
 class Trains(Protocol):
     """The part of `clients.trainer.Trainer` that a conversation uses."""
 
-    def run(self, job: Job, on_progress: Callable[[Progress], None]) -> Result: ...
+    def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result: ...
 
     def cancel(self) -> None: ...
 
@@ -50,15 +50,15 @@ class AgentState:
         self.settings = settings
         self.identity = identity
         self.memory = PeerJournal(settings.workdir, settings.policy.min_clients)
-        self.models = Models(settings.workdir / "models")
+        self.models = ModelCache(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
         self.own = LocalState(settings.workdir / "own")
-        self.ledger = Ledger(settings.directory / LEDGER)
+        self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
         self.switch = Switch(settings.directory)
-        self.studies = Studies(settings)
+        self.studies = SiteStudies(settings)
         self.turn = threading.Lock()
-        self.front = Heartbeat(phase="waiting")
+        self.front = Progress(phase="waiting")
         self.trained: Trains | None = None
 
     def before_sending(self, request: httpx.Request) -> None:

@@ -22,8 +22,8 @@ from murmur.protocol.threads import processors
 from ..identity import create_identity, load_identity
 from ..settings import (
     FILE,
-    Policy,
     Settings,
+    SitePolicy,
     TaskEntry,
     absolute_paths,
     absolute_reference,
@@ -46,7 +46,7 @@ def enrol(
     name: str,
     tasks: Mapping[str, TaskEntry] | None = None,
     processes: int | Literal["auto"] = "auto",
-    policy: Policy | None = None,
+    policy: SitePolicy | None = None,
     proxy: str = "",
     new_key: bool = False,
     transport: httpx.BaseTransport | None = None,
@@ -70,7 +70,7 @@ def enrol(
         "coordinator": invitation.url,
         "processes": processes,
         "proxy": proxy,
-        "policy": (policy or Policy()).model_dump(),
+        "policy": (policy or SitePolicy()).model_dump(),
         "tasks": {
             task: {
                 "reference": absolute_reference(entry.reference, Path.cwd()),

@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from murmur.privacy import bodies
-from murmur.privacy.client import ClientSession
-from murmur.privacy.client import Policy as SessionPolicy
+from murmur.privacy.client import ClientSession, Policy
 from murmur.privacy.terms import context_of
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
@@ -14,7 +13,7 @@ from murmur.protocol.tensors import Layout
 
 from ..identity import Identity
 from ..job import Result
-from ..settings import Policy
+from ..settings import SitePolicy
 from ..updates import write_masked
 from .peer_journal import PeerJournal
 
@@ -30,7 +29,7 @@ class MaskedPart:
         *,
         me: str,
         identity: Identity,
-        policy: Policy,
+        policy: SitePolicy,
         memory: PeerJournal,
     ) -> None:
         """layout: the model's."""
@@ -41,7 +40,7 @@ class MaskedPart:
             self._context,
             me,
             identity.key,
-            policy=SessionPolicy(
+            policy=Policy(
                 min_clients=policy.min_clients,
                 min_threshold=policy.min_threshold,
                 min_degree=policy.min_degree,

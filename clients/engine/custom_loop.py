@@ -20,7 +20,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.sections import Train
 
-from ..job import Cancelled, Job, Progress, Result
+from ..job import Cancelled, Job, JobProgress, Result
 from ..task import Task, optional
 from .local_state import LOCAL, write_own
 from .randomness import derive_seed
@@ -31,7 +31,7 @@ REPORT_EVERY_S = 1.0
 # settings in a recipe's `train` that the loop must implement
 BY_THE_LOOP = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile")
 Totals = dict[str, tuple[float, float]]
-Report = Callable[[Progress], None] | None
+Report = Callable[[JobProgress], None] | None
 Asked = Callable[[], bool] | None
 
 
@@ -97,7 +97,7 @@ class Reporter:
             raise Cancelled(f"stopped after {self.step} of {self.steps} steps")
         if self.report is not None and (monotonic() - self.at >= REPORT_EVERY_S or self.step in (1, self.steps)):
             self.at = monotonic()
-            self.report(Progress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0))
+            self.report(JobProgress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0))
 
 
 def trains_by_itself(task: Task) -> bool:

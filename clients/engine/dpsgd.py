@@ -28,7 +28,7 @@ from murmur.protocol.errors import OperatorError
 from ..job import Job
 from .data.batches import move
 from .optimizer_step import resolve_precision
-from .randomness import Keystream, derive_seed, seeded
+from .randomness import SecureRandom, derive_seed, seeded
 from .session import Session
 from .tensor_roles import still
 from .whole_model import WholeModel
@@ -88,7 +88,7 @@ class DpSgd:
         self.sum_D = torch.zeros(sum(sizes), device=session.ranks.device)
         spans = zip(accumulate(sizes, initial=0), sizes, strict=False)
         self._parts = [self.sum_D[first : first + size] for first, size in spans]
-        self._noise = Keystream(os.urandom(32))
+        self._noise = SecureRandom(os.urandom(32))
 
     @torch.no_grad()
     def take(self, examples: int) -> None:

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class LocalOutcome:
     """Additional results of a local algorithm.
 
     tensors: new values of the version's tensors that do not belong to the model, by name. own: local state for the
@@ -50,9 +50,9 @@ class FedAvg:
 
     def before_step(self) -> None: ...
 
-    def finish(self, steps: int) -> Outcome:
+    def finish(self, steps: int) -> LocalOutcome:
         """steps: number of optimizer steps."""
-        return Outcome()
+        return LocalOutcome()
 
 
 class Proximal(FedAvg):
@@ -110,17 +110,17 @@ class Scaffold(FedAvg):
         torch._foreach_add_(grads, list(self.correction.values()))  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: as in Proximal
 
     @torch.no_grad()
-    def finish(self, steps: int) -> Outcome:
+    def finish(self, steps: int) -> LocalOutcome:
         after = {name: tensor for name, tensor in self.version.items() if name.startswith(CONTROL)}
         if not steps:  # fp16 skipped all steps, so nothing is known about the gradient
-            return Outcome(tensors=after, own=self.own)
+            return LocalOutcome(tensors=after, own=self.own)
         own = dict(self.own)
         for (name, correction), y in zip(self.correction.items(), self.weights, strict=True):
             x, control = self.version[name].to(y.device), CONTROL + name
             mean = (x.to(correction.dtype) - y.to(correction.dtype)) / (steps * self.lr)
             after[control] = mean  # the difference to c is sent
             own[control] = (mean - correction).cpu()
-        return Outcome(tensors=after, own=own)
+        return LocalOutcome(tensors=after, own=own)
 
 
 class Normalized(FedAvg):
@@ -136,9 +136,9 @@ class Normalized(FedAvg):
         super().__init__(named)
         self.train = train
 
-    def finish(self, steps: int) -> Outcome:
+    def finish(self, steps: int) -> LocalOutcome:
         effective = effective_steps(steps, self.train)
-        return Outcome(scale=1 / effective if effective else 1.0, effective_steps=effective)
+        return LocalOutcome(scale=1 / effective if effective else 1.0, effective_steps=effective)
 
 
 def effective_steps(steps: int, train: Train) -> float:

@@ -44,7 +44,7 @@ def autocast(precision: Precision, device: torch.device) -> torch.autocast:
     return torch.autocast(device.type, dtype=DTYPES[precision], enabled=precision != "fp32")
 
 
-class Parts(Protocol):
+class SplitParameters(Protocol):
     """Parameters that are parts of larger ones on other ranks: see `placement.Placement`."""
 
     def collect(self) -> None: ...
@@ -66,7 +66,7 @@ class Stepper:
         train: Train,
         local: FedAvg,
         device: torch.device,
-        parts: Parts | None = None,
+        parts: SplitParameters | None = None,
     ) -> None:
         self.precision: Precision = resolve_precision(train.precision, device)
         self.parameters, self.clip_norm, self.taken = parameters, train.clip_norm, 0

@@ -7,7 +7,7 @@ from time import monotonic
 
 from torch import Tensor
 
-from ..job import Cancelled, Progress
+from ..job import Cancelled, JobProgress
 from .parallel.ranks import Ranks, Vote
 
 REPORT_EVERY_S = 1.0
@@ -20,7 +20,7 @@ class Watch:
         self,
         ranks: Ranks,
         steps: int,
-        report: Callable[[Progress], None] | None = None,
+        report: Callable[[JobProgress], None] | None = None,
         stop: Callable[[], bool] | None = None,
     ) -> None:
         self.steps, self.step, self.first = steps, 0, 1
@@ -49,5 +49,5 @@ class Watch:
         elapsed = monotonic() - self.told_at
         if elapsed >= REPORT_EVERY_S or self.step in (self.first, self.steps):
             mean, pace = float(self.loss) / (self.count or 1), self.examples / max(elapsed, 1e-9)
-            self.report(Progress(step=self.step, steps=self.steps, loss=mean, examples_per_s=pace))
+            self.report(JobProgress(step=self.step, steps=self.steps, loss=mean, examples_per_s=pace))
             self.told_at, self.loss, self.count, self.examples = monotonic(), 0.0, 0.0, 0

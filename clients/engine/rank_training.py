@@ -25,7 +25,7 @@ from .data.sources import Sets, sizes, target_of
 from .distillation import Teacher
 from .dpsgd import DpSgd
 from .evaluation import Totals, counted
-from .local_algorithms import FedAvg, Outcome, local_algorithm
+from .local_algorithms import FedAvg, LocalOutcome, local_algorithm
 from .local_state import read_own
 from .optimizer_step import SCALER, Stepper, autocast
 from .parallel.gradient_exchange import Exchange, exchange
@@ -48,7 +48,7 @@ class Trained:
 
     steps: int
     loss: tuple[float, float]
-    outcome: Outcome
+    outcome: LocalOutcome
 
 
 def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:

@@ -22,7 +22,7 @@ from murmur.protocol.messages import TrainDefaults
 
 from ..settings import TaskEntry
 from ..task import FLOWER
-from .project import Server, read_project
+from .project import ServerAppProbe, read_project
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ def _answer(entry: TaskEntry, path: Path) -> None:
     config = project | {k: v for k, v in given.items() if not setting_of(k)}  # those are for this site only
     with path.open("w", buffering=1) as file:
         file.write(json.dumps(of_app(project)) + "\n")
-        sent = Server((entry.options.get("initial", ""), server), config).config()
+        sent = ServerAppProbe((entry.options.get("initial", ""), server), config).config()
         file.write(json.dumps(of_app(sent, project)) + "\n")
 
 

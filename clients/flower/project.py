@@ -41,7 +41,7 @@ def read_project(app: str) -> tuple[str, str, dict[str, Any]]:
     return client, server, dict(toml.flat(about.get("config", {})))
 
 
-class Server:
+class ServerAppProbe:
     """An app's ServerApp, run up to its first message when needed; shared by all nodes of an app."""
 
     def __init__(self, names: Sequence[str], run_config: Mapping[str, Any]) -> None:

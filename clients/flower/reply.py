@@ -66,7 +66,7 @@ def write_arrays(reply: Message, job: Job, layout: Layout) -> None:
     """Write the reply's arrays minus the version's as the job's update."""
     from ..engine.state import write_update
 
-    write_update(Tensors(arrays_of(reply, layout)), job.model, job.update)
+    write_update(LazyTensors(arrays_of(reply, layout)), job.model, job.update)
 
 
 def arrays_of(reply: Message, layout: Layout) -> dict[str, Array]:
@@ -88,7 +88,7 @@ def arrays_of(reply: Message, layout: Layout) -> dict[str, Array]:
     return found
 
 
-class Tensors(Mapping[str, "Tensor"]):
+class LazyTensors(Mapping[str, "Tensor"]):
     """Arrays converted to tensors on access, so that only one additional copy is in memory."""
 
     def __init__(self, arrays: Mapping[str, Array]) -> None:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Any
 
-from ..job import Cancelled, Progress
+from ..job import Cancelled, JobProgress
 
 REPORT_EVERY_S = 1.0
 
@@ -16,10 +16,10 @@ class StepWatch:
     """Counts the steps of torch's optimizers, reports them at most once a second, and stops the training on request.
 
     It reports the number of reports, because the number of steps would reveal the number of examples. The total is
-    unknown, so `Progress.steps` is 0.
+    unknown, so `JobProgress.steps` is 0.
     """
 
-    def __init__(self, report: Callable[[Progress], None] | None, stop: Callable[[], bool] | None) -> None:
+    def __init__(self, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> None:
         self.steps = self._reports = 0
         self._report, self._stop, self._reported_at = report, stop, 0.0
 
@@ -29,7 +29,7 @@ class StepWatch:
             raise Cancelled(f"stopped after {self.steps} of the app's steps")
         if self._report is not None and monotonic() - self._reported_at >= REPORT_EVERY_S:
             self._reports, self._reported_at = self._reports + 1, monotonic()
-            self._report(Progress(step=self._reports, steps=0, loss=0.0, examples_per_s=0.0))
+            self._report(JobProgress(step=self._reports, steps=0, loss=0.0, examples_per_s=0.0))
 
     def after_step(self, *_: Any) -> None:
         self.steps += 1
@@ -37,7 +37,7 @@ class StepWatch:
 
 
 @contextmanager
-def watched(report: Callable[[Progress], None] | None, stop: Callable[[], bool] | None) -> Generator[StepWatch]:
+def watched(report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Generator[StepWatch]:
     """Watch all optimizers inside the block."""
     from torch.optim.optimizer import register_optimizer_step_post_hook
 

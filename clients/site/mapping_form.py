@@ -22,7 +22,7 @@ MOST_CODES, EXAMPLES = 64, 4  # of a table's column in the form
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Field:
+class ColumnField:
     """One of the study's columns. there: the table's column, or empty. codes: the table's, with the study's values."""
 
     name: str
@@ -42,7 +42,7 @@ class MappingForm:
     digest: str
     sheet: str
     names: list[str]
-    fields: list[Field]
+    fields: list[ColumnField]
 
 
 def mapping_form(path: Path) -> MappingForm:
@@ -50,13 +50,13 @@ def mapping_form(path: Path) -> MappingForm:
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
     mapping, table, found = propose(study, saved)
-    names, fields = {loose(name): name for name in table.columns}, list[Field]()
+    names, fields = {loose(name): name for name in table.columns}, list[ColumnField]()
     for name, column in study.columns.items():
         source = found.columns.get(name) or mapping.source(name)
         there = names.get(loose(source.from_ or name), "")
         distinct = [cell for cell in map(clean, dict.fromkeys(table.columns.get(there, ()))) if cell]
         fields.append(
-            Field(
+            ColumnField(
                 name=name,
                 column=column,
                 source=source,

@@ -19,8 +19,8 @@ from ..agent.agent_state import AgentState
 from .message_kinds import COUNTED, KINDS
 from .policy_text import in_words
 from .privacy_ledger import Charge, spent
-from .record import Consent, Counted, Requests, Sent
-from .stop_switch import Stop
+from .record import Consent, Counted, Requests, SentMessage
+from .stop_switch import SiteStop
 
 STATES = Spoken(
     {
@@ -58,7 +58,7 @@ class Board:
     """The first page's content at one point in time."""
 
     now: datetime
-    stopped: Stop | None
+    stopped: SiteStop | None
     runs: list[Requests]
     waiting: list[tuple[Consent, Assignment]]
     consents: dict[str, Consent]
@@ -66,7 +66,7 @@ class Board:
     bytes: int
     updates: int
     masked: int
-    sent: list[Sent]
+    sent: list[SentMessage]
     budgets: list[Budget]
 
 
@@ -165,7 +165,7 @@ class Boards:
             "{size}: {numbers} in {tensors}", size=said, numbers=many(numbers, "number"), tensors=many(count, "tensor")
         )
 
-    def sent(self, page: int) -> tuple[list[Sent], int]:
+    def sent(self, page: int) -> tuple[list[SentMessage], int]:
         """One page of all messages, and how many there are."""
         record = self.site.record
         return record.sent(limit=ROWS, skip=(page - 1) * ROWS), record.totals()[0]
@@ -268,7 +268,7 @@ def _algorithm(a: Assignment) -> list[tuple[str, str]]:
     ]
 
 
-def said_of(message: Sent) -> str:
+def said_of(message: SentMessage) -> str:
     """A message's readable content in one line; empty for encrypted ones."""
     said = message.said or {}
     named = {key: said[key] for key in ("request", "name", "version") if key in said}

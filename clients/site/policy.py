@@ -10,14 +10,14 @@ from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.thresholds import holders
 
-from ..settings import Policy
+from ..settings import SitePolicy
 
 
 def check_assignment(
     assignment: Assignment,
     *,
     me: str,
-    policy: Policy,
+    policy: SitePolicy,
     tasks: Collection[str],
     algorithms: Mapping[str, str] | None = None,
 ) -> None:
@@ -48,7 +48,7 @@ def check_assignment(
         )
 
 
-def _check_algorithm(assignment: Assignment, policy: Policy, files: Mapping[str, str]) -> None:
+def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[str, str]) -> None:
     custom, name = assignment.custom, assignment.algorithm
     if name == "plain":
         name = "fedprox" if assignment.mu else "fedavg"
@@ -67,7 +67,7 @@ def _check_algorithm(assignment: Assignment, policy: Policy, files: Mapping[str,
         )
 
 
-def _check_terms(terms: SecureTerms, me: str, policy: Policy) -> None:
+def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:
     # `privacy` checks most of this again, but only after the download.
     cohort, threshold, min_clients, asked = terms.cohort, terms.threshold, terms.min_clients, policy.min_clients
     n, shares = len(cohort), holders(len(cohort), terms.degree)

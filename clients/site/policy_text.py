@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from murmur.web.text.language import _
 
-from ..settings import Policy
+from ..settings import SitePolicy
 
 
-def in_words(policy: Policy) -> list[str]:
+def in_words(policy: SitePolicy) -> list[str]:
     """One sentence for each setting of the policy."""
     p = policy
     said = [

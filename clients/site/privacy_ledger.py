@@ -20,12 +20,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
-from murmur.privacy.dp.accounting import Epsilon, Event, epsilon
+from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment
 from murmur.protocol.sections import Dp, Train
 
-from ..settings import Policy
+from ..settings import SitePolicy
 
 FILE = "ledger.sqlite"
 State = Literal["reserved", "left", "void"]
@@ -55,14 +55,14 @@ class Charge:
     dataset: str
     assignment: str
     run: str
-    event: Event
+    event: PrivacyEvent
     state: State
     at: str
 
 
-def training_event(train: Train, dp: Dp, examples: int) -> Event:
+def training_event(train: Train, dp: Dp, examples: int) -> PrivacyEvent:
     """The privacy cost of training with this many examples; `engine.data.batches.PoissonSchedule` takes these steps."""
-    return Event(
+    return PrivacyEvent(
         noise_multiplier=dp.noise_multiplier,
         sampling="poisson",
         rate=min(1.0, train.batch_size / examples),
@@ -70,7 +70,7 @@ def training_event(train: Train, dp: Dp, examples: int) -> Event:
     )
 
 
-class Ledger:
+class SiteLedger:
     """A file of charges; thread-safe, for a single agent."""
 
     def __init__(self, path: Path) -> None:
@@ -80,7 +80,7 @@ class Ledger:
         if path.exists():
             self.charges()
 
-    def reserve(self, assignment: Assignment, dataset: str, event: Event, policy: Policy) -> int:
+    def reserve(self, assignment: Assignment, dataset: str, event: PrivacyEvent, policy: SitePolicy) -> int:
         """Reserve the cost of a training before it starts; returns the charge's number.
 
         Computing epsilon takes seconds.
@@ -125,7 +125,7 @@ class Ledger:
             if state == "void":
                 raise PrivacyRefusal("policy_epsilon", "this update's place in the site's ledger was given up")
             if state == "reserved":
-                event = replace(Event.from_json(json.loads(text)), count=max(1, steps))
+                event = replace(PrivacyEvent.from_json(json.loads(text)), count=max(1, steps))
                 sql.execute(
                     "UPDATE charge SET state = 'left', event = ? WHERE id = ?", (json.dumps(event.to_json()), charge)
                 )
@@ -143,7 +143,7 @@ class Ledger:
             rows = sql.execute("SELECT dataset, assignment, run, event, state, at FROM charge ORDER BY id").fetchall()
         try:
             found = [
-                Charge(dataset=d, assignment=a, run=r, event=Event.from_json(json.loads(e)), state=s, at=at)
+                Charge(dataset=d, assignment=a, run=r, event=PrivacyEvent.from_json(json.loads(e)), state=s, at=at)
                 for d, a, r, e, s, at in rows
             ]
         except (ValueError, TypeError) as error:
@@ -172,12 +172,12 @@ def spent(charges: list[Charge], delta: float) -> Epsilon:
     return best([c.event for c in charges if c.state != "void"], delta)
 
 
-def best(events: list[Event], delta: float) -> Epsilon:
+def best(events: list[PrivacyEvent], delta: float) -> Epsilon:
     """The PLD epsilon, which is tighter but takes seconds."""
     return epsilon(events, delta, "pld", unit="example", assumptions=ASSUMPTIONS)
 
 
-def _check(events: list[Event], policy: Policy) -> None:
+def _check(events: list[PrivacyEvent], policy: SitePolicy) -> None:
     # Both accountants give upper bounds, so one result below the budget is sufficient; RDP takes milliseconds.
     value = epsilon(events, policy.delta, "rdp", unit="example").value
     if value > policy.epsilon:

@@ -22,14 +22,14 @@ from murmur.protocol.toml import decode
 from ..identity import Identity
 from ..settings import Settings
 from .message_kinds import KINDS
-from .privacy_ledger import Ledger
+from .privacy_ledger import SiteLedger
 from .record import Record
 
 FORMAT = "murmur-receipt-1"
 LIMIT_BYTES = 1 << 30
 
 
-def make_receipt(settings: Settings, identity: Identity, record: Record, ledger: Ledger, month: str = "") -> bytes:
+def make_receipt(settings: Settings, identity: Identity, record: Record, ledger: SiteLedger, month: str = "") -> bytes:
     """The receipt of a month (UTC, as in 2026-11), or of everything; raises OperatorError for an invalid month."""
     since, until = _bounds(month)
     body: dict[str, Any] = {

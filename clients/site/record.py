@@ -101,7 +101,7 @@ class Consent:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Sent:
+class SentMessage:
     """A sent message; `run` is empty if it does not belong to one."""
 
     id: int
@@ -309,7 +309,7 @@ class Record:
 
     def sent(
         self, run: str | None = None, *, since: str = "", until: str = "9", limit: int = -1, skip: int = 0
-    ) -> list[Sent]:
+    ) -> list[SentMessage]:
         """Messages sent in [since, until), newest first; of one run or of all."""
         rows = self._read(
             "SELECT id, kind, coalesce(asked.run, ''), sent.assignment, sha256, size, masked, said, sent.at, last_at, "
@@ -318,7 +318,7 @@ class Record:
             run, run, since, until, limit, skip,
         )  # fmt: skip
         return [
-            Sent(id=id, kind=kind, run=run, assignment=assignment, sha256=sha256, size=size,
+            SentMessage(id=id, kind=kind, run=run, assignment=assignment, sha256=sha256, size=size,
                  masked=None if masked is None else bool(masked), said=json.loads(said) if said else None, at=at,
                  last_at=last_at, tries=tries, bytes=count)
             for id, kind, run, assignment, sha256, size, masked, said, at, last_at, tries, count in rows

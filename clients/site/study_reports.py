@@ -9,7 +9,7 @@ from murmur.protocol.errors import MurmurError
 from murmur.tables.study import load_mapping, load_study
 from murmur.web.text.language import Spoken
 
-from ..agent.studies import Studies
+from ..agent.studies import SiteStudies
 
 LEVELS = Spoken({"green": ("Fits", "ok"), "yellow": ("Look at it", "warn"), "red": ("Does not fit", "bad")})
 
@@ -37,12 +37,12 @@ class StudyReport:
     columns: list[MappedColumn] = field(default_factory=list[MappedColumn])
 
 
-def reports(maps: dict[str, Path], studies: Studies) -> list[StudyReport]:
+def reports(maps: dict[str, Path], studies: SiteStudies) -> list[StudyReport]:
     """One for each study. Reads a table that has changed, which may take seconds."""
     return [report(name, path, studies) for name, path in maps.items()]
 
 
-def report(name: str, path: Path, studies: Studies) -> StudyReport:
+def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
     """path: of map.toml."""
     found = studies.report(name)
     if found.problem:

@@ -26,7 +26,7 @@ from typing import Any, Literal, Self
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 
 from ..checks.plan_check import check_plan
-from ..job import Cancelled, Job, Progress, Result
+from ..job import Cancelled, Job, JobProgress, Result
 from .micro_batches import MicroBatchSize
 from .multi_node import NodeRanks, Nodes
 from .processes import RankProcesses, start_fork_server
@@ -118,7 +118,7 @@ class Trainer:
         if self._nodes is None:
             threading.Thread(target=self._warm, name="warm trainer", daemon=True).start()
 
-    def run(self, job: Job, on_progress: Callable[[Progress], None] | None = None) -> Result:
+    def run(self, job: Job, on_progress: Callable[[JobProgress], None] | None = None) -> Result:
         """Run a job and return its result; on_progress is called in this thread about once a second.
 
         Raises Cancelled; OperatorError and other Murmur errors as raised by the engine; TrainerFailed for others. After
@@ -137,7 +137,7 @@ class Trainer:
                 raise Cancelled(words[0])
             return Result.from_json(outcomes[0]["done"])
 
-    def _outcomes(self, job: Job, on_progress: Callable[[Progress], None] | None) -> list[dict[str, Any]]:
+    def _outcomes(self, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
         """The final message of each rank, of the last attempt if micro-batches had to get smaller."""
         world = self._world(job)
         while True:
@@ -159,7 +159,7 @@ class Trainer:
             )
         return ranks
 
-    def _try(self, world: int, job: Job, on_progress: Callable[[Progress], None] | None) -> list[dict[str, Any]]:
+    def _try(self, world: int, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
         keep = False
         try:
             warm = self._group is not None and self._group.world == world
@@ -250,7 +250,7 @@ class Trainer:
             self._group = None
 
     def _ask(
-        self, group: RankProcesses | NodeRanks, job: Job, on_progress: Callable[[Progress], None] | None
+        self, group: RankProcesses | NodeRanks, job: Job, on_progress: Callable[[JobProgress], None] | None
     ) -> list[dict[str, Any]]:
         """The final message of each rank; of several errors, the original cause is raised."""
         group.send({"job": job.to_json()})
@@ -280,7 +280,7 @@ class Trainer:
                     if "done" in message or "cancelled" in message:
                         ended[rank] = message
                     elif "progress" in message and on_progress:
-                        on_progress(Progress.from_json(message["progress"]))
+                        on_progress(JobProgress.from_json(message["progress"]))
             if echo is not None and time.monotonic() > echo_until:
                 raise echo
             if self._cancelled_at is not None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from sqlalchemy import and_, distinct, false, func, insert, select
 from sqlalchemy import update as change
 
-from murmur.privacy.dp.accounting import Event
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.views import PrivacyView
 
 from .attempts import Key
@@ -20,7 +20,7 @@ from .tables import assignment, privacy_event, round_, run, update
 class Spent:
     """A new event in a run's ledger, and the resulting total."""
 
-    event: Event
+    event: PrivacyEvent
     total: PrivacyView
 
 
@@ -28,11 +28,11 @@ class Ledger:
     def __init__(self, db: Database) -> None:
         self._db = db
 
-    def of(self, run_id: str) -> list[Event]:
+    def of(self, run_id: str) -> list[PrivacyEvent]:
         """All privacy events of a run, including sums without a version."""
         query = select(privacy_event.c.event).where(privacy_event.c.run == run_id)
         with self._db.read() as c:
-            return [Event.from_json(row) for row in c.scalars(query.order_by(privacy_event.c.at))]
+            return [PrivacyEvent.from_json(row) for row in c.scalars(query.order_by(privacy_event.c.at))]
 
     def rounds(self, runs: Sequence[str]) -> dict[str, dict[str, int]]:
         """Number of training rounds by run and client in which the client's update was accepted."""

@@ -100,7 +100,7 @@ class Demo:
         return start_coordinator(children, self.folder / DATA, self.folder / "logs" / "coordinator.log")
 
     def _hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
-        from murmur.clients.settings import Policy, TaskEntry
+        from murmur.clients.settings import SitePolicy, TaskEntry
 
         for name in HOSPITALS:
             folder = self.folder / name
@@ -118,7 +118,7 @@ class Demo:
                 name=name,
                 tasks=tasks,
                 processes=self.processes,
-                policy=Policy(require_secure=self.secure),
+                policy=SitePolicy(require_secure=self.secure),
             )
             start_agent(children, name, folder)
 
@@ -131,15 +131,15 @@ class Demo:
     def _study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
         """What `murmur study publish`, `stats` and `fit` do."""
         from murmur.commands.study.runs import start, tensors_of
-        from murmur.commands.study.show import Files, show_result
+        from murmur.commands.study.show import OutputFiles, show_result
         from murmur.studies import plan
         from murmur.tables.study import load_study
 
         study = load_study(example / "data" / "study.toml")
         client.publish_study(study.name, study.values)
-        files = Files(csv=self.folder / "regression.csv", plot=self.folder / "forest.svg")
+        files = OutputFiles(csv=self.folder / "regression.csv", plot=self.folder / "forest.svg")
         with redirect_stdout(sys.stderr if as_json else sys.stdout):
-            for analysis, wanted in ((plan.statistics(study), Files()), (plan.regression(study, FORMULA), files)):
+            for analysis, wanted in ((plan.statistics(study), OutputFiles()), (plan.regression(study, FORMULA), files)):
                 run_id = start(client, study.name, analysis)
                 out.print(f"\n[bold]{analysis.kind.capitalize()} from masked sums[/]")
                 self._follow(children, client, run_id, Console(quiet=True))

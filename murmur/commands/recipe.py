@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from murmur.options import values as _values
+from murmur.options import parse_values
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def check_recipe(
     json_: Json = False,
 ) -> None:
     """Find all mistakes in a recipe, with line numbers. Exit code 1 if there are any."""
-    found = problems(path, _values(set_))
+    found = problems(path, parse_values(set_))
     if json_:
         print_json(
             {"ok": not found, "problems": [{"line": line, "key": key, "said": said} for line, key, said in found]}

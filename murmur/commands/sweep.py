@@ -16,14 +16,14 @@ from typing import Any
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from murmur.child_processes import Children
-from murmur.options import pairs
+from murmur.options import parse_pairs
 from murmur.output import FAILED, err, out, plain, print_json, print_table
 from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import changed, parse_recipe
 from murmur.simulation.resolve_recipe import UNNAMED
 from murmur.simulation.search.sweep import (
-    Trial,
+    SweepResult,
     Value,
     axes,
     columns,
@@ -42,7 +42,7 @@ LOOK_S = 0.2
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Point:
+class SweepPoint:
     """A combination of settings, and the command line of its simulation."""
 
     params: Mapping[str, Value]
@@ -91,10 +91,12 @@ def sweep_command(
             if not as_json:
                 values = "  ".join(f"{name} {value:.4g}" for name, value in sorted(trial.final.items()))
                 bar.console.print(plain(f"{trial.label}: {values or trial.reason}"), soft_wrap=True)
-    trials: list[Trial] = []
+    trials: list[SweepResult] = []
     for p in points:
         kept = done / f"{p.key}.json"
-        trials.append(_read(p, kept.read_text()) if kept.exists() else Trial(params=p.params, reason=reasons[p.key]))
+        trials.append(
+            _read(p, kept.read_text()) if kept.exists() else SweepResult(params=p.params, reason=reasons[p.key])
+        )
     trials = ranked(trials, metric)
     for name, text in (
         ("table.csv", table_csv(trials)),
@@ -116,27 +118,27 @@ def sweep_command(
     return FAILED if any(t.reason for t in trials) else 0
 
 
-def _points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[Point]:
+def _points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[SweepPoint]:
     """Every combination of the varied settings; all are checked before the first simulation."""
     path = Path(target) / "recipe.toml"
     values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
     values.pop("tune", None)
     if secure is not None:
         changed(values, {"secure__on": secure != "off"})
-    for dotted, given in pairs(settings).items():
+    for dotted, given in parse_pairs(settings).items():
         changed(values, {dotted.replace(".", "__"): _value(given)})
     varied = axes(values)
     if not varied:
         raise OperatorError("no setting varies: use --set train.lr=0.1,0.01, or lists in recipe.toml")
-    fixed = [name for name in pairs(settings) if name not in varied]
-    found: dict[str, Point] = {}
+    fixed = [name for name in parse_pairs(settings) if name not in varied]
+    found: dict[str, SweepPoint] = {}
     for params in grid(varied):
         whole = json.loads(json.dumps(values))
         changed(whole, {name.replace(".", "__"): value for name, value in params.items()})
         recipe = parse_recipe(whole, where=", ".join(f"{name} = {value}" for name, value in params.items()))
         flags = [f"--set={name}={json.dumps(value)}" for name, value in params.items()]
-        flags += [f"--set={name}={pairs(settings)[name]}" for name in fixed]
-        made = Point(params=params, arguments=(target, *arguments, *flags), recipe=recipe.model_dump_json())
+        flags += [f"--set={name}={parse_pairs(settings)[name]}" for name in fixed]
+        made = SweepPoint(params=params, arguments=(target, *arguments, *flags), recipe=recipe.model_dump_json())
         found[made.key] = made
     return list(found.values())
 
@@ -149,9 +151,9 @@ def _value(given: str) -> Any:
         return [_value(part.strip()) for part in given.split(",")] if "," in given else given
 
 
-def _run(points: Sequence[Point], logs: Path, jobs: int) -> Iterator[tuple[Point, str]]:
+def _run(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Iterator[tuple[SweepPoint, str]]:
     """The output of each simulation when it ends; runs as many at a time as `jobs` and memory allow."""
-    waiting, running, largest = list(points), dict[str, tuple[Point, Popen[bytes]]](), FIRST_BYTES
+    waiting, running, largest = list(points), dict[str, tuple[SweepPoint, Popen[bytes]]](), FIRST_BYTES
     threads = str(max(1, (os.cpu_count() or 1) // min(jobs, max(1, len(points)))))
     with Children(logs) as children:
         while waiting or running:
@@ -170,13 +172,13 @@ def _run(points: Sequence[Point], logs: Path, jobs: int) -> Iterator[tuple[Point
             time.sleep(LOOK_S)
 
 
-def _read(point: Point, said: str) -> Trial:
+def _read(point: SweepPoint, said: str) -> SweepResult:
     """Parse the last line of a simulation's output: its history, or its error."""
     last = said.strip().rpartition("\n")[2]
     try:
-        return Trial(params=point.params, history=json.loads(last))
+        return SweepResult(params=point.params, history=json.loads(last))
     except ValueError:
-        return Trial(params=point.params, reason=last.removeprefix("error: ") or "the process was killed")
+        return SweepResult(params=point.params, reason=last.removeprefix("error: ") or "the process was killed")
 
 
 def _peak_bytes(pid: int) -> int:

@@ -58,13 +58,13 @@ def up(folder: Path, task: str, options: dict[str, Any], *, port: int) -> None:
 
 def _client(client: Client, place: Path, tasks: dict[str, TaskEntry]) -> None:
     """Enroll the client, or update an existing one with this coordinator's address."""
-    from murmur.clients.settings import Policy, load_settings
+    from murmur.clients.settings import SitePolicy, load_settings
 
     if not tasks:
         if (before := load_settings(place).coordinator) != client.url:
             raise OperatorError(f"the client's coordinator was at {before}: use the same --port")
         return
-    admit(client, place, name=NAME, tasks=tasks, policy=Policy(require_secure=False), processes=1)
+    admit(client, place, name=NAME, tasks=tasks, policy=SitePolicy(require_secure=False), processes=1)
 
 
 def _start(place: Path) -> Iterator[str]:

@@ -28,7 +28,7 @@ PLD_BINS = 1e5  # maximum number of bins below the epsilon; for a very large eps
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Event:
+class PrivacyEvent:
     """`count` uses of the Gaussian mechanism on a sum of clipped contributions, one per unit of privacy.
 
     noise_multiplier: standard deviation of the noise, in units of the bound C of *one contribution's* L2 norm. This
@@ -66,13 +66,13 @@ class Event:
 
     def to_json(self) -> dict[str, Any]:
         """A JSON-serializable value for `from_json`, without fields that have their default."""
-        plain = Event(noise_multiplier=self.noise_multiplier)
+        plain = PrivacyEvent(noise_multiplier=self.noise_multiplier)
         values = {name: getattr(self, name) for name in self.__slots__}
         always = ("kind", "noise_multiplier", "count")
         return {name: v for name, v in values.items() if name in always or v != getattr(plain, name)}
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> Event:
+    def from_json(cls, values: Mapping[str, Any]) -> PrivacyEvent:
         """Raises ValueError or TypeError for anything that `to_json` does not write."""
         if values.get("kind") != "gaussian":
             raise ValueError(f"an event of kind {values.get('kind')!r} is not known to this release")
@@ -108,7 +108,7 @@ class Epsilon:
 
 
 def epsilon(
-    events: Iterable[Event],
+    events: Iterable[PrivacyEvent],
     delta: float,
     accountant: Accountant = "rdp",
     *,
@@ -134,7 +134,9 @@ def epsilon(
     )
 
 
-def rounds_within(event: Event, budget: float, delta: float, *, most: int, spent: Iterable[Event] = ()) -> int:
+def rounds_within(
+    event: PrivacyEvent, budget: float, delta: float, *, most: int, spent: Iterable[PrivacyEvent] = ()
+) -> int:
     """How often `event` may happen after `spent`, at most `most` times, before RDP's epsilon exceeds `budget`."""
     before = tuple(spent)
 
@@ -149,14 +151,14 @@ def rounds_within(event: Event, budget: float, delta: float, *, most: int, spent
     return low
 
 
-def _ledger(events: Iterable[Event]) -> tuple[Event, ...]:
+def _ledger(events: Iterable[PrivacyEvent]) -> tuple[PrivacyEvent, ...]:
     """The events in a canonical order, equal ones merged.
 
     Composition does not depend on either, and caching works better.
 
     n uses without sampling are equivalent to one with 1 / sqrt(n) of the noise, also if their noise differs.
     """
-    counts: Counter[Event] = Counter()
+    counts: Counter[PrivacyEvent] = Counter()
     for event in events:
         counts[replace(event, count=1)] += event.count
     relations: set[Relation] = {event.relation for event in counts}
@@ -167,12 +169,12 @@ def _ledger(events: Iterable[Event]) -> tuple[Event, ...]:
     if plain:
         silent = any(not e.noise_multiplier for e in plain)
         precision = math.fsum(n / e.noise_multiplier**2 for e, n in plain.items()) if not silent else math.inf
-        rest.append(Event(noise_multiplier=1 / math.sqrt(precision), relation=relations.pop()))
+        rest.append(PrivacyEvent(noise_multiplier=1 / math.sqrt(precision), relation=relations.pop()))
     return tuple(sorted(rest, key=lambda e: repr(e)))
 
 
 @lru_cache(maxsize=1024)
-def _value(ledger: tuple[Event, ...], delta: float, accountant: Accountant) -> float:
+def _value(ledger: tuple[PrivacyEvent, ...], delta: float, accountant: Accountant) -> float:
     if not ledger:
         return 0.0
     if any(not event.noise_multiplier for event in ledger):
@@ -183,7 +185,7 @@ def _value(ledger: tuple[Event, ...], delta: float, accountant: Accountant) -> f
     return max(0.0, found)
 
 
-def _check(ledger: tuple[Event, ...], accountant: Accountant) -> None:
+def _check(ledger: tuple[PrivacyEvent, ...], accountant: Accountant) -> None:
     for event in ledger:
         if accountant == "pld" and event.sampling == "without_replacement":
             raise OperatorError('sampling without replacement has no PLD accounting: use accountant = "rdp"')
@@ -191,7 +193,7 @@ def _check(ledger: tuple[Event, ...], accountant: Accountant) -> None:
             raise OperatorError('Poisson sampling under "replace" has no RDP accounting: use accountant = "pld"')
 
 
-def _rdp(ledger: tuple[Event, ...], delta: float) -> float:
+def _rdp(ledger: tuple[PrivacyEvent, ...], delta: float) -> float:
     from dp_accounting import rdp
 
     # dp-accounting's RDP expects the noise relative to the sum's own sensitivity: 2 C if one unit is replaced.
@@ -201,7 +203,7 @@ def _rdp(ledger: tuple[Event, ...], delta: float) -> float:
     return accountant.get_epsilon(delta)
 
 
-def _pld(ledger: tuple[Event, ...], delta: float) -> float:
+def _pld(ledger: tuple[PrivacyEvent, ...], delta: float) -> float:
     from dp_accounting import pld
 
     # Its PLD, unlike its RDP, expects the noise relative to C, and doubles the sensitivity itself.
@@ -215,19 +217,19 @@ def _pld(ledger: tuple[Event, ...], delta: float) -> float:
     return accountant.get_epsilon(delta)
 
 
-def _relative(event: Event) -> float:
+def _relative(event: PrivacyEvent) -> float:
     """The noise relative to the sum's sensitivity."""
     return event.noise_multiplier / (2 if event.relation == "replace" else 1)
 
 
-def _relation(ledger: tuple[Event, ...]) -> Any:
+def _relation(ledger: tuple[PrivacyEvent, ...]) -> Any:
     from dp_accounting import NeighboringRelation
 
     replaced = ledger[0].relation == "replace"
     return NeighboringRelation.REPLACE_ONE if replaced else NeighboringRelation.ADD_OR_REMOVE_ONE
 
 
-def _dp_event(event: Event) -> Any:
+def _dp_event(event: PrivacyEvent) -> Any:
     import dp_accounting as dp
 
     noisy: Any = dp.GaussianDpEvent(event.noise_multiplier)
@@ -251,7 +253,7 @@ def _quietly() -> Generator[None]:
         logging.set_verbosity(before)
 
 
-def _assumptions(ledger: tuple[Event, ...], unit: Unit) -> tuple[str, ...]:
+def _assumptions(ledger: tuple[PrivacyEvent, ...], unit: Unit) -> tuple[str, ...]:
     if not ledger:
         return ()
     whose = {"client": "one client's whole participation", "example": "one training example"}[unit]

@@ -11,19 +11,19 @@ from murmur.protocol.sections import Dp
 from murmur.protocol.tensors import Layout
 from murmur.protocol.views import PrivacyView
 
-from .accounting import Accountant, Epsilon, Event, epsilon, rounds_within
+from .accounting import Accountant, Epsilon, PrivacyEvent, epsilon, rounds_within
 from .mechanisms import check_model
 from .ring import Encoding, encoding_of
 
 FEW = 10  # up to this many clients, noise that protects whole organizations exceeds the signal
 
 
-def event_of(dp: Dp) -> Event:
+def event_of(dp: Dp) -> PrivacyEvent:
     """The privacy event of one round. An adaptive count is included in `Dp.update_noise` and costs nothing extra."""
-    return Event(noise_multiplier=dp.noise_multiplier)
+    return PrivacyEvent(noise_multiplier=dp.noise_multiplier)
 
 
-def epsilon_of(recipe: Recipe, events: Iterable[Event], accountant: Accountant = "rdp") -> Epsilon:
+def epsilon_of(recipe: Recipe, events: Iterable[PrivacyEvent], accountant: Accountant = "rdp") -> Epsilon:
     """The epsilon of a run's ledger."""
     return epsilon(events, recipe.dp.delta, accountant, unit="client", assumptions=_assumptions(recipe))
 
@@ -54,7 +54,7 @@ def check_run(recipe: Recipe, layout: Layout) -> None:
             )
 
 
-def over_budget(recipe: Recipe, spent: Iterable[Event]) -> str:
+def over_budget(recipe: Recipe, spent: Iterable[PrivacyEvent]) -> str:
     """Why one more round would exceed the budget; empty if it does not."""
     dp = recipe.dp
     if not dp.budget:
@@ -83,7 +83,7 @@ def round_encoding(assignment: Assignment, layout: Layout, terms: SecureTerms) -
     )
 
 
-def view_of(recipe: Recipe, events: Sequence[Event], accountant: Accountant = "rdp") -> PrivacyView:
+def view_of(recipe: Recipe, events: Sequence[PrivacyEvent], accountant: Accountant = "rdp") -> PrivacyView:
     """A run's spent privacy, for display."""
     found = epsilon_of(recipe, events, accountant)
     spent = sum(event.count for event in events)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from murmur.clients.site.privacy_ledger import ASSUMPTIONS
-from murmur.privacy.dp.accounting import Epsilon, Event, epsilon
+from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.privacy.dp.plan import epsilon_of
 from murmur.protocol.recipe import Recipe
 
@@ -16,18 +16,18 @@ from murmur.protocol.recipe import Recipe
 ALL_CLIENTS = "clients"
 ADAPTIVE = "later trials were chosen by what earlier ones gave; each trial's own noise was fixed before it began"
 
-Spent = Mapping[str, tuple[Event, ...]]
+Spent = Mapping[str, tuple[PrivacyEvent, ...]]
 
 
-def joined(events: tuple[Event, ...]) -> tuple[Event, ...]:
+def joined(events: tuple[PrivacyEvent, ...]) -> tuple[PrivacyEvent, ...]:
     """The same events, with equal ones merged."""
-    counts: Counter[Event] = Counter()
+    counts: Counter[PrivacyEvent] = Counter()
     for event in events:
         counts[replace(event, count=1)] += event.count
     return tuple(replace(event, count=n) for event, n in counts.items())
 
 
-def together(*ledgers: Spent) -> dict[str, tuple[Event, ...]]:
+def together(*ledgers: Spent) -> dict[str, tuple[PrivacyEvent, ...]]:
     """The events of several trials, combined by ledger."""
     names = sorted({whose for ledger in ledgers for whose in ledger})
     return {whose: joined(tuple(e for ledger in ledgers for e in ledger.get(whose, ()))) for whose in names}
@@ -56,4 +56,4 @@ def written(spent: Spent) -> dict[str, Any]:
 def read_spent(attributes: Mapping[str, Any]) -> Spent:
     """Read ledgers from a trial's attributes."""
     kept: Mapping[str, Any] = attributes.get("spent", {})
-    return {whose: tuple(Event.from_json(e) for e in events) for whose, events in kept.items()}
+    return {whose: tuple(PrivacyEvent.from_json(e) for e in events) for whose, events in kept.items()}

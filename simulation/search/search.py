@@ -47,7 +47,7 @@ class Backend(Protocol):
         """Privacy cost of a whole run of this recipe, by ledger."""
         ...
 
-    def run(self, attempt: Attempt) -> Mapping[str, float]:
+    def run(self, attempt: RunningTrial) -> Mapping[str, float]:
         """Run the attempt's recipe, reporting on the way. Returns the final version's metrics.
 
         Stops the run and re-raises on `Pruned`; a MurmurError fails only this trial.
@@ -104,7 +104,7 @@ class Search:
         }
 
 
-class Attempt:
+class RunningTrial:
     """A running trial, for its backend. The data stored here survives a restart."""
 
     def __init__(self, trial: optuna.Trial, recipe: Recipe, metric: str, pruner: str) -> None:
@@ -227,7 +227,7 @@ def _try(
         recipe = parse_recipe(deepcopy(dict(values)), where=f"trial {trial.number + 1}")
         if over := _over_budget(study, recipe, backend, budget):
             return over
-        attempt = Attempt(trial, recipe, metric, pruner)
+        attempt = RunningTrial(trial, recipe, metric, pruner)
         final = backend.run(attempt)
         value = final.get(metric)
         if value is None:

@@ -22,7 +22,7 @@ NAME = {"name": "sweep", "task": "sweep"}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Trial:
+class SweepResult:
     """One combination: its settings by dotted name, and the result of `History.to_json`, or why it failed."""
 
     params: Mapping[str, Value]
@@ -61,7 +61,7 @@ def grid(varied: Mapping[str, Sequence[Value]]) -> list[dict[str, Value]]:
     return [dict(zip(varied, chosen, strict=True)) for chosen in product(*varied.values())]
 
 
-def ranked(trials: Sequence[Trial], metric: str) -> list[Trial]:
+def ranked(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
     """Trials sorted by `metric`, "name", "name:min" or "name:max"; those without it are last.
 
     Without a direction, names with "loss" or "error" are minimized, others maximized. Raises OperatorError for a metric
@@ -75,20 +75,20 @@ def ranked(trials: Sequence[Trial], metric: str) -> list[Trial]:
         raise OperatorError(f"no metric {name!r}: there are {has}")
     sign = 1.0 if way == "min" or (not way and any(word in name for word in ("loss", "error"))) else -1.0
 
-    def key(trial: Trial) -> float:
+    def key(trial: SweepResult) -> float:
         value = trial.final.get(name, math.nan)
         return sign * value if math.isfinite(value) else math.inf
 
     return sorted(trials, key=key)
 
 
-def columns(trials: Sequence[Trial]) -> tuple[list[str], list[str]]:
+def columns(trials: Sequence[SweepResult]) -> tuple[list[str], list[str]]:
     """The names of settings and of metrics that the trials have, in order."""
     params = list(dict.fromkeys(name for t in trials for name in t.params))
     return params, sorted({name for t in trials for name in t.final})
 
 
-def rows(trials: Sequence[Trial]) -> list[list[Any]]:
+def rows(trials: Sequence[SweepResult]) -> list[list[Any]]:
     """One row per trial: settings, final metrics, rounds, seconds, run, why it failed."""
     params, metrics = columns(trials)
     found: list[list[Any]] = []
@@ -100,13 +100,13 @@ def rows(trials: Sequence[Trial]) -> list[list[Any]]:
     return found
 
 
-def table_csv(trials: Sequence[Trial]) -> str:
+def table_csv(trials: Sequence[SweepResult]) -> str:
     """One line per trial."""
     params, metrics = columns(trials)
     return _csv([[*params, *metrics, "rounds", "seconds", "run", "reason"], *rows(trials)])
 
 
-def curves_csv(trials: Sequence[Trial]) -> str:
+def curves_csv(trials: Sequence[SweepResult]) -> str:
     """One line per version of each trial: its settings, the version, its metrics."""
     params, metrics = columns(trials)
     found: list[list[Any]] = [[*params, "version", *metrics]]
@@ -122,7 +122,7 @@ def _csv(lines: list[list[Any]]) -> str:
     return out.getvalue()
 
 
-def picture(trials: Sequence[Trial], metric: str) -> str:
+def picture(trials: Sequence[SweepResult], metric: str) -> str:
     """A complete SVG file with the metric by version, of the first trials that have it."""
     name = metric.partition(":")[0]
     shown = [t for t in trials if name in t.final][:DRAWN]

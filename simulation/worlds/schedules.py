@@ -61,7 +61,7 @@ class Plan:
         return self.n - 1 - version
 
 
-class Schedule(Protocol):
+class RoundSchedule(Protocol):
     """Creates plans in order; the clock is at the end of the last one."""
 
     @property
@@ -72,7 +72,7 @@ class Schedule(Protocol):
     def plan(self, n: int, attempt: int) -> Plan: ...
 
 
-def schedule(world: World, recipe: Recipe, devices: Devices, loads: Loads) -> Schedule:
+def schedule(world: World, recipe: Recipe, devices: Devices, loads: Loads) -> RoundSchedule:
     """The schedule for a world; raises OperatorError if the recipe does not support it."""
     world.check(recipe)
     if world.buffered:

@@ -14,7 +14,7 @@ from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.conversation import Conversation
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
-from murmur.clients.job import Cancelled, Job, Progress, Result
+from murmur.clients.job import Cancelled, Job, JobProgress, Result
 from murmur.clients.settings import Settings, parse_settings
 from murmur.protocol.tensors import DTYPES, read_layout, write_file
 
@@ -36,7 +36,7 @@ class FakeTrainer:
         self.jobs: list[Job] = []
         self.most_at_once = self._now = self.freed = 0
 
-    def run(self, job: Job, on_progress: Callable[[Progress], None]) -> Result:
+    def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result:
         self.cancelled.clear()
         self._now += 1
         self.most_at_once = max(self.most_at_once, self._now)
@@ -46,7 +46,7 @@ class FakeTrainer:
             step = 0
             while not self.hold.wait(0.01):
                 step += 1
-                on_progress(Progress(step=step, steps=1000, loss=1.0, examples_per_s=1.0))
+                on_progress(JobProgress(step=step, steps=1000, loss=1.0, examples_per_s=1.0))
                 if self.cancelled.is_set():
                     raise Cancelled("called off")
             if self.error is not None:

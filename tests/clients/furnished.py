@@ -8,7 +8,7 @@ from hashlib import sha256
 import httpx
 
 from murmur.clients.agent.agent_state import AgentState
-from murmur.clients.settings import Policy
+from murmur.clients.settings import SitePolicy
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.record import terms_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
@@ -43,7 +43,7 @@ def furnish(site: AgentState) -> AgentState:
         record.consent(a)
     record.decide("plain", "approved", terms_of(plain))
     record.waits(MASKED.id, True)
-    site.ledger.reserve(plain, "all", training_event(Train(batch_size=10), LOCAL, 1000), Policy())
+    site.ledger.reserve(plain, "all", training_event(Train(batch_size=10), LOCAL, 1000), SitePolicy())
 
     about = f"/v1/assignments/{MASKED.id}"
     measured = {"accuracy": {"sum": 41.0, "count": 50.0}}

@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from murmur.clients.settings import Policy, TaskEntry, load_settings, parse_settings, with_tasks, write_settings
+from murmur.clients.settings import SitePolicy, TaskEntry, load_settings, parse_settings, with_tasks, write_settings
 from murmur.protocol.encoding import b64, fingerprint
 from murmur.protocol.errors import OperatorError
 
@@ -13,7 +13,7 @@ KEY = bytes(range(32))
 
 
 def test_defaults_are_safe():
-    policy = Policy()
+    policy = SitePolicy()
     assert (policy.require_secure, policy.min_clients, policy.min_threshold) == (True, 3, 2)
 
 
@@ -226,7 +226,7 @@ def test_an_option_that_toml_cannot_hold_is_refused(tmp_path):
 
 
 def test_a_trusted_key_is_given_as_a_fingerprint_or_whole():
-    policy = Policy(trusted={"a": fingerprint(KEY), "b": b64(KEY)})
+    policy = SitePolicy(trusted={"a": fingerprint(KEY), "b": b64(KEY)})
     assert policy.key_is_trusted("a", KEY) is True and policy.key_is_trusted("b", KEY) is True
     assert policy.key_is_trusted("a", bytes(32)) is False and policy.key_is_trusted("b", bytes(32)) is False
     assert policy.key_is_trusted("c", KEY) is None

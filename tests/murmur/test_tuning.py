@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from murmur.privacy.dp.accounting import Event, epsilon
+from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.recipe import Recipe, load_recipe
 from murmur.protocol.views import EventView, MetricPoint
@@ -98,7 +98,7 @@ def test_epsilon_is_that_of_all_trials_together_pruned_ones_too(tmp_path: Path):
     ran = sum(4 if t.state == "complete" else t.version + 1 for t in found.trials)
     assert 4 < ran < 16 and any(t.state == "pruned" for t in found.trials)
     # n sums with noise z are one with z / sqrt(n).
-    once = epsilon([Event(noise_multiplier=2.0 / math.sqrt(ran))], 1e-5, unit="client").value
+    once = epsilon([PrivacyEvent(noise_multiplier=2.0 / math.sqrt(ran))], 1e-5, unit="client").value
     assert found.epsilons["clients"].value == pytest.approx(once, rel=1e-9)
     assert found.epsilons["clients"].unit == "client"
 
@@ -107,13 +107,13 @@ def test_with_dp_sgd_each_clients_own_trainings_add_up(tmp_path: Path):
     local = BASE | {"rounds": 1, "dp": {"mode": "local", "noise_multiplier": 1.5, "delta": 1e-3}}
     found = look(tmp_path, recipe=local, space={"train.lr": [0.1, 0.2]}, pruner="none")
     # 4 rows in one batch of 4: one step per trial with sampling rate 1, so two in total.
-    twice = epsilon([Event(noise_multiplier=1.5, count=2)], 1e-3, unit="example").value
+    twice = epsilon([PrivacyEvent(noise_multiplier=1.5, count=2)], 1e-3, unit="example").value
     assert {e.value for e in found.epsilons.values()} == {twice} and len(found.epsilons) == 3
 
 
 def test_a_budget_ends_the_search_before_the_trial_that_could_exceed_it(tmp_path: Path):
     def spent(rounds: int) -> float:
-        return epsilon([Event(noise_multiplier=2.0, count=rounds)], 1e-5, unit="client").value
+        return epsilon([PrivacyEvent(noise_multiplier=2.0, count=rounds)], 1e-5, unit="client").value
 
     given: dict[str, Any] = {"recipe": BASE | DP, "space": {"train.lr": [0.1, 0.2, 0.3]}, "pruner": "none"}
     found = look(tmp_path, budget=spent(11), **given)  # two trials of 4 rounds, no third
@@ -241,7 +241,7 @@ def test_trials_are_runs_on_a_coordinator_and_the_pruned_ones_are_stopped(tmp_pa
 
 def test_epsilon_of_runs_counts_the_sums_that_the_coordinator_took(tmp_path: Path):
     found = on_coordinator(Runs(), tmp_path, recipe=BASE | DP, space={"train.lr": [0.1, 0.2]}, pruner="none")
-    eight = epsilon([Event(noise_multiplier=2.0, count=8)], 1e-5, unit="client").value
+    eight = epsilon([PrivacyEvent(noise_multiplier=2.0, count=8)], 1e-5, unit="client").value
     assert found.epsilons["clients"].value == pytest.approx(eight)
 
 

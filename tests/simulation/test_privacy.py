@@ -10,7 +10,7 @@ import pytest
 import tasks
 
 from murmur.aggregation.strategies import fedavg
-from murmur.privacy.dp.accounting import Event, epsilon
+from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.sections import Dp
@@ -61,7 +61,7 @@ def test_noise_is_fresh_each_time_and_as_large_as_it_says(secure: bool):
 
 def test_the_epsilon_is_that_of_the_ledger():
     history = simulate(tasks.lines(), recipe(), dp=dp(noise_multiplier=2.0))
-    assert history.ledger == (Event(noise_multiplier=2.0),) * 3
+    assert history.ledger == (PrivacyEvent(noise_multiplier=2.0),) * 3
     assert history.epsilon().value == epsilon(history.ledger, 1e-5, "pld", unit="client").value
     assert history.epsilon("rdp").value >= history.epsilon().value
     told = history.to_json()["privacy"]

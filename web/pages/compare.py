@@ -24,7 +24,7 @@ FALLING = ("loss",)  # metrics that are better when lower
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Point:
+class VersionPoint:
     """A version: its metrics, and the run's cost until then. `bytes` counts both directions."""
 
     version: int
@@ -39,7 +39,7 @@ class Compared:
 
     detail: RunDetail
     ink: str
-    points: dict[str, list[Point]]
+    points: dict[str, list[VersionPoint]]
     seconds: float
     bytes: int
 
@@ -54,7 +54,7 @@ class Cost:
 
     run: Compared
     best: float
-    first: Point | None
+    first: VersionPoint | None
 
 
 def compared(
@@ -81,10 +81,10 @@ def _compared(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterab
             total += sum(size.get(r.n - 1, 0) + a.bytes for a in r.assignments)
         moved[r.n] = total
         taken[r.n] = r.world.ends_s if r.world else (r.closed_at - detail.run.created_at).total_seconds()
-    points: dict[str, list[Point]] = {}
+    points: dict[str, list[VersionPoint]] = {}
     for m in sorted(detail.metrics, key=lambda m: m.version):
         if m.version in taken and math.isfinite(m.value):
-            made = Point(version=m.version, value=m.value, seconds=taken[m.version], bytes=moved[m.version])
+            made = VersionPoint(version=m.version, value=m.value, seconds=taken[m.version], bytes=moved[m.version])
             points.setdefault(m.name, []).append(made)
     return Compared(
         detail=detail, ink=ink, points=points, seconds=max(taken.values(), default=0.0), bytes=max(moved.values())
@@ -134,7 +134,7 @@ def _unit(runs: Sequence[Compared], by: Axis) -> tuple[float, str]:
     return next(((one, unit) for one, unit in units if most >= 3 * one), (1.0, "B"))
 
 
-def _x(p: Point, by: Axis) -> float:
+def _x(p: VersionPoint, by: Axis) -> float:
     return {"version": float(p.version), "seconds": p.seconds, "bytes": float(p.bytes)}[by]
 
 

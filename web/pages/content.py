@@ -30,10 +30,10 @@ from murmur.protocol.views import (
 
 from ..console import Console
 from ..run import participation, summary
-from ..run.world import World, world
+from ..run.world import WorldFigures, world
 from . import run_table
 from .alerts import Alert, alerts
-from .run_table import Choice, Column
+from .run_table import Choice, RunColumn
 
 LOG_LINES = 40
 LOG_READ = 400  # number of events to read for them
@@ -84,7 +84,7 @@ class Runs:
     choice: Choice
 
     @property
-    def columns(self) -> list[Column]:
+    def columns(self) -> list[RunColumn]:
         return run_table.columns(self.choice, self.page.runs)
 
 
@@ -94,7 +94,7 @@ class Run:
     detail: RunDetail
     log: list[EventView]
     log_scale: bool = False
-    world: World | None = None
+    world: WorldFigures | None = None
 
     @property
     def run(self) -> RunView:

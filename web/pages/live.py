@@ -45,7 +45,7 @@ class Fragment:
 
 
 @dataclass(slots=True)
-class Channel:
+class Audience:
     """The viewers of one page of one run (or of none), in one language."""
 
     page: str
@@ -70,7 +70,7 @@ class Live:
     def __init__(self, console: Console, render: Render) -> None:
         self._console = console
         self._render = render
-        self._channels: dict[tuple[str, str, str], Channel] = {}
+        self._channels: dict[tuple[str, str, str], Audience] = {}
         self._follower: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         self._at = 0  # the newest event known to the channels
@@ -108,9 +108,9 @@ class Live:
                     await self._refresh_timed(channel)
 
     @contextlib.asynccontextmanager
-    async def _join(self, page: str, run: str, language: str) -> AsyncGenerator[Channel, None]:
+    async def _join(self, page: str, run: str, language: str) -> AsyncGenerator[Audience, None]:
         key = (page, run, language)
-        channel = self._channels.setdefault(key, Channel(*key))
+        channel = self._channels.setdefault(key, Audience(*key))
         channel.viewers += 1
         try:
             async with self._starting:
@@ -130,7 +130,7 @@ class Live:
         last = self._console.recent_events(None, 1)
         return last[-1].id if last else 0
 
-    async def _catch_up(self, channel: Channel, after: int) -> int:
+    async def _catch_up(self, channel: Audience, after: int) -> int:
         """Render what changed since the viewer's page (all if `after` is unknown); returns the new position."""
         only = channel.run if PAGES[channel.page].one_run else None
         missed = await run_in_threadpool(self._console.events, after, only, MOST_EVENTS)
@@ -171,7 +171,7 @@ class Live:
             for channel in self._channels.values():
                 channel.wake()
 
-    async def _refresh(self, channel: Channel, events: Iterable[EventView] | None, newest: int) -> None:
+    async def _refresh(self, channel: Audience, events: Iterable[EventView] | None, newest: int) -> None:
         """Render what the events made stale (None: everything), unless it was already done for `newest`."""
         page = PAGES[channel.page]
         if events is None:
@@ -181,7 +181,7 @@ class Live:
         async with channel.lock:
             await self._draw(channel, [n for n in stale if not self._knows(channel, n, newest)], newest)
 
-    async def _refresh_timed(self, channel: Channel) -> None:
+    async def _refresh_timed(self, channel: Audience) -> None:
         """Render fragments that change with time, unless another viewer's ping has just done so."""
         async with channel.lock:
             since = asyncio.get_running_loop().time() - PING_S / 2
@@ -191,10 +191,10 @@ class Live:
             await self._draw(channel, names, self._at)
 
     @staticmethod
-    def _knows(channel: Channel, name: str, newest: int) -> bool:
+    def _knows(channel: Audience, name: str, newest: int) -> bool:
         return name in channel.parts and channel.parts[name].checked >= newest
 
-    async def _draw(self, channel: Channel, names: list[str], newest: int) -> None:
+    async def _draw(self, channel: Audience, names: list[str], newest: int) -> None:
         if not names:
             return
         drawn = await run_in_threadpool(self._render, channel.page, channel.run, names, channel.language)

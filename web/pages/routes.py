@@ -29,9 +29,7 @@ from ..security import SESSION_S, SessionCookie, check_form, with_retry
 from ..text.language import _, speaking, spoken
 from ..text.language_button import address, choose, language_of
 from ..text.reasons import told
-from . import content as boards
-from . import models as registry
-from . import run_table, studies
+from . import content, models, run_table, studies
 from .audit import AuditPage
 from .live import Live
 from .rendering import Renderer
@@ -83,7 +81,7 @@ class Pages:
         add("/", self.overview, viewer)
         add("/live", self.stream, None)
         add("/runs", self.listing.runs, viewer)
-        add("/runs/compare", self.listing.compare, viewer)
+        add("/runs/compare", self.listing.comparison, viewer)
         add("/runs/new", self.starting.form, starter)
         add("/runs/new", self.starting.submit, starter, "POST")
         add("/runs/{id}", self.run, viewer)
@@ -103,7 +101,7 @@ class Pages:
         add("/clients/{id}/revoke", self.revoke, admin, "POST")
         add("/invitations", self.invite, admin, "POST")
         add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
-        for path, endpoint, method in registry.routes(self.console, self._html):
+        for path, endpoint, method in models.routes(self.console, self._html):
             add(path, endpoint, admin if method == "POST" else viewer, method)
         for path, endpoint in studies.routes(self.console, self._html):
             add(path, endpoint, viewer)
@@ -211,7 +209,7 @@ class Pages:
     def _live_now(self, request: Request, name: str, template: str, **values: Any) -> Response:
         """A live page without a run, with its current content."""
         at = self._at()
-        return self._live_page(request, name, template, boards.PAGES[name].read(self.console, ""), at, **values)
+        return self._live_page(request, name, template, content.PAGES[name].read(self.console, ""), at, **values)
 
     def _at(self) -> int:
         """The newest event, read before a page's content, so that later changes are sent again instead of missed."""
@@ -232,14 +230,14 @@ class Pages:
 
     def run(self, request: Request, id: str, scale: Literal["linear", "log"] = "linear") -> Response:
         at, log = self._at(), scale == "log"
-        board = boards.run(self.console, id, log_scale=log)
+        board = content.run(self.console, id, log_scale=log)
         return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
         current = self.console.run(id, rounds=0).current
         total = current.n if current else 0
-        before = total - (page - 1) * boards.PAGE_ROWS + 1
-        detail = self.console.run(id, rounds=boards.PAGE_ROWS if before > 1 else 0, before=before)
+        before = total - (page - 1) * content.PAGE_ROWS + 1
+        detail = self.console.run(id, rounds=content.PAGE_ROWS if before > 1 else 0, before=before)
         return self._html(
             request,
             "rounds.html",
@@ -247,7 +245,7 @@ class Pages:
             rows=detail.rounds[::-1],
             page=page,
             total=total,
-            size=boards.PAGE_ROWS,
+            size=content.PAGE_ROWS,
         )
 
     def round(self, request: Request, id: str, n: int) -> Response:
@@ -277,7 +275,7 @@ class Pages:
         return Response(self.console.manifest(id, n), media_type="application/json", headers=headers)
 
     def clients(self, request: Request) -> Response:
-        at, board = self._at(), boards.clients(self.console, request.url.query)
+        at, board = self._at(), content.clients(self.console, request.url.query)
         values: dict[str, Any] = {"run_id": board.address(), "invited": None, "problem": ""}
         return self._live_page(request, "clients", "clients.html", board, at, **values)
 
@@ -289,11 +287,11 @@ class Pages:
 
     def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
         at = self._at()
-        board = boards.models(self.console, run, page, name.strip())
+        board = content.models(self.console, run, page, name.strip())
         runs = self.console.run_page(RunQuery()).runs
         if run:
             runs = (*self.console.some_runs([run]), *(r for r in runs if r.id != run))
-        values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": boards.PAGE_ROWS}
+        values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": content.PAGE_ROWS}
         values["search"] = name
         if page > 1 or name:  # only the first page of all models is live
             return self._html(request, "models.html", b=board, live="", at=at, **values)
@@ -355,7 +353,7 @@ class Pages:
 
     def privacy(self, request: Request, after: Cursor = "", before: Cursor = "", page: PageNumber = 1) -> Response:
         if after or before or page > 1:  # only the first page is live
-            board = boards.privacy(self.console, "", after=after, before=before, page=page)
+            board = content.privacy(self.console, "", after=after, before=before, page=page)
             return self._html(request, "privacy.html", b=board)
         return self._live_now(request, "privacy", "privacy.html")
 
@@ -373,14 +371,14 @@ class Pages:
             self.signed_in(request)
         except NotAuthenticated:  # an EventSource can't read a status, so send a message
             return StreamingResponse(iter((SIGNED_OUT,)), media_type="text/event-stream")
-        if page not in boards.PAGES:
+        if page not in content.PAGES:
             raise NotFound(_("There is no live page {page}.", page=page))
-        if boards.PAGES[page].one_run or (run and page == "models"):
+        if content.PAGES[page].one_run or (run and page == "models"):
             self.console.run(run, rounds=0)
         elif page == "runs":
             run = run_table.choice(run).address
         elif page == "clients":
-            run = boards.clients(self.console, run).address()
+            run = content.clients(self.console, run).address()
         else:
             run = ""
         start = min(int(last_event_id), MOST_ID) if last_event_id.isdecimal() and len(last_event_id) < 20 else after

@@ -25,7 +25,7 @@ CHOSEN = ("name", "model", "state", "task", "sort", "after", "before")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Column:
+class RunColumn:
     """A column that somebody chose: a setting such as `train.lr`, `metric.NAME` or `best.NAME`."""
 
     key: str
@@ -98,7 +98,7 @@ def choice(address: str) -> Choice:
     return Choice(query=query, keys=tuple(chosen)[:MOST_COLUMNS])
 
 
-def columns(chosen: Choice, runs: Sequence[RunView]) -> list[Column]:
+def columns(chosen: Choice, runs: Sequence[RunView]) -> list[RunColumn]:
     """The chosen columns; without a choice, the best value and the newest ones of the runs' main metrics."""
     keys = list(chosen.keys)
     if not keys:
@@ -107,16 +107,16 @@ def columns(chosen: Choice, runs: Sequence[RunView]) -> list[Column]:
     return [column(key) for key in keys]
 
 
-def column(key: str) -> Column:
+def column(key: str) -> RunColumn:
     if not key.startswith((METRIC, BEST)):
-        return Column(key=key, title=key)
+        return RunColumn(key=key, title=key)
     kind, _dot, name = key.partition(".")
     title = labels.metric(name)
     sort = key if falls(name) else f"-{key}"
-    return Column(key=key, title=_("Best {metric}", metric=title.lower()) if kind == "best" else title, sort=sort)
+    return RunColumn(key=key, title=_("Best {metric}", metric=title.lower()) if kind == "best" else title, sort=sort)
 
 
-def cells(run: RunView, wanted: Sequence[Column]) -> list[tuple[str, str]]:
+def cells(run: RunView, wanted: Sequence[RunColumn]) -> list[tuple[str, str]]:
     """The text of each column for a run, and a smaller text below it."""
     filled = recipe_form.filled(run.recipe.model_dump(mode="json")) if any(not c.measured for c in wanted) else {}
     found: list[tuple[str, str]] = []

@@ -16,8 +16,7 @@ from murmur.protocol.views import RunDetail
 from ..console import Console
 from ..text import labels
 from ..text.language import _
-from . import compare as comparing
-from . import content, recipe_form, run_table
+from . import compare, content, recipe_form, run_table
 
 OFFERED = 60  # newest runs that can be selected for comparison
 
@@ -46,36 +45,36 @@ class Listing:
                 (_("Metrics"), [run_table.column(f"{kind}{name}") for name in metrics for kind in (METRIC, BEST)]),
                 *((s.title, [run_table.column(f.key) for f in s.fields]) for s in recipe_form.sections()),
             ],
-            most=comparing.MOST,
+            most=compare.MOST,
         )
 
-    def compare(
+    def comparison(
         self,
         request: Request,
         id: Annotated[list[str] | None, Query(max_length=50)] = None,
-        by: comparing.Axis = "version",
+        by: compare.Axis = "version",
         scale: Literal["linear", "log"] = "linear",
     ) -> Response:
         """The selected runs in common charts; without any, only the list to choose from."""
-        chosen = list(dict.fromkeys(id or ()))[: comparing.MOST]
+        chosen = list(dict.fromkeys(id or ()))[: compare.MOST]
         details = [self._whole(one) for one in chosen]
         versions = [self._console.versions(one) for one in chosen]
-        runs = comparing.compared(details, versions, [self._console.all_rounds(one) for one in chosen])
-        names = comparing.names(runs)
+        runs = compare.compared(details, versions, [self._console.all_rounds(one) for one in chosen])
+        names = compare.names(runs)
         newest = self._console.run_page(RunQuery(limit=OFFERED)).runs
         return self._html(
             request,
             "compare.html",
             runs=runs,
-            charts=[(name, comparing.chart(runs, name, by, log=scale == "log")) for name in names],
-            costs=[(name, found) for name in names[:2] if (found := comparing.costs(runs, name))],
-            differing=comparing.differing(runs),
+            charts=[(name, compare.chart(runs, name, by, log=scale == "log")) for name in names],
+            costs=[(name, found) for name in names[:2] if (found := compare.costs(runs, name))],
+            differing=compare.differing(runs),
             offered=[d.run for d in details] + [r for r in newest if r.id not in chosen],
             by=by,
             scale=scale,
-            axes=comparing.AXES,
-            most=comparing.MOST,
-            too_many=len(id or ()) > comparing.MOST,
+            axes=compare.AXES,
+            most=compare.MOST,
+            too_many=len(id or ()) > compare.MOST,
             query="&".join(f"id={quote(one, safe='')}" for one in chosen),
         )
 

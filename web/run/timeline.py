@@ -41,7 +41,7 @@ class Row:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Timeline:
+class RoundTimeline:
     rows: list[Row]
     scale: Markup
 
@@ -58,7 +58,7 @@ class _Clock:
         return max((at - self.begin).total_seconds(), 0.0)
 
 
-def timeline(round: RoundView, now: datetime, *, patience_s: float | None, secure: bool) -> Timeline:
+def timeline(round: RoundView, now: datetime, *, patience_s: float | None, secure: bool) -> RoundTimeline:
     """The rows of a round's timeline, at most `summary.TABLE_CLIENTS`.
 
     patience_s: how long a client may be silent before it is dropped; its deadline is shown when it is silent. None: the
@@ -80,7 +80,7 @@ def timeline(round: RoundView, now: datetime, *, patience_s: float | None, secur
         told = ", ".join(dict.fromkeys(s.title for s in spans)) or _("nothing heard yet")
         label = _("{client}: {told}. {said}", client=a.client, told=told, said=said[0])
         rows.append(Row(part=a, said=said, why=why, bar=gantt.bar(spans, marks, end=until, label=label)))
-    return Timeline(rows=rows, scale=gantt.scale(end=until))
+    return RoundTimeline(rows=rows, scale=gantt.scale(end=until))
 
 
 def _typical(round: RoundView, clock: _Clock) -> float | None:

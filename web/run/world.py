@@ -19,7 +19,7 @@ UNITS = ((3600.0, "h"), (60.0, "min"), (1.0, "s"))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class World:
+class WorldFigures:
     """Figures of a simulated world.
 
     seconds: simulated time since the run began. jain: Jain's index of the clients' contributions, 1 if all contributed
@@ -36,7 +36,7 @@ class World:
     picture: Markup
 
 
-def world(detail: RunDetail, rounds: Iterable[RoundView]) -> World | None:
+def world(detail: RunDetail, rounds: Iterable[RoundView]) -> WorldFigures | None:
     """The simulated world; None if the run has none, or before its first round. rounds: all rounds of the run."""
     heard, ends_s, down_bytes, up_bytes = Counter[str](), {0: 0.0}, 0, 0
     for r in rounds:
@@ -48,7 +48,7 @@ def world(detail: RunDetail, rounds: Iterable[RoundView]) -> World | None:
         return None
     clients, total = detail.run.simulation.clients, heard.total()
     name = next(iter(summary.main_metrics(m.name for m in detail.metrics)), "")
-    return World(
+    return WorldFigures(
         seconds=ends_s[max(ends_s)],
         down_bytes=down_bytes,
         up_bytes=up_bytes,

@@ -54,7 +54,7 @@ CHUNK = 64 << 20  # bytes per message to other nodes
 FAILED = "failed"  # the store's key for a rank's final error
 
 
-class Ended(BaseException):
+class RankEnded(BaseException):
     """The launcher ends this rank. Not an Exception, which a task might catch."""
 
 
@@ -72,17 +72,17 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(max(1, processors() // place.here))
     store = _store(place)
-    agent = Agent(path, place, store, wait_s) if path is not None and place.rank == 0 else None
-    copies: Copies | None = None
+    agent = AgentConnection(path, place, store, wait_s) if path is not None and place.rank == 0 else None
+    copies: JobFileCopies | None = None
     try:
         ranks = Ranks.gather(place, store)
-        copies = Copies(ranks, place, agent.folder if agent else None)
+        copies = JobFileCopies(ranks, place, agent.folder if agent else None)
         _work(ranks, agent, copies)
     except BaseException as error:
         report = failure(error, place.world)
         if agent is not None:
-            agent.lost("the launcher has ended the ranks") if isinstance(error, Ended) else agent.failed(report)
-        elif not report.get("echo") and not isinstance(error, Ended):
+            agent.lost("the launcher has ended the ranks") if isinstance(error, RankEnded) else agent.failed(report)
+        elif not report.get("echo") and not isinstance(error, RankEnded):
             with contextlib.suppress(RuntimeError):  # the store ends with rank 0
                 store.set(FAILED, json.dumps({"rank": place.rank, "failed": report}))
                 store.check([FAILED])  # waits for the response
@@ -97,7 +97,7 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
 
 
 def _end(number: int, _: object) -> None:
-    raise Ended(signal.Signals(number).name)
+    raise RankEnded(signal.Signals(number).name)
 
 
 def _store(place: LaunchedRank) -> Store:
@@ -118,7 +118,7 @@ def _store(place: LaunchedRank) -> Store:
     return dist.PrefixStore(f"murmur/{place.start}", store)  # pyright: ignore[reportPrivateImportUsage]: documented
 
 
-def _work(ranks: Ranks, agent: Agent | None, copies: Copies) -> None:
+def _work(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies) -> None:
     made: tuple[str, Task, Session] | None = None
     for word in _words(ranks, agent):
         if "end" in word:
@@ -142,15 +142,15 @@ def _work(ranks: Ranks, agent: Agent | None, copies: Copies) -> None:
             agent.answer(job, answer)
 
 
-def _reporter(agent: Agent | None, job: Job) -> Callable[[Any], None] | None:
+def _reporter(agent: AgentConnection | None, job: Job) -> Callable[[Any], None] | None:
     return None if agent is None else lambda p: agent.send({"progress": p.to_json(), "job": job.id})
 
 
-def _stopper(agent: Agent | None, job: Job) -> Callable[[], bool] | None:
+def _stopper(agent: AgentConnection | None, job: Job) -> Callable[[], bool] | None:
     return None if agent is None else lambda: agent.cancelled == job.id
 
 
-def _words(ranks: Ranks, agent: Agent | None) -> Iterator[dict[str, Any]]:
+def _words(ranks: Ranks, agent: AgentConnection | None) -> Iterator[dict[str, Any]]:
     """Yield the agent's requests on every rank, as JSON, because data from the network must not be unpickled."""
     while True:
         word = b""
@@ -170,7 +170,7 @@ def _broadcast(ranks: Ranks, word: bytes) -> bytes:
     return text.numpy().tobytes()[: int(size)]
 
 
-class Agent:
+class AgentConnection:
     """Rank 0's connection to the agent, which may start later, disconnect, and return.
 
     asked: its messages. cancelled: the job that it has cancelled or abandoned.
@@ -270,7 +270,7 @@ class Agent:
         return "end" not in message
 
 
-class Copies:
+class JobFileCopies:
     """Copies of a job's files for nodes that can't access the agent's folder; unused if all can.
 
     Methods are collectives.

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from murmur.commands.coordinator.group import Json
-from murmur.options import values
+from murmur.options import parse_values
 from murmur.output import FAILED, exit_on_error
 
 Option = Annotated[list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")]
@@ -43,7 +43,7 @@ def check(
             if not check_studies(directory, task, as_json=json_):
                 raise typer.Exit(FAILED)
             return
-        site = find_site(directory, task, recipe, values(option), limit=limit, show=show)
+        site = find_site(directory, task, recipe, parse_values(option), limit=limit, show=show)
         code = check_command(site, as_json=json_)
     raise typer.Exit(code)
 
@@ -59,7 +59,7 @@ def plan(
     from murmur.commands.client.check_report import find_site, plan_command
 
     with exit_on_error():
-        site = find_site(directory, task, recipe, values(option), limit=64, show=False)
+        site = find_site(directory, task, recipe, parse_values(option), limit=64, show=False)
         code = plan_command(site, as_json=json_)
     raise typer.Exit(code)
 
@@ -102,7 +102,7 @@ def tune(
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
-    space = values(set_)
+    space = parse_values(set_)
     with exit_on_error():
         from murmur.commands.tune import tune_command
 
@@ -112,7 +112,7 @@ def tune(
             federation=federation,
             task=task,
             init=init,
-            options=values(option),
+            options=parse_values(option),
             folder=folder,
             as_json=json_,
             space=space,

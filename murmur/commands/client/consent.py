@@ -85,7 +85,7 @@ def receipt(
     from murmur.clients.identity import load_identity
     from murmur.clients.settings import load_settings
     from murmur.clients.site.privacy_ledger import FILE as LEDGER
-    from murmur.clients.site.privacy_ledger import Ledger
+    from murmur.clients.site.privacy_ledger import SiteLedger
     from murmur.clients.site.receipt import make_receipt
     from murmur.clients.site.record import FILE, Record
 
@@ -93,7 +93,9 @@ def receipt(
         settings = load_settings(directory)
         record = Record(directory / FILE)
         try:
-            data = make_receipt(settings, load_identity(settings.key_file), record, Ledger(directory / LEDGER), month)
+            data = make_receipt(
+                settings, load_identity(settings.key_file), record, SiteLedger(directory / LEDGER), month
+            )
         finally:
             record.close()
     if output is None:

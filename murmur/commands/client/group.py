@@ -12,8 +12,7 @@ from murmur.commands.client.check import check, plan
 from murmur.commands.client.consent import approve, deny, receipt, resume, site, stop
 from murmur.commands.client.ranks import ranks
 from murmur.commands.coordinator.group import Json
-from murmur.options import pairs as _pairs
-from murmur.options import values as _values
+from murmur.options import parse_pairs, parse_values
 from murmur.output import exit_on_error, out, plain, print_json, shell_command
 
 client = typer.Typer(help="Take part in runs as an organization.", no_args_is_help=True, suggest_commands=False)
@@ -51,7 +50,7 @@ def enroll(
             from murmur.commands.client.study import check_table
 
             check_table(table)  # before the invitation is used up
-        tasks, options = _pairs(task), _values(option)
+        tasks, options = parse_pairs(task), parse_values(option)
         view = enroll_here(
             join, name, directory, tasks=tasks, options=options, processes=processes, new_key=new_key, proxy=proxy
         )
@@ -101,7 +100,7 @@ def join(
     from murmur.commands.client.enroll import flower_tasks, study_from_variables
 
     with exit_on_error():
-        tasks = flower_tasks(flower or [], _values(node_config), _values(run_config))
+        tasks = flower_tasks(flower or [], parse_values(node_config), parse_values(run_config))
         study_from_variables(directory)
         raise typer.Exit(run_agent(["--dir", str(directory)], tasks=tasks))
 

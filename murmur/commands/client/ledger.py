@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from murmur.clients.settings import load_settings
-from murmur.clients.site.privacy_ledger import FILE, Charge, Ledger, spent
+from murmur.clients.site.privacy_ledger import FILE, Charge, SiteLedger, spent
 from murmur.output import out, plain, print_json, print_table
 
 
 def show_ledger(directory: Path, *, as_json: bool) -> None:
     """Print each data set's epsilon with its assumptions; raises OperatorError if the folder is not a client's."""
     policy = load_settings(directory).policy
-    charges = Ledger(directory / FILE).charges()
+    charges = SiteLedger(directory / FILE).charges()
     datasets: dict[str, list[Charge]] = {}
     for charge in charges:
         datasets.setdefault(charge.dataset, []).append(charge)

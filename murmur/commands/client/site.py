@@ -14,7 +14,7 @@ from murmur.clients.checks.check_result import CheckResult, green, red, yellow
 from murmur.clients.checks.connection_check import reach
 from murmur.clients.checks.site_check import Report
 from murmur.clients.identity import load_identity
-from murmur.clients.settings import FILE, Policy, Settings, load_settings
+from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
 from murmur.clients.site.record import FILE as RECORD
 from murmur.clients.site.record import Record
 from murmur.clients.site.stop_switch import FILE as STOPPED
@@ -61,7 +61,7 @@ def show_policy(directory: Path, *, as_json: bool) -> None:
         return print_json(policy.model_dump(mode="json"))
     rows = [
         (name, _value(getattr(policy, name)), "" if name in policy.model_fields_set else "default", field.description)
-        for name, field in Policy.model_fields.items()
+        for name, field in SitePolicy.model_fields.items()
     ]
     print_table(f"Policy of {directory / FILE}", ("setting", "value", "", "meaning"), rows)
 

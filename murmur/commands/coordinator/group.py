@@ -121,13 +121,13 @@ def invite(
 ) -> None:
     """Create an invitation. The organization runs the printed command once."""
     from murmur.commands.coordinator.client_folder import ClientFolder
-    from murmur.options import pairs, values
+    from murmur.options import parse_pairs, parse_values
 
     if not compose and (folder or task or option):
         raise typer.BadParameter("--to, --task and --option need --compose")
     folder = folder or Path(name)
     to_send = ClientFolder(
-        path=folder, image=image, tasks=pairs(task), options=values(option), study=study, table=table
+        path=folder, image=image, tasks=parse_pairs(task), options=parse_values(option), study=study, table=table
     )
     with exit_on_error():
         if compose:

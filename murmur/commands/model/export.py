@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from murmur.commands.coordinator.group import Data, Json, connected
-from murmur.options import values
+from murmur.options import parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 Metrics = dict[str, float]
@@ -64,7 +64,7 @@ def export(
         fail("--hf already names the folder: remove --out" if to else "name the file with --out FILE", USAGE)
     if onnx and not task:
         fail("--onnx needs --task, because a version has only weights", USAGE)
-    own = values(option)
+    own = parse_values(option)
     with exit_on_error(), tempfile.TemporaryDirectory() as folder:
         original = Path(version)
         if hf is not None:

@@ -10,8 +10,7 @@ import typer
 
 from murmur import completion
 from murmur.commands.coordinator.group import Data, Json, connected, knowing
-from murmur.options import changes as _changes
-from murmur.options import values as _values
+from murmur.options import parse_changes, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
@@ -51,10 +50,10 @@ def start_run(
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
 
-        wanted = load_recipe(recipe, **_changes(set_))
+        wanted = load_recipe(recipe, **parse_changes(set_))
         if option and not (task or init):
             fail("--option needs --task: sites have their options in their own client.toml", USAGE)
-        first = beginning(task, _values(option), wanted, init) if task or init else nullcontext((None, wanted))
+        first = beginning(task, parse_values(option), wanted, init) if task or init else nullcontext((None, wanted))
         with first as (path, wanted), connected(data) as c:
             _follow(c, c.start_run(wanted, path, code=code_of(task)), watch_=watch_, timeout=timeout, json_=json_)
 
@@ -82,7 +81,7 @@ def clone_run(
 ) -> None:
     """Start a run with the recipe and first model of another. Masked runs get a new seed, unless --set has one."""
     with exit_on_error(), connected(data) as c:
-        _follow(c, c.clone_run(run_id, **_changes(set_)), watch_=watch_, timeout=timeout, json_=json_)
+        _follow(c, c.clone_run(run_id, **parse_changes(set_)), watch_=watch_, timeout=timeout, json_=json_)
 
 
 @run.command("list")

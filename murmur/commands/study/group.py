@@ -183,7 +183,7 @@ def fit(
 ) -> None:
     """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
     from murmur.commands.study.runs import answer
-    from murmur.commands.study.show import Files, show_result
+    from murmur.commands.study.show import OutputFiles, show_result
     from murmur.studies.plan import Analysis, regression, risk_model
 
     if formula.endswith(".toml"):  # the formula was omitted
@@ -199,7 +199,7 @@ def fit(
             return risk_model(about, kinds[0], formula, hold_out=hold_out)
         return regression(about, formula, family.value)
 
-    files, watch = Files(csv, plot, save), watch or bool(csv or plot or save)
+    files, watch = OutputFiles(csv, plot, save), watch or bool(csv or plot or save)
     with exit_on_error():
         files.check(kinds[0] if kinds else "regression")
         version = answer(target, plan, maps or (), name=name, watch=watch, timeout_s=timeout, data=data, as_json=json_)
@@ -219,11 +219,11 @@ def result(
 ) -> None:
     """Show the result of an earlier run."""
     from murmur.commands.study.runs import load_version
-    from murmur.commands.study.show import Files, show_result
+    from murmur.commands.study.show import OutputFiles, show_result
 
     with exit_on_error():
         tensors = load_version(version, data)
-        Files(csv, plot, save).write(tensors)
+        OutputFiles(csv, plot, save).write(tensors)
         show_result(tensors, as_json=json_)
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Files:
+class OutputFiles:
     """The files that a command's options ask for."""
 
     csv: Path | None = None

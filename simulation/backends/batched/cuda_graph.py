@@ -17,7 +17,7 @@ def replays(device: torch.device) -> bool:
     return device.type in DEVICES
 
 
-class Replayed:
+class GraphedWork:
     """Work that is replayed as one CUDA graph from the third call on.
 
     It has no arguments and no result, and uses the same tensors each time. It must not read tensor values in Python or

@@ -16,7 +16,7 @@ from torch.nn import functional
 from murmur.protocol.sections import Train
 
 from .client_parameters import REPLAYED, ClientParameters, Sums
-from .cuda_graph import Replayed
+from .cuda_graph import GraphedWork
 from .examples import Group
 from .losses import Loss
 
@@ -46,7 +46,7 @@ class Lockstep:
         self._stacked = ClientParameters(start, clients, train, mu)
         self._scheduled: tuple[Any, Any] = None, None
         self._given: tuple[Tensor, ...] = ()  # inputs, targets and weights of a step's rows
-        self._step, self._leave = Replayed(self._one_step), Replayed(self._add)
+        self._step, self._leave = GraphedWork(self._one_step), GraphedWork(self._add)
         first = next(iter(start.values()))
         self._total = torch.zeros((), dtype=torch.float64, device=first.device)
         self._weight_K = torch.zeros(clients, dtype=torch.float64, device=first.device)

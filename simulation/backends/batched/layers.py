@@ -27,7 +27,7 @@ Forward = Callable[[Tensor], Tensor]  # (R, …) to (R, …)
 
 
 @dataclass(kw_only=True, slots=True)
-class Copies:
+class GroupState:
     """Shared state of a group model's layers: the step, and the clients' weights by name."""
 
     active: int = 0
@@ -44,7 +44,7 @@ class Copies:
         self.active, self.sizes = step.active, step.sizes
 
 
-def by_layers(module: nn.Module, copies: Copies) -> nn.Module:
+def by_layers(module: nn.Module, copies: GroupState) -> nn.Module:
     """A copy of the module whose trained layers use the weights in `copies`.
 
     Raises Unsuited for a trained parameter outside of plain linear or convolutional layers, or used in two places.
@@ -72,7 +72,7 @@ def by_layers(module: nn.Module, copies: Copies) -> nn.Module:
     return made if copies.at_once else _with_prefix(module, made, copies)
 
 
-def _with_prefix(module: nn.Module, made: nn.Module, copies: Copies) -> nn.Module:
+def _with_prefix(module: nn.Module, made: nn.Module, copies: GroupState) -> nn.Module:
     """Combine the first convolutions of a sequence, and the layers between them, in one `ConvPrefix`."""
     front, rest = list[tuple[Layer, tuple[str, ...]]](), [layer for _, layer in chain(made)]
     convolution: nn.Module | None = None  # the convolution before this layer, perhaps followed by ReLU
@@ -99,7 +99,7 @@ def _with_prefix(module: nn.Module, made: nn.Module, copies: Copies) -> nn.Modul
     return nn.Sequential(ConvPrefix(front, lambda: (copies.active, copies.values)), *rest)
 
 
-def by_vmap(module: nn.Module, copies: Copies) -> Forward:
+def by_vmap(module: nn.Module, copies: GroupState) -> Forward:
     """The unmodified module, mapped over the clients by torch.func.vmap."""
 
     def one(values: dict[str, Tensor], rows_B: Tensor) -> Any:
@@ -146,7 +146,7 @@ def flattens(layer: nn.Module) -> bool:
     return type(layer) is nn.Flatten and layer.start_dim == 1 and layer.end_dim == -1
 
 
-def _shim(path: str, layer: nn.Module, copies: Copies) -> nn.Module | None:
+def _shim(path: str, layer: nn.Module, copies: GroupState) -> nn.Module | None:
     if type(layer) is nn.Linear:
         return _Linear(path, copies)
     if type(layer) in _CONVOLUTIONS and layer.padding_mode == "zeros":
@@ -157,7 +157,7 @@ def _shim(path: str, layer: nn.Module, copies: Copies) -> nn.Module | None:
 
 
 class _Shim(nn.Module):
-    def __init__(self, path: str, copies: Copies) -> None:
+    def __init__(self, path: str, copies: GroupState) -> None:
         super().__init__()
         self._path, self._copies = path, copies
 
@@ -213,7 +213,7 @@ _BETWEEN = frozenset({*_ACTIVATIONS, *_POOLS, nn.Flatten})
 
 
 class _Convolution(_Shim):
-    def __init__(self, path: str, layer: nn.Conv1d | nn.Conv2d, copies: Copies) -> None:
+    def __init__(self, path: str, layer: nn.Conv1d | nn.Conv2d, copies: GroupState) -> None:
         super().__init__(path, copies)
         self._convolve, self._groups = _CONVOLUTIONS[type(layer)], layer.groups
         self._how: dict[str, Any] = {"stride": layer.stride, "padding": layer.padding, "dilation": layer.dilation}
@@ -254,7 +254,7 @@ class _Convolution(_Shim):
 class _Dropout(nn.Module):
     """Dropout with each client's own generator, with the same masks as when it trains alone on a CPU."""
 
-    def __init__(self, p: float, copies: Copies) -> None:
+    def __init__(self, p: float, copies: GroupState) -> None:
         super().__init__()
         self._p, self._copies = p, copies
 

@@ -21,7 +21,7 @@ from .conv_prefix import ConvPrefix
 from .cuda_graph import replays
 from .examples import Buffers, Group, GroupStep, Member
 from .gpu_steps import Lockstep, suits
-from .layers import Copies, after, attention_by_products, by_layers, by_vmap, first_linear
+from .layers import GroupState, after, attention_by_products, by_layers, by_vmap, first_linear
 from .losses import Loss
 from .low_rank import FirstLayer, LowRank, Sgd
 
@@ -52,7 +52,7 @@ class BatchedModel:
 
     def __init__(self, module: nn.Module, recipe: Recipe, buffers: Buffers, device: torch.device) -> None:
         self._module, self._recipe, self._buffers, self._device = module, recipe, buffers, device
-        self._copies = Copies(at_once=replays(device))
+        self._copies = GroupState(at_once=replays(device))
         self._parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
         self._draws = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
         self._locksteps: list[tuple[tuple[Any, ...], Lockstep]] = []  # by the shape of their inputs

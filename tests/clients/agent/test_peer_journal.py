@@ -4,7 +4,7 @@ import pytest
 
 from murmur.clients.agent import peer_journal as memory_module
 from murmur.clients.agent.peer_journal import PeerJournal
-from murmur.clients.settings import Policy
+from murmur.clients.settings import SitePolicy
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, sha256_hex
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
@@ -142,29 +142,29 @@ def test_a_large_cohort_takes_one_line_of_the_journal(tmp_path):
 
 def test_a_key_is_trusted_on_first_use_and_then_for_good(tmp_path):
     memory = PeerJournal(tmp_path)
-    memory.check_peers({"beta": OLD}, Policy())
+    memory.check_peers({"beta": OLD}, SitePolicy())
     memory.remember_peers({"beta": OLD})
-    memory.check_peers({"beta": OLD, "gamma": NEW}, Policy())
+    memory.check_peers({"beta": OLD, "gamma": NEW}, SitePolicy())
     with pytest.raises(PrivacyRefusal, match=f"beta takes part with the key {fingerprint(NEW)}") as refused:
-        memory.check_peers({"beta": NEW}, Policy())
+        memory.check_peers({"beta": NEW}, SitePolicy())
     assert refused.value.reason == "changed_key"
 
 
 def test_the_policy_file_stands_above_what_was_seen(tmp_path):
     memory = PeerJournal(tmp_path)
     memory.remember_peers({"beta": OLD})
-    memory.check_peers({"beta": NEW}, Policy(trusted={"beta": b64(NEW)}))
+    memory.check_peers({"beta": NEW}, SitePolicy(trusted={"beta": b64(NEW)}))
     with pytest.raises(PrivacyRefusal) as refused:
-        memory.check_peers({"beta": OLD}, Policy(trusted={"beta": b64(NEW)}))
+        memory.check_peers({"beta": OLD}, SitePolicy(trusted={"beta": b64(NEW)}))
     assert refused.value.reason == "untrusted"
 
 
 def test_a_site_may_take_no_new_keys(tmp_path):
     memory = PeerJournal(tmp_path)
     memory.remember_peers({"beta": OLD})
-    memory.check_peers({"beta": OLD}, Policy(accept_new=False))
+    memory.check_peers({"beta": OLD}, SitePolicy(accept_new=False))
     with pytest.raises(PrivacyRefusal) as refused:
-        memory.check_peers({"beta": OLD, "gamma": NEW}, Policy(accept_new=False))
+        memory.check_peers({"beta": OLD, "gamma": NEW}, SitePolicy(accept_new=False))
     assert refused.value.reason == "untrusted" and "gamma" in refused.value.detail
 
 

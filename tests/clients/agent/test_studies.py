@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from murmur.clients.agent import studies as module
-from murmur.clients.agent.studies import Report, Studies
+from murmur.clients.agent.studies import SiteStudies, TableReport
 from murmur.clients.settings import parse_settings
 from murmur.clients.site.study_reports import reports
 from murmur.protocol.errors import ContractViolated, NotAllowed
@@ -21,12 +21,12 @@ STUDY = 'name = "heart"\n[columns]\nage = { range = [18, 110] }\nsex = { categor
 
 
 @pytest.fixture
-def studies(tmp_path: Path) -> Studies:
+def studies(tmp_path: Path) -> SiteStudies:
     (tmp_path / "study.toml").write_text(STUDY)
     (tmp_path / "map.toml").write_text('study = "study.toml"\ntable = "t.csv"\n')
     (tmp_path / "t.csv").write_text("age,sex\n61,f\n47,m\n33,f\n")
     about = {"name": "a", "coordinator": "https://c", "tasks": {"heart": {"study": "map.toml"}}}
-    return Studies(parse_settings(about, tmp_path))
+    return SiteStudies(parse_settings(about, tmp_path))
 
 
 def asked(sha256: str) -> Assignment:
@@ -35,7 +35,7 @@ def asked(sha256: str) -> Assignment:
 
 
 def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_longer_fits(
-    studies: Studies, tmp_path: Path
+    studies: SiteStudies, tmp_path: Path
 ):
     accepted = load_study(tmp_path / "study.toml").sha256
     studies.check(asked(accepted))
@@ -51,13 +51,13 @@ def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_long
 
 
 def test_a_table_is_read_again_only_if_a_file_has_changed(
-    studies: Studies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    studies: SiteStudies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     read = list[Path]()
 
-    def check(path: Path) -> tuple[SiteStudy, Report]:
+    def check(path: Path) -> tuple[SiteStudy, TableReport]:
         read.append(path)
-        return SiteStudy(), Report()
+        return SiteStudy(), TableReport()
 
     monkeypatch.setattr(module, "_check", check)
     studies.look()
@@ -68,7 +68,7 @@ def test_a_table_is_read_again_only_if_a_file_has_changed(
     assert len(read) == 2
 
 
-def test_the_sites_own_page_shows_mapping_and_report(studies: Studies, tmp_path: Path):
+def test_the_sites_own_page_shows_mapping_and_report(studies: SiteStudies, tmp_path: Path):
     (tmp_path / "map.toml").write_text(
         'study = "study.toml"\ntable = "t.csv"\n[columns]\nsex = { from = "Geschlecht", values = { w = "f" } }\n'
     )
@@ -82,9 +82,11 @@ def test_the_sites_own_page_shows_mapping_and_report(studies: Studies, tmp_path:
     assert "cannot read" in found.problem and not found.columns
 
 
-def test_a_database_is_checked_again_until_it_fits(studies: Studies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_database_is_checked_again_until_it_fits(
+    studies: SiteStudies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     (tmp_path / "map.toml").write_text(f'study = "study.toml"\ntable = "sqlite:///{tmp_path}/t.db"\n')
     answers = iter([SiteStudy(), SiteStudy(sha256="a" * 64)])
-    monkeypatch.setattr(module, "_check", lambda path: (next(answers), Report()))
+    monkeypatch.setattr(module, "_check", lambda path: (next(answers), TableReport()))
     monkeypatch.setattr(module, "RETRY_S", 0)
     assert [studies.look()["heart"].ready for _ in range(3)] == [False, True, True]

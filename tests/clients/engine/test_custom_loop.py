@@ -13,7 +13,7 @@ import torch
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import initial_model, map_tensors, read_model
-from murmur.clients.job import Cancelled, Job, Progress
+from murmur.clients.job import Cancelled, Job, JobProgress
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
@@ -51,7 +51,7 @@ def update(job: Job) -> torch.Tensor:
 
 
 def test_the_update_is_what_the_tasks_loop_has_moved(tmp_path: Path) -> None:
-    task, job, told = Hand(), make(tmp_path), list[Progress]()
+    task, job, told = Hand(), make(tmp_path), list[JobProgress]()
     result = run_job(task, job, report=told.append)
     torch.testing.assert_close(update(job), by_hand(task, job), atol=1e-6, rtol=0)
     assert (result.examples, result.steps, [*result.metrics]) == (6, 3, ["train_loss"])

@@ -21,7 +21,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.state import initial_model
 from murmur.clients.flower.state import read_state, write_state
-from murmur.clients.job import Cancelled, Job, Progress
+from murmur.clients.job import Cancelled, Job, JobProgress
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.algorithms import CustomAlgorithm
@@ -299,10 +299,10 @@ def test_what_an_app_raises_is_a_failed_job_with_the_end_of_its_traceback(job: J
 
 
 def test_an_app_is_alive_while_it_steps_and_is_stopped_at_a_step(job: Job, tmp_path: Path):
-    signs: list[Progress] = []
+    signs: list[JobProgress] = []
     with Trainer(APP, {"node_config": {"fault": "never ends"}}, workdir=tmp_path) as trainer:
 
-        def on_progress(progress: Progress) -> None:
+        def on_progress(progress: JobProgress) -> None:
             signs.append(progress)
             if len(signs) == 2:
                 threading.Thread(target=trainer.cancel).start()

@@ -11,8 +11,8 @@ import httpx
 import pytest
 from starlette.testclient import TestClient
 
-from murmur.clients.agent.studies import Studies
-from murmur.clients.settings import Policy, parse_settings
+from murmur.clients.agent.studies import SiteStudies
+from murmur.clients.settings import SitePolicy, parse_settings
 from murmur.clients.site import page_content
 from murmur.clients.site.page_routes import _Site, site_app
 from murmur.clients.site.page_server import SitePage, _link, is_link, new_link
@@ -108,7 +108,7 @@ def test_every_answer_has_the_policy_that_keeps_scripts_out(somebody):
 
 def test_the_first_page_has_the_runs_the_messages_and_the_policy(somebody):
     text = somebody.get("/").text
-    assert 'href="/runs/r"' in text and "Refusal or error" in text and in_words(Policy())[0] in text
+    assert 'href="/runs/r"' in text and "Refusal or error" in text and in_words(SitePolicy())[0] in text
     assert "&lt;b&gt;it is late&lt;/b&gt;" in text and "<b>it" not in text  # messages are escaped
     assert "x:y" not in text  # codes are for programs; pages have texts
 
@@ -171,7 +171,7 @@ def test_what_is_left_of_an_epsilon_is_the_budget_without_what_was_spent(party, 
 
     assert said() == [("all", "3 of 3 left", 0)]
     train, dp = Train(batch_size=10), Dp(mode="local", clip_norm=1.0, noise_multiplier=4.0)
-    site.ledger.reserve(A, "all", training_event(train, dp, 1000), Policy())
+    site.ledger.reserve(A, "all", training_event(train, dp, 1000), SitePolicy())
     assert said() == said() == [("all", "being computed", 1)]
     before = boards.version()
     computed.set()
@@ -197,9 +197,9 @@ def test_each_setting_of_the_policy_has_its_sentence():
         "epsilon": 3.0, "delta": 1e-6, "share_metrics": True, "accept_new": False, "share_errors": True,
         "algorithms": ["fedavg"], "create_models": False, "compare_metrics": True,
     }  # fmt: skip
-    assert other.keys() == Policy.model_fields.keys()
+    assert other.keys() == SitePolicy.model_fields.keys()
     for name, value in other.items():
-        assert in_words(Policy.model_validate({name: value})) != in_words(Policy()), name
+        assert in_words(SitePolicy.model_validate({name: value})) != in_words(SitePolicy()), name
 
 
 # Language and accessibility
@@ -322,7 +322,7 @@ def test_a_sites_studies_show_mapping_and_check(site, tmp_path):
     (tmp_path / "t.csv").write_text("Alter\n61\n470\n")
     about = {"name": "alpha", "coordinator": "https://c", "tasks": {"heart": {"study": "map.toml"}}}
     site.settings = parse_settings(about, tmp_path)
-    site.studies = Studies(site.settings)
+    site.studies = SiteStudies(site.settings)
     somebody = TestClient(site_app(site, port=PORT, key=KEY), base_url=URL, follow_redirects=False)
     assert somebody.get(_link("", KEY)).status_code == 200
     page = somebody.get("/studies").text

@@ -1,7 +1,7 @@
 import pytest
 
 from murmur.aggregation.algorithm.installed import digest, installed
-from murmur.clients.settings import Policy
+from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
@@ -21,7 +21,7 @@ def assignment(**terms):
 
 
 def check(given, policy=None, me="a", tasks=("digits",)):
-    check_assignment(given, me=me, policy=policy or Policy(), tasks=tasks)
+    check_assignment(given, me=me, policy=policy or SitePolicy(), tasks=tasks)
 
 
 def test_a_masked_round_of_an_installed_task_is_taken():
@@ -34,12 +34,12 @@ def test_a_plain_round_needs_the_sites_leave():
         check(plain)
     with pytest.raises(PrivacyRefusal, match="single site's metrics"):
         check(plain.model_copy(update={"kind": Kind.EVALUATE}))
-    check(plain, Policy(require_secure=False))
+    check(plain, SitePolicy(require_secure=False))
 
 
 def test_a_task_must_be_installed_even_for_a_plain_round():
     with pytest.raises(NotAllowed, match=r"'digits' is not installed at this site \(installed: none\)"):
-        check(assignment().model_copy(update={"secure": None}), Policy(require_secure=False), tasks=())
+        check(assignment().model_copy(update={"secure": None}), SitePolicy(require_secure=False), tasks=())
 
 
 @pytest.mark.parametrize(
@@ -57,14 +57,16 @@ def test_a_task_must_be_installed_even_for_a_plain_round():
 )
 def test_terms_that_say_too_much_are_refused(terms, policy, me, reason):
     with pytest.raises(PrivacyRefusal) as refused:
-        check(assignment(**terms), Policy(**policy), me=me)
+        check(assignment(**terms), SitePolicy(**policy), me=me)
     assert refused.value.reason == reason
     assert reason in REASONS  # pages have a text for it
 
 
 def test_no_setting_takes_a_masked_round_of_two():
     with pytest.raises(PrivacyRefusal):
-        check(assignment(cohort=("a", "b"), threshold=2, min_clients=2), Policy(min_clients=2, require_secure=False))
+        check(
+            assignment(cohort=("a", "b"), threshold=2, min_clients=2), SitePolicy(min_clients=2, require_secure=False)
+        )
 
 
 def with_algorithm(name="feddyn", sha256="", **fields):
@@ -81,7 +83,7 @@ def test_an_installed_algorithm_runs_if_its_file_is_the_runs():
 
 
 def test_the_policy_says_which_algorithms_run_here():
-    only = Policy(algorithms=("fedavg", "fedp*"))
+    only = SitePolicy(algorithms=("fedavg", "fedp*"))
     check(assignment(), only)
     check(assignment().model_copy(update={"mu": 0.1}), only)
     for other in (assignment().model_copy(update={"algorithm": "scaffold"}), with_algorithm()):

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 import pytest
 
-from murmur.clients.settings import Policy, TaskEntry, parse_settings, write_settings
+from murmur.clients.settings import SitePolicy, TaskEntry, parse_settings, write_settings
 from murmur.clients.site.policy import check_assignment
-from murmur.clients.site.privacy_ledger import FILE, Ledger, best, spent, training_event
-from murmur.privacy.dp.accounting import Event
+from murmur.clients.site.privacy_ledger import FILE, SiteLedger, best, spent, training_event
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.sections import Dp, Train
@@ -21,8 +21,8 @@ from murmur.protocol.sections import Dp, Train
 from ...command import murmur
 
 # 50 uses without sampling at z = 4: epsilon 6.452429 (PLD) and 7.183680 (RDP) at delta 1e-3
-HALF = Event(noise_multiplier=4.0, sampling="poisson", rate=1.0, count=25)
-BOUND = Policy(epsilon=6.46, delta=1e-3)  # above PLD's, below RDP's
+HALF = PrivacyEvent(noise_multiplier=4.0, sampling="poisson", rate=1.0, count=25)
+BOUND = SitePolicy(epsilon=6.46, delta=1e-3)  # above PLD's, below RDP's
 LOCAL = Dp(mode="local")
 
 
@@ -37,7 +37,7 @@ def assignment(number=1, run="r", **changes):
 
 @pytest.fixture
 def ledger(tmp_path):
-    return Ledger(tmp_path / FILE)
+    return SiteLedger(tmp_path / FILE)
 
 
 def states(ledger):
@@ -60,9 +60,9 @@ def test_published_epsilons_come_out_of_a_ledger_of_many_rows(z, batch, examples
     assert (event.count, event.rate) == (per_epoch, min(1, batch / examples))
     for number in range(min(epochs, 3)):  # the first rounds individually, the others as one long training
         count = per_epoch * (1 if number < 2 else epochs - 2)
-        ledger.leaves(ledger.reserve(assignment(number + 1), "all", replace(event, count=count), Policy()), count)
+        ledger.leaves(ledger.reserve(assignment(number + 1), "all", replace(event, count=count), SitePolicy()), count)
     if rest:
-        ledger.reserve(assignment(99), "all", replace(event, count=rest), Policy())
+        ledger.reserve(assignment(99), "all", replace(event, count=rest), SitePolicy())
     found = spent(ledger.charges(), delta)
     assert sum(c.event.count for c in ledger.charges()) == steps
     assert found.value == pytest.approx(pld, abs=2e-5)
@@ -71,7 +71,7 @@ def test_published_epsilons_come_out_of_a_ledger_of_many_rows(z, batch, examples
 
 def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_path):
     ledger.leaves(ledger.reserve(assignment(1, "one"), "all", HALF, BOUND), 25)
-    ledger = Ledger(tmp_path / FILE)
+    ledger = SiteLedger(tmp_path / FILE)
     ledger.reserve(assignment(1, "two"), "all", HALF, BOUND)  # 6.4524, though RDP alone says 7.18
     with pytest.raises(PrivacyRefusal, match=r"spent an epsilon of 6\.\d+ at delta 0.001, and this site allows 6.46"):
         ledger.reserve(assignment(2, "two"), "all", replace(HALF, count=1), BOUND)
@@ -82,7 +82,7 @@ def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_
 
 
 def test_what_was_reserved_is_settled_for_the_steps_taken_or_given_back(ledger):
-    first, second = (ledger.reserve(assignment(n), "all", HALF, Policy()) for n in (1, 2))
+    first, second = (ledger.reserve(assignment(n), "all", HALF, SitePolicy()) for n in (1, 2))
     ledger.leaves(first, 20)
     ledger.release(first)  # no effect, because the update has been sent
     ledger.release(second)
@@ -109,29 +109,29 @@ def test_the_same_assignment_again_replaces_what_did_not_leave_and_adds_to_what_
 def test_a_killed_agent_finds_what_it_had_reserved(tmp_path):
     code = (
         "import os, signal, sys; from pathlib import Path; from murmur.clients.site.privacy_ledger import *\n"
-        "from murmur.clients.settings import Policy; from murmur.protocol.messages import Assignment\n"
+        "from murmur.clients.settings import SitePolicy; from murmur.protocol.messages import Assignment\n"
         "a = Assignment.model_validate_json(sys.argv[2])\n"
-        "Ledger(Path(sys.argv[1])).reserve(a, 'all', training_event(a.train, a.dp, 320), Policy())\n"
+        "SiteLedger(Path(sys.argv[1])).reserve(a, 'all', training_event(a.train, a.dp, 320), SitePolicy())\n"
         "assert not {'torch', 'dp_accounting', 'scipy'} & set(sys.modules)\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
     done = subprocess.run([sys.executable, "-c", code, tmp_path / FILE, assignment().model_dump_json()], check=False)
     assert done.returncode == -9
-    (charge,) = Ledger(tmp_path / FILE).charges()
+    (charge,) = SiteLedger(tmp_path / FILE).charges()
     assert (charge.state, charge.event.count, charge.event.rate) == ("reserved", 10, 0.1)
 
 
 def test_a_ledger_that_cannot_be_read_stops_the_agent(tmp_path):
     (tmp_path / FILE).write_bytes(b"not a database" * 100)
     with pytest.raises(OperatorError, match="Restore it"):
-        Ledger(tmp_path / FILE)
+        SiteLedger(tmp_path / FILE)
 
 
-# Policy
+# SitePolicy
 
 
 def test_a_site_that_requires_differential_privacy_refuses_runs_without(ledger):
-    for policy in (Policy(require_dp=True, require_secure=False), Policy(epsilon=3, require_secure=False)):
+    for policy in (SitePolicy(require_dp=True, require_secure=False), SitePolicy(epsilon=3, require_secure=False)):
         check_assignment(assignment(), me="a", policy=policy, tasks=["digits"])
         for dp in (Dp(), Dp(mode="central"), Dp(mode="distributed")):
             with pytest.raises(PrivacyRefusal) as refused:
@@ -154,11 +154,11 @@ def test_the_command_prints_each_data_sets_epsilon_with_what_it_rests_on(tmp_pat
     policy = {"epsilon": 8.0, "delta": 1e-3}
     write_settings(parse_settings({"name": "a", "coordinator": "https://x:1", "policy": policy}, tmp_path))
     assert "no training" in command(tmp_path)
-    ledger = Ledger(tmp_path / FILE)
-    ledger.leaves(ledger.reserve(assignment(1), "xrays", HALF, Policy()), 25)
-    ledger.reserve(assignment(2, "s"), "xrays", HALF, Policy())
-    ledger.release(ledger.reserve(assignment(3), "xrays", HALF, Policy()))
-    ledger.reserve(assignment(4), "bare", replace(HALF, noise_multiplier=0.0), Policy())
+    ledger = SiteLedger(tmp_path / FILE)
+    ledger.leaves(ledger.reserve(assignment(1), "xrays", HALF, SitePolicy()), 25)
+    ledger.reserve(assignment(2, "s"), "xrays", HALF, SitePolicy())
+    ledger.release(ledger.reserve(assignment(3), "xrays", HALF, SitePolicy()))
+    ledger.reserve(assignment(4), "bare", replace(HALF, noise_multiplier=0.0), SitePolicy())
     bare, xrays = json.loads(command(tmp_path, "--json"))
     assert (bare["dataset"], bare["epsilon"]["value"]) == ("bare", None)
     assert math.isclose(xrays["epsilon"]["value"], 6.452429, abs_tol=2e-5)

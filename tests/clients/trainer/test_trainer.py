@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from murmur.clients.engine.state import initial_model
-from murmur.clients.job import Cancelled, Job, Progress, Result
+from murmur.clients.job import Cancelled, Job, JobProgress, Result
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed, gpu_count
 from murmur.protocol.errors import OperatorError
@@ -90,14 +90,14 @@ def test_jobs_and_results_survive_json(job, tmp_path):
     assert Result.from_json(result.to_json()) == result
     evaluation = replace(result, update=None)
     assert Result.from_json(evaluation.to_json()) == evaluation
-    told = Progress(step=1, steps=2, loss=0.5, examples_per_s=9.0)
-    assert Progress.from_json(told.to_json()) == told
+    told = JobProgress(step=1, steps=2, loss=0.5, examples_per_s=9.0)
+    assert JobProgress.from_json(told.to_json()) == told
 
 
 @pytest.mark.parametrize("processes", [1, 2])
 def test_ranks_stay_warm_and_the_same_job_gives_the_same_bytes(processes, trainer, job):
     warm = trainer(processes=processes, dropout=0.5)
-    told: list[Progress] = []
+    told: list[JobProgress] = []
     first = warm.run(job, told.append)
     content, pids = job.update.read_bytes(), warm.pids
     assert len(pids) == processes and all(map(living, pids))
@@ -164,7 +164,7 @@ def test_the_rank_that_died_is_named_and_not_its_peer(trainer, job):
     slow = trainer(fault="slow", n=2000)
     pids: list[int] = []
 
-    def kill(told: Progress) -> None:
+    def kill(told: JobProgress) -> None:
         if not pids:
             pids.extend(slow.pids)
             os.kill(pids[1], signal.SIGKILL)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from murmur.clients.settings import Policy
+from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.clients.site.record import terms_of
 from murmur.coordinator.core.conductor import NO_CREATOR, NOT_CREATED
@@ -57,8 +57,8 @@ def test_the_site_judges_and_approves_the_terms_of_the_rounds_to_come(world: Wor
     start(world, agents)
     asked = agents[0].poll()
     assert asked is not None
-    check_assignment(asked, me="a", policy=Policy(), tasks=["t"])
-    for policy in (Policy(create_models=False), Policy(min_clients=4), Policy(require_dp=True)):
+    check_assignment(asked, me="a", policy=SitePolicy(), tasks=["t"])
+    for policy in (SitePolicy(create_models=False), SitePolicy(min_clients=4), SitePolicy(require_dp=True)):
         with pytest.raises(PrivacyRefusal):
             check_assignment(asked, me="a", policy=policy, tasks=["t"])
     agents[0].send(ONES)

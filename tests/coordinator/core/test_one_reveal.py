@@ -15,7 +15,7 @@ from murmur.clients.agent.masked_round import MaskedPart
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import Identity
 from murmur.clients.job import Result
-from murmur.clients.settings import Policy
+from murmur.clients.settings import SitePolicy
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import BadUpdate, PrivacyRefusal
 from murmur.protocol.messages import AnswerKind, Failure, StepKind
@@ -51,7 +51,7 @@ class Member:
             layout,
             me=agent.name,
             identity=Identity(agent.key),
-            policy=Policy(),
+            policy=SitePolicy(),
             memory=self.memory,
         )
         agent.say(AnswerKind.ADVERT, self.part.advert())
@@ -260,7 +260,7 @@ def test_one_that_was_restarted_counts_as_dropped(world: World, tmp_path: Path):
             read_layout(world.blobs.path(first.agent.assignment.model)),
             me="a",
             identity=Identity(first.agent.key),
-            policy=Policy(),
+            policy=SitePolicy(),
             memory=first.memory,
         )
     assert refused.value.reason == "joined_before"

@@ -16,7 +16,7 @@ from murmur.coordinator.core.conductor import Conductor
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.service.model_registry import lineage
 from murmur.coordinator.store.attempts import Key
-from murmur.privacy.dp.accounting import Event, epsilon
+from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.messages import Failure, Total
 from murmur.protocol.recipe import Recipe
@@ -104,7 +104,7 @@ def masked_round(world: World, agents: list[Agent], values: list[float]) -> None
     world.tick()
 
 
-def spent(world: World, run: str) -> list[Event]:
+def spent(world: World, run: str) -> list[PrivacyEvent]:
     return world.store.ledger.of(run)
 
 
@@ -176,10 +176,10 @@ def test_a_plain_sum_is_spent_once_even_if_it_is_taken_twice(world: World):
         upload(agent, 0.1)
     assert spent(world, run) == []
     world.conductor.tick()  # the sum is being computed
-    assert world.state(run) == State.AGGREGATING and spent(world, run) == [Event(noise_multiplier=2.0)]
+    assert world.state(run) == State.AGGREGATING and spent(world, run) == [PrivacyEvent(noise_multiplier=2.0)]
     world.restart()
     world.tick()
-    assert len(world.store.runs.versions(run)) == 2 and spent(world, run) == [Event(noise_multiplier=2.0)]
+    assert len(world.store.runs.versions(run)) == 2 and spent(world, run) == [PrivacyEvent(noise_multiplier=2.0)]
 
 
 def test_a_masked_sum_is_spent_with_the_question_that_reveals_it(world: World):
@@ -188,11 +188,11 @@ def test_a_masked_sum_is_spent_with_the_question_that_reveals_it(world: World):
     masked_uploaded(world, agents, [0.1, 0.1, 0.1])
     assert world.state(run) == State.AGREEING and spent(world, run) == []
     say(world, agents, "agree")
-    assert world.state(run) == State.REVEALING and spent(world, run) == [Event(noise_multiplier=2.0)]
+    assert world.state(run) == State.REVEALING and spent(world, run) == [PrivacyEvent(noise_multiplier=2.0)]
     world.restart()
     say(world, agents, "reveal")
     world.tick()
-    assert len(world.store.runs.versions(run)) == 2 and spent(world, run) == [Event(noise_multiplier=2.0)]
+    assert len(world.store.runs.versions(run)) == 2 and spent(world, run) == [PrivacyEvent(noise_multiplier=2.0)]
 
 
 def test_an_attempt_that_fails_before_the_reveal_costs_nothing_and_one_after_it_costs_full(world: World):
@@ -210,12 +210,12 @@ def test_an_attempt_that_fails_before_the_reveal_costs_nothing_and_one_after_it_
         agent.poll()  # each was restarted and has lost its secrets
     world.tick()
     assert world.store.rounds.head_of(Key(run, 1, 3)).state == State.KEYS
-    assert spent(world, run) == [Event(noise_multiplier=4.0)]
+    assert spent(world, run) == [PrivacyEvent(noise_multiplier=4.0)]
 
 
 def test_a_sum_beyond_the_budget_ends_the_run_in_words(world: World):
     agents = agents_of(world)
-    one = Event(noise_multiplier=4.0)
+    one = PrivacyEvent(noise_multiplier=4.0)
     budget = epsilon([one], 1e-5, unit="client").value + 0.01
     run = world.start(**settings(secure=True, mode="distributed", noise_multiplier=4.0, budget=budget))
     masked_uploaded(world, agents, [0.1, 0.1, 0.1])
@@ -238,7 +238,7 @@ def test_the_epsilon_during_the_run_and_after_its_end(world: World):
     plain_round(world, agents, [0.1, 0.1, 0.1])
     shown = world.store.runs.detail(run).run.privacy
     assert shown and (shown.accountant, shown.unit, shown.delta, shown.spent) == ("rdp", "client", 1e-5, 1)
-    assert shown.value == epsilon([Event(noise_multiplier=2.0)], 1e-5, unit="client").value
+    assert shown.value == epsilon([PrivacyEvent(noise_multiplier=2.0)], 1e-5, unit="client").value
     assert "With 3 clients" in shown.meaning and any("trusted" in said for said in shown.assumptions)
     world.store.runs.stop(run, by="admin")
     world.tick()
@@ -302,7 +302,7 @@ class Unlucky(Inline):
         super().__init__(world.blobs)
         self.asked = 0
 
-    def account(self, recipe: Recipe, spent: Sequence[Event]) -> Future[PrivacyView]:
+    def account(self, recipe: Recipe, spent: Sequence[PrivacyEvent]) -> Future[PrivacyView]:
         self.asked += 1
         done: Future[PrivacyView] = Future()
         done.set_exception(BrokenProcessPool("killed") if self.asked == 1 else OperatorError("no such accounting"))

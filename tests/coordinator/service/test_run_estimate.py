@@ -9,7 +9,7 @@ import pytest
 from fastapi import FastAPI
 
 from murmur.coordinator.service.run_estimate import estimate
-from murmur.privacy.dp.accounting import Event, epsilon
+from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import read_layout
 
@@ -80,7 +80,7 @@ def test_epsilon_is_that_of_all_rounds() -> None:
     dp = {"mode": "central", "noise_multiplier": 2.0}
     private = recipe_of(dp=dp, cohort={"size": 8}, strategy={"weighting": "uniform"})
     told = estimate(private, MODEL, HERE).privacy
-    expected = epsilon([Event(noise_multiplier=2.0)] * 3, 1e-5, "rdp", unit="client", assumptions=())
+    expected = epsilon([PrivacyEvent(noise_multiplier=2.0)] * 3, 1e-5, "rdp", unit="client", assumptions=())
     assert told is not None and told.value == pytest.approx(expected.value)
     assert estimate(recipe_of(), MODEL, HERE).privacy is None
 

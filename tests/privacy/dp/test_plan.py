@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from murmur.privacy.dp.accounting import Event
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.mechanisms import Noise
 from murmur.privacy.dp.plan import check_run, epsilon_of, over_budget, view_of
 from murmur.privacy.dp.release import next_clip_norm
@@ -69,15 +69,15 @@ def test_a_run_is_refused_at_the_start_if_the_ring_is_too_small():
 
 
 def test_the_budget_counts_what_is_spent_and_the_next_round():
-    one, within = Event(noise_multiplier=1.0), recipe(budget=5.0)
+    one, within = PrivacyEvent(noise_multiplier=1.0), recipe(budget=5.0)
     assert over_budget(within, []) == ""  # 4.73
     assert "epsilon to 7" in over_budget(within, [one]) and "dp.budget is 5" in over_budget(within, [one])
     assert over_budget(recipe(), [one] * 1000) == ""
 
 
 def test_an_epsilon_names_who_is_trusted_and_what_it_covers():
-    central = epsilon_of(recipe(), [Event(noise_multiplier=1.0)]).assumptions
-    spread = epsilon_of(recipe(mode="distributed", colluders=2), [Event(noise_multiplier=1.0)]).assumptions
+    central = epsilon_of(recipe(), [PrivacyEvent(noise_multiplier=1.0)]).assumptions
+    spread = epsilon_of(recipe(mode="distributed", colluders=2), [PrivacyEvent(noise_multiplier=1.0)]).assumptions
     assert any("trusted to add it" in said for said in central)
     assert any("all clients in a sum but 2" in said for said in spread)
     for said in (central, spread):
@@ -85,9 +85,9 @@ def test_an_epsilon_names_who_is_trusted_and_what_it_covers():
 
 
 def test_few_organizations_are_warned_about_their_epsilon():
-    few = view_of(recipe(), [Event(noise_multiplier=1.0, count=3)])
+    few = view_of(recipe(), [PrivacyEvent(noise_multiplier=1.0, count=3)])
     assert few.spent == 3 and "With 10 clients" in few.meaning and 'dp.mode = "local"' in few.meaning
-    many = view_of(recipe({"cohort": {"size": 200, "min": 100}}), [Event(noise_multiplier=1.0)])
+    many = view_of(recipe({"cohort": {"size": 200, "min": 100}}), [PrivacyEvent(noise_multiplier=1.0)])
     assert "clients the noise" not in many.meaning and many.meaning.startswith("Client-level")
 
 

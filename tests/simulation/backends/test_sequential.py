@@ -15,7 +15,7 @@ import torch
 
 from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fedavgm, fedprox
-from murmur.privacy.dp.accounting import Event, epsilon
+from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.sections import Strategy
@@ -241,7 +241,7 @@ def test_local_differential_privacy_is_accounted_for_at_each_client():
     history = simulate(tasks.lines(clients=3), recipe(train={"epochs": 1, "batch_size": 4}, dp=dp))
     # 6, 7 and 8 rows in batches of 4: two steps a round, each row in one with probability 4/6, 4/7 and 1/2
     rates = {"site-0": 4 / 6, "site-1": 4 / 7, "site-2": 0.5}
-    event = Event(noise_multiplier=4.0, sampling="poisson", count=2)
+    event = PrivacyEvent(noise_multiplier=4.0, sampling="poisson", count=2)
     assert history.spent == {name: (replace(event, rate=rate),) * 3 for name, rate in rates.items()}
     found = history.epsilons()
     assert found["site-0"].value > found["site-1"].value > found["site-2"].value

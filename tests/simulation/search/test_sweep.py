@@ -10,16 +10,16 @@ from xml.etree import ElementTree
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation.search.sweep import Trial, axes, curves_csv, grid, notebook, picture, ranked, table_csv
+from murmur.simulation.search.sweep import SweepResult, axes, curves_csv, grid, notebook, picture, ranked, table_csv
 
 
-def trial(lr: float, *losses: float, **more: Any) -> Trial:
+def trial(lr: float, *losses: float, **more: Any) -> SweepResult:
     history = {"versions": [{"loss": x, "accuracy": 1 - x} for x in losses], "run": f"run-{lr}"}
     rounds = [{"seconds": 0.5}] * (len(losses) - 1)
-    return Trial(params={"train.lr": lr, **more}, history=history | {"rounds": rounds})
+    return SweepResult(params={"train.lr": lr, **more}, history=history | {"rounds": rounds})
 
 
-TRIALS = [trial(0.1, 1.0, 0.5), trial(0.01, 1.0, 0.25), Trial(params={"train.lr": 9.0}, reason="diverged, NaN")]
+TRIALS = [trial(0.1, 1.0, 0.5), trial(0.01, 1.0, 0.25), SweepResult(params={"train.lr": 9.0}, reason="diverged, NaN")]
 
 
 def test_a_list_where_one_value_belongs_varies_and_a_list_that_belongs_does_not() -> None:

@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from murmur.protocol.views import LATE, AssignmentView, Phase, RoundView
 from murmur.web.charts import gantt
-from murmur.web.run.timeline import Timeline, timeline
+from murmur.web.run.timeline import RoundTimeline, timeline
 
 from ..fakes import START, FakeConsole
 
@@ -28,7 +28,9 @@ def part(client: str, state: str, *phases: tuple[str, float], heard: float = 0, 
     return AssignmentView.model_validate(given | {"updated_at": at(heard)} | values)
 
 
-def drawn(*parts: AssignmentView, now: float, closed: float | None = None, patience_s: float | None = 60) -> Timeline:
+def drawn(
+    *parts: AssignmentView, now: float, closed: float | None = None, patience_s: float | None = 60
+) -> RoundTimeline:
     round = RoundView(
         n=1,
         kind="train",
@@ -41,14 +43,14 @@ def drawn(*parts: AssignmentView, now: float, closed: float | None = None, patie
     return timeline(round, at(now), patience_s=patience_s, secure=True)
 
 
-def spans(shown: Timeline, row: int = 0) -> list[tuple[str, float, float]]:
+def spans(shown: RoundTimeline, row: int = 0) -> list[tuple[str, float, float]]:
     """(kind, start, width) of a row's bars, in percent of the axis."""
     svg = ElementTree.fromstring(str(shown.rows[row].bar))
     number = lambda r, name: float(r.get(name, "").rstrip("%"))  # noqa: E731
     return [((r.get("class") or "").split()[1], number(r, "x"), number(r, "width")) for r in svg.iter("rect")]
 
 
-def marks(shown: Timeline, row: int = 0) -> list[str]:
+def marks(shown: RoundTimeline, row: int = 0) -> list[str]:
     return re.findall(r'class="mark-(\w+)"', str(shown.rows[row].bar))
 
 
