@@ -112,6 +112,7 @@ def test_all_metrics_of_a_task_are_reported(caplog: pytest.LogCaptureFixture) ->
         ({"targets": np.array(["a", "b"] * 6)}, r"no numbers: give classes .*return_inverse"),
         ({"targets": Y[:5]}, "12 inputs and 5 targets"),
         ({"by": iid(13, 2)}, "has a row 12, and the last one here is 11"),
+        ({"by": ["a", "b"] * 6}, r"by is not a Partition: .* by_group\(sites\)"),
         ({"test": 1.0}, "test = 1: a share"),
     ],
 )
