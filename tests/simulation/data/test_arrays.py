@@ -128,3 +128,33 @@ def test_pixels_are_classes_and_ignored_ones_do_not_lower_the_accuracy() -> None
     pixels[:, 0] = -100
     nn.init.dirac_(same.weight)
     assert simulate(from_arrays(images, pixels, same, by=iid(12, 2), test=0.5), rounds=0).final["accuracy"] == 1
+
+
+def of_tokens(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(output.flatten(0, -2), target.flatten())
+
+
+def of_one_score(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    return nn.functional.binary_cross_entropy_with_logits(output.flatten(), target.flatten().float())
+
+
+CLASSES = torch.arange(48).reshape(12, 4) * 5 % 7 % 3
+SCORES = nn.functional.one_hot(CLASSES).float()  # always right
+IGNORED = torch.arange(12) % 4 == 1
+
+
+@pytest.mark.parametrize(
+    ("scores", "targets", "criterion", "accuracy"),
+    [
+        pytest.param(SCORES, CLASSES, of_tokens, 1, id="tokens"),
+        pytest.param(SCORES[:, 0], CLASSES[:, :1], of_tokens, 1, id="a column of labels"),
+        pytest.param(SCORES[:, 0], CLASSES[:, 0].masked_fill(IGNORED, -100), None, 1, id="ignored rows"),
+        pytest.param(SCORES[:, 0], CLASSES[:, 0] * ~IGNORED, nn.CrossEntropyLoss(ignore_index=0), 1, id="padding"),
+        pytest.param(SCORES[:, :3].mT, CLASSES[:, :3], nn.CrossEntropyLoss(), 1, id="classes first"),
+        pytest.param(SCORES[:, :3], CLASSES[:, :3], of_tokens, None, id="as many tokens as classes"),
+        pytest.param(SCORES[:, 0, :1] - 0.5, (CLASSES[:, 0] == 0).long(), of_one_score, None, id="one score"),
+    ],
+)
+def test_the_default_accuracy_is_right_or_absent(scores: Any, targets: Any, criterion: Any, accuracy: Any) -> None:
+    clients = from_arrays(scores, targets, nn.PReLU(init=1), by=iid(12, 2), criterion=criterion, test=0.8)
+    assert simulate(clients, rounds=0).final.get("accuracy") == accuracy
