@@ -12,12 +12,14 @@ from murmur.protocol.errors import OperatorError
 from ..task import Task
 from .state import initial_model
 
+CHANCE = 0.05  # share of equal values that random tensors never reach; in bfloat16, they have below 0.01
+
 
 def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) -> None:
     """Write the task's initial model.
 
-    random_only: raise OperatorError for a tensor that another seed leaves unchanged, unless it is all 0 or all 1. It
-    may have been loaded from a private file or computed from the site's data.
+    random_only: raise OperatorError for a tensor that another seed leaves unchanged, wholly or in part. It may have
+    been loaded from a private file or computed from the site's data.
     """
     initial_model(task, seed, path)
     if not random_only:
@@ -39,7 +41,14 @@ def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) 
 def _fixed_tensor(one: Path, other: Path) -> str | None:
     with safe_open(one, "pt") as first, safe_open(other, "pt") as second:
         for name in first.keys():  # noqa: SIM118 (not iterable)
-            tensor = first.get_tensor(name)
-            if torch.equal(tensor, second.get_tensor(name)) and not any((tensor == n).all() for n in (0, 1)):
+            if _is_fixed(first.get_tensor(name), second.get_tensor(name)):
                 return name
     return None
+
+
+def _is_fixed(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Whether more values are equal than chance explains. Usual initializers fill tensors, or parts, with 0 or 1."""
+    same = (one == other) | one.isnan()
+    if same.all():
+        return not any((one == n).all() for n in (0, 1))
+    return int((same & (one != 0) & (one != 1)).sum()) > 3 + CHANCE * one.numel()

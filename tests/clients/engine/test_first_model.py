@@ -33,3 +33,23 @@ def test_a_statistic_of_the_data_stays_at_the_site(tmp_path: Path):
 def test_a_random_or_allowed_model_is_written(tmp_path: Path, mean_age: float, random_only: bool):
     create_first_model(task(mean_age), 0, tmp_path / "model", random_only=random_only)
     assert load_file(tmp_path / "model")["0.running_mean"].item() == mean_age
+
+
+def test_a_missing_value_does_not_pass_as_random(tmp_path: Path):
+    with pytest.raises(OperatorError, match="is not random"):
+        create_first_model(task(torch.nan), 0, tmp_path / "model", random_only=True)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_loaded_rows_among_random_ones_stay_at_the_site(tmp_path: Path, dtype: torch.dtype):
+    def create(loaded: int) -> None:
+        def model() -> nn.Module:
+            words = nn.Embedding(1000, 16, padding_idx=999, dtype=dtype)
+            words.weight.data[:loaded] = torch.linspace(2, 3, 16)
+            return words
+
+        create_first_model(SimpleNamespace(model=model), 0, tmp_path / "model", random_only=True)
+
+    create(loaded=0)
+    with pytest.raises(OperatorError, match="'weight' is not random"):
+        create(loaded=100)
