@@ -14,7 +14,7 @@ from types import ModuleType
 
 import pytest
 from filelock import FileLock
-from jinja2 import Environment, FileSystemBytecodeCache
+from jinja2 import FileSystemBytecodeCache
 from sqlalchemy import Engine
 
 INTEGRATION = (  # paths below tests/, by their start
@@ -137,6 +137,6 @@ def compiled_once(common: Path) -> Iterator[None]:
     folder.mkdir(exist_ok=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            rendering, "Environment", partial(Environment, bytecode_cache=FileSystemBytecodeCache(str(folder)))
+            rendering, "_Templates", partial(rendering._Templates, bytecode_cache=FileSystemBytecodeCache(str(folder)))
         )
         yield
