@@ -122,7 +122,7 @@ def _round(a: RowMapping, parts: Sequence[RowMapping], *, timed: bool) -> RoundV
         assignments = worlds.parts(a["world"], opened_at) if a["world"] else tuple(map(_virtual, contributors))
     return RoundView(
         n=a["round"],
-        kind=a["kind"],
+        kind=a["kind"] if a["round"] else "train",  # "evaluate" would be shown as the final evaluation
         attempt=a["n"],
         state=state,
         reason=a["reason"],

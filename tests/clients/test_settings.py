@@ -110,7 +110,7 @@ def test_a_task_is_named_by_reference_or_by_flower_and_not_by_both(tmp_path):
         ),
         ({"tasks": {"T": {"reference": "a:B"}}}, "tasks.T"),
         ({"tasks": {"t": {}}}, "tasks.t.reference: Field required"),
-        ({"name": "Alpha/.."}, "name: String should match"),
+        ({"name": "Alpha/.."}, "name: use up to 64 lowercase"),
         ({"coordinator": "host:8443"}, "https://host:port is needed"),
         ({"coordinator": "https://"}, "https://host:port is needed"),
         ({"coordinator": "https://user@host"}, "https://host:port is needed"),

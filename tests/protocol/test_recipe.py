@@ -48,7 +48,7 @@ def test_a_recipe_comes_back_from_its_json():
         ({"parallel": {"reduce": "bf16"}, "dp": {"mode": "local"}}, 'set parallel.reduce = "allreduce"'),
         ({"parallel": {"reduce": "ring"}}, "parallel.reduce: Input should be 'allreduce', 'bf16'"),
         ({"parallel": {"sync_every": 4}}, 'sync_every is for local-sgd and gossip: reduce = "allreduce" exchanges'),
-        ({"name": "../x"}, "name: String should match"),
+        ({"name": "../x"}, "name: use up to 64 lowercase"),
         ({"rounds": -1}, "rounds: Input should be greater"),
         ({"seed": 1 << 63}, "seed: Input should be less"),
     ],

@@ -505,7 +505,7 @@ def test_what_cannot_be_kept_is_refused_before_a_run_begins(make: Any, words: st
     [
         ({"flower": "fedyogi", "server": "Adam"}, "flower moves the server: leave server"),
         ({"flower_options": {"eta": 1}}, "flower_options are of a Flower strategy"),
-        ({"flower": "os:system"}, "strategy.flower: String should match"),
+        ({"flower": "os:system"}, "strategy.flower: use up to 64 lowercase"),
     ],
 )
 def test_a_recipe_that_says_two_things_is_refused(strategy: dict[str, Any], words: str) -> None:

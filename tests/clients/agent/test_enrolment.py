@@ -179,7 +179,7 @@ def test_a_client_is_enrolled_once(tmp_path):
 def test_what_the_person_typed_wrong_is_said_before_anything_is_sent(tmp_path):
     server = Enrolling()
     with serve(server.handle) as url:
-        with pytest.raises(OperatorError, match="enrolment: name: String should match"):
+        with pytest.raises(OperatorError, match="enrolment: name: use up to 64 lowercase"):
             enrol(join_of(url), tmp_path / "site", name="Alpha Clinic")
         with pytest.raises(OperatorError, match="starts with murmur://"):
             enrol(url, tmp_path / "site", name="alpha")
