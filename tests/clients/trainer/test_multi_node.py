@@ -204,7 +204,7 @@ def told(task, job, **more):
     Path(f"read.{os.environ['RANK']}").write_text(str(job.model))
     return run_job(task, job, **more)
 nodes.run_job = told
-nodes.Copies._is_shared = lambda self, folder: False
+nodes.JobFileCopies._is_shared = lambda self, folder: False
 from murmur.cli import app
 app()
 """
