@@ -16,8 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-# Optimizers import torch._dynamo at their first step, which takes a second; preloading it saves that for each rank.
-PRELOAD = ["torch._dynamo", "murmur.clients.trainer.trainer", "murmur.clients.engine.rank_process"]
+PRELOAD = ["murmur.clients.engine.preload", "murmur.clients.trainer.trainer", "murmur.clients.engine.rank_process"]
 
 _context = get_context("forkserver")
 _main_hidden = threading.Lock()
