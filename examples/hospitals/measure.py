@@ -25,7 +25,8 @@ def one_seed(recipe: Recipe, seed: int, options: dict[str, Any], secure: bool) -
     """Accuracies for one seed: (K,) per row of the table, (K, K) for each local model at every hospital."""
     makers = federation(seed=seed, **options)
     tasks = [makers[name]() for name in HOSPITALS]
-    everywhere = np.array([[evaluate(there, local(task, recipe, seed)) for there in tasks] for task in tasks])
+    alone = [local(task, recipe, seed) for task in tasks]
+    everywhere = np.array([[evaluate(there, model) for there in tasks] for model in alone])
     together = pooled(tasks, recipe, seed)
     history = simulate(makers, recipe, seed=seed, secure=secure)
     federated = load(tasks[0], history.model)
