@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,10 +26,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.sections import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, simulate
-
-# needed to import `tasks`, because only some of the tests' folders are packages
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from coordinator.harness import Agent, World
+from tests.coordinator.harness import Agent, World
 
 WEIGHT = "0.weight"
 Array = np.ndarray[Any, Any]
