@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import gc
 import hashlib
 import json
 import logging
@@ -25,6 +26,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -71,6 +73,7 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
     os.environ |= {"RANK": str(place.rank), "WORLD_SIZE": str(place.world), "LOCAL_RANK": str(place.local)}
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(max(1, processors() // place.here))
+    import_module("torch._dynamo")  # optimizers would import it later, and it would then keep the process group forever
     store = _store(place)
     agent = AgentConnection(path, place, store, wait_s) if path is not None and place.rank == 0 else None
     copies: JobFileCopies | None = None
@@ -92,7 +95,10 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
             copies.remove()
         os._exit(1)  # a normal exit would wait for collectives without other ranks
     copies.remove()
+    if agent is not None:
+        agent.stop_watching()
     dist.destroy_process_group()
+    gc.collect()  # ends the threads of Gloo, which can abort the process while Python shuts down
     return 0
 
 
@@ -186,7 +192,14 @@ class AgentConnection:
         self._sending, self._busy = threading.Lock(), ""
         threading.Thread(target=self._read, name="agent", daemon=True).start()
         another: Any = store  # torch's stubs lack clone()
-        threading.Thread(target=self._watch, args=(another.clone(),), name="ranks", daemon=True).start()
+        self._ended = threading.Event()
+        self._watcher = threading.Thread(target=self._watch, args=(another.clone(),), name="ranks", daemon=True)
+        self._watcher.start()
+
+    def stop_watching(self) -> None:
+        """End the thread that watches the other ranks; it must not be inside torch when Python shuts down."""
+        self._ended.set()
+        self._watcher.join()
 
     def send(self, message: Mapping[str, Any]) -> None:
         """Send a message to the agent, if it is connected."""
@@ -217,8 +230,7 @@ class AgentConnection:
 
     def _watch(self, store: Store) -> None:
         """End this process if another rank has failed, because NCCL would not notice for minutes."""
-        while True:
-            time.sleep(LOOK_S)
+        while not self._ended.wait(LOOK_S):
             with contextlib.suppress(RuntimeError):
                 if store.check([FAILED]):
                     self.send(json.loads(store.get(FAILED)))

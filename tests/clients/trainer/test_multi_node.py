@@ -206,7 +206,10 @@ def told(task, job, **more):
 nodes.run_job = told
 nodes.JobFileCopies._is_shared = lambda self, folder: False
 from murmur.cli import app
-app()
+try:
+    app()
+finally:  # threads of Gloo can abort a process while Python shuts down
+    assert not any("gloo" in name.read_text() for name in Path("/proc/self/task").glob("*/comm"))
 """
 
 
