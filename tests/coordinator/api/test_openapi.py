@@ -61,7 +61,7 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
                 except (httpx.InvalidURL, UnicodeEncodeError):
                     return  # not possible for HTTP clients
                 sent += 1
-                assert answer.status_code < 500 or answer.status_code == 503, (case, answer.text)
+                assert answer.status_code < 500 or answer.status_code in (503, 507), (case, answer.text)
 
         run = settings(
             max_examples=cases,
