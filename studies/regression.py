@@ -8,17 +8,19 @@ from torch import Tensor
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import FEWEST_SITES
-from murmur.studies.design import Design, parse
-from murmur.studies.report import Fitted, report
+from murmur.studies.design import Design, Term, parse
+from murmur.studies.likelihood import Likelihood, likelihood, partial_likelihood
+from murmur.studies.newton import Newton, Verdict
+from murmur.studies.report import Fit, Fitted, report
 from murmur.studies.result import read_dictionary, written
 from murmur.studies.site import ENOUGH_PEOPLE, has_enough, study_columns
-from murmur.studies.survival import partial_likelihood
 
 # N = rows, P = terms
 
-MOST_ROUNDS = 25
-CONVERGED = 1e-10  # relative change of the deviance
-SEPARATED = 15.0  # a coefficient of a scaled column as large as this has no finite estimate
+MOST_ROUNDS = 40
+DISTINCT = 1e-9  # share of a term's sum of squares that other terms must leave, for results that are exact to 1e-6
+LEAST_RESIDUALS = 1e-9  # the same for the sum of squared residuals of a scaled outcome
+FRACTION = "fraction/"  # the likelihood is sent in two parts, because 51 bits are too few for both its size and digits
 
 
 class Regression(Algorithm):
@@ -35,7 +37,7 @@ class Regression(Algorithm):
     study: str = ""
     dictionary: str = ""
     family: str = "logistic"
-    most: float = 1e7
+    most: float = 2.0**46
     weighting = "sum"
 
     @property
@@ -48,17 +50,12 @@ class Regression(Algorithm):
 
     def sends(self, model: Tensors) -> dict[str, Sent]:
         size = len(model["weights"])
-        shapes: dict[str, tuple[int, ...]] = {
-            "information": (size, size),
-            "score": (size,),
-            "deviance": (),
-            "rows": (),
-            "sites": (),
-            "missing": (size + 1,),
-        }
-        if self.family in ("logistic", "cox"):
-            shapes["events"] = ()
-        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+        parts: dict[str, tuple[int, ...]] = {"deviance": (), "score": (size,), "information": (size, size)}
+        counts: dict[str, tuple[int, ...]] = {"extreme": (), "rows": (), "sites": (), "missing": (size + 1,)}
+        if self.family != "linear":
+            counts["events"] = ()
+        whole = {name: Sent(shape, self.most) for name, shape in (parts | counts).items()}
+        return whole | {FRACTION + name: Sent(shape, 1.0) for name, shape in parts.items()}
 
     def work(self, site: Site) -> Tensors:
         design = self.design
@@ -69,98 +66,110 @@ class Regression(Algorithm):
         if time is not None:
             unknown[:, -1] |= time.isnan()
         complete = ~unknown.any(1)
-        x, y = inputs[complete], outcome[complete]
-        enough = torch.tensor(has_enough(columns, complete.numpy()))
-        told = {"rows": complete.sum(), "missing": unknown.sum(0), "sites": enough}
-        if time is not None:
-            found = partial_likelihood(x, time[complete], y, site.before["weights"])
-            found.information[0, 0] = len(x)  # the baseline takes the constant's place, which stays 0
-            return Tensors(**found._asdict(), events=y.sum(), **told)
-        eta = x @ site.before["weights"]
-        if self.family == "logistic":
-            mean = eta.sigmoid()
-            weight, deviance = mean * (1 - mean), 2 * (torch.nn.functional.softplus(eta) - y * eta).sum()
-        elif self.family == "poisson":
-            mean = weight = eta.exp()
-            deviance = 2 * (torch.xlogy(y, y) - y * eta - (y - mean)).sum()
+        x, y, weights = inputs[complete], outcome[complete], site.before["weights"]
+        if time is None:
+            *parts, extreme = likelihood(self.family, x, y, weights)
         else:
-            mean, weight, deviance = eta, torch.ones_like(eta), (y - eta).square().sum()
-        return Tensors(
-            information=(x * weight[:, None]).T @ x,
-            score=x.T @ (y - mean),
-            deviance=deviance,
-            **({"events": y.sum()} if self.family == "logistic" else {}),
-            **told,
-        )
+            *parts, extreme = partial_likelihood(x, time[complete], y, weights)
+        enough = torch.tensor(has_enough(columns, complete.numpy()))
+        sums = Tensors(extreme=extreme, rows=complete.sum(), missing=unknown.sum(0), sites=enough)
+        for name, value in zip(Likelihood._fields, parts, strict=False):
+            sums[name], sums[FRACTION + name] = value.round(), value - value.round()
+        if self.family != "linear":
+            sums["events"] = y.sum()
+        return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
         total, weights = mean, server.model["weights"]
+        found = Likelihood(*(total[name] + total.get(FRACTION + name, 0) for name in Likelihood._fields))
         if server.round == 1:
-            self._check(total)
+            self._check(total, found)
             server.model |= total.only("rows", "missing").prefixed("counts/")
-        before, deviance = server.state.get("deviance"), float(total["deviance"])
-        server.state["deviance"] = deviance
-        if before is not None and abs(deviance - before) <= CONVERGED * (abs(deviance) + 0.1):
-            self._check_separation(weights)
-            found = {name: total[name] for name in ("deviance", "rows", "missing", "events") if name in total}
-            found |= {"weights": weights, "covariance": torch.linalg.inv(total["information"])}
-            about = Fitted(self.formula, self.family, sha256=self.study, sites=len(server.asked))
-            fit = report(self.design, read_dictionary(self.dictionary), about, found)
-            server.model |= written(fit, self.dictionary)
+            server.state["spread"] = _variation(found.information).sqrt()
+        if server.round == 1 and self.family == "poisson":  # a step from a mean of 1 can be far too long
+            server.model["weights"] = torch.cat([(total["events"] / total["rows"]).log()[None], weights[1:]])
+            return
+        newton = Newton(server.state)
+        verdict = newton.step(weights, found, self._dispersion(total, found))
+        if verdict is Verdict.INFINITE:
+            column = self.design.terms[1 + int((newton.move * server.state["spread"])[1:].abs().argmax())].column
+            raise OperatorError(
+                f"{column} separates the outcomes, so there is no estimate: leave it out, or merge categories"
+            )
+        server.model["weights"] = newton.weights
+        if verdict is Verdict.CONVERGED:
+            server.model |= written(self._fit(server, total, found), self.dictionary)
         elif server.round >= MOST_ROUNDS:
             raise OperatorError(f"the regression has not converged in {MOST_ROUNDS} rounds: use fewer terms")
-        elif server.round == 1 and self.family == "poisson":  # the first step, from a mean of 1, can be far too long
-            start = torch.zeros_like(weights)
-            start[0] = (total["score"][0] / total["rows"] + 1).log()
-            server.model["weights"] = start
-        else:
-            move = torch.linalg.solve(total["information"], total["score"])
-            server.model["weights"] = weights + move
 
-    @property
-    def _names(self) -> list[str]:
-        return [term.name for term in self.design.terms]
+    def _fit(self, server: Server, total: Tensors, found: Likelihood) -> Fit:
+        model = {name: total[name] for name in ("rows", "missing")}
+        model |= {"events": total["events"]} if self.design.binary else {}
+        model |= {"weights": server.model["weights"], "deviance": found.deviance}
+        model |= {"covariance": torch.linalg.inv(found.information)}
+        about = Fitted(self.formula, self.family, sha256=self.study, sites=len(server.asked))
+        return report(self.design, read_dictionary(self.dictionary), about, model)
 
-    def _check(self, total: Tensors) -> None:
+    def _dispersion(self, total: Tensors, found: Likelihood) -> float:
+        if self.family != "linear":
+            return 1.0
+        if found.deviance < LEAST_RESIDUALS:
+            raise OperatorError(
+                f"{self.design.outcome.column} follows exactly from the terms, or its values fill too little of its "
+                "range: leave out a term, or narrow the range in the study"
+            )
+        return float(found.deviance) / (int(total["rows"]) - len(found.score))
+
+    def _check(self, total: Tensors, found: Likelihood) -> None:
         """Check before fitting: enough rows, no term determined by others, none that determines the outcome."""
-        names, rows, information = self._names, int(total["rows"]), total["information"]
+        terms, rows = self.design.terms, int(total["rows"])
         if (sites := int(total["sites"])) < FEWEST_SITES:
             raise OperatorError(
                 f"only {sites} sites have {ENOUGH_PEOPLE} or more complete rows, and {FEWEST_SITES} are needed: leave "
                 "out terms that many sites lack"
             )
-        if rows < 3 * len(names):
-            raise OperatorError(f"only {rows} rows are complete, too few for {len(names)} terms: leave out terms")
-        for at, name in enumerate(names):
-            own = information[at, at]
-            rest = own
-            if at:
-                others = information[:at, at]
-                rest = own - others @ torch.linalg.solve(information[:at, :at], others)
-            if own <= 0 or rest <= 1e-9 * own:
-                raise OperatorError(f"{name} follows from the terms before it, or is constant: leave it out")
-        if self.family == "logistic":
-            self._check_tables(names, rows, total)
-        if self.family == "cox" and (events := int(total["events"])) < 3 * len(names):
-            raise OperatorError(f"{events} events are too few for {len(names)} terms: leave out terms")
+        if rows < 3 * len(terms):
+            raise OperatorError(f"only {rows} rows are complete, too few for {len(terms)} terms: leave out terms")
+        if self.family == "cox" and (events := int(total["events"])) < 3 * len(terms):
+            raise OperatorError(f"{events} events are too few for {len(terms)} terms: leave out terms")
+        _check_independence(terms, found.information)
+        if self.family in ("logistic", "poisson"):
+            self._check_categories(found)
 
-    def _check_tables(self, names: list[str], rows: int, total: Tensors) -> None:
-        """An empty cell in the table of category and outcome makes a coefficient infinite.
+    def _check_categories(self, found: Likelihood) -> None:
+        """A category without events, or with only events, has an infinite coefficient.
 
-        All weights are 0 in the first round.
+        All weights are 0 in the first round, so each row has the mean 1 / 2, or 1 in a Poisson regression.
         """
-        with_term = 4 * total["information"][0]  # sum of each term
-        ill = total["score"] + with_term / 2  # the same where the outcome is 1
-        for at, name in enumerate(names):
-            if at and ": " not in name:
-                continue
-            ill_without, without = ill[0] - ill[at], rows - with_term[at]  # where the term is 0: ill, and all
-            cells = [ill[at], with_term[at] - ill[at], *([ill_without, without - ill_without] if at else [])]
-            if min(map(float, cells)) < 0.5:
-                what = f"{name} determines the outcome" if at else "the outcome is the same in all rows"
+        logistic, terms = self.family == "logistic", self.design.terms
+        rows_P = found.information[0] * (4 if logistic else 1)
+        counts_P2 = torch.stack([rows_P, found.score + rows_P / (2 if logistic else 1)], 1)  # rows and events
+        groups = {"the outcome is the same in all rows": counts_P2[0]}
+        for name, column in read_dictionary(self.dictionary).columns.items():
+            if places := [at for at, term in enumerate(terms) if term.column == name and term.category]:
+                groups |= {f"{terms[at].name} determines the outcome": counts_P2[at] for at in places}
+                reference = counts_P2[0] - counts_P2[places].sum(0)
+                groups[f"{name}: {column.categories[0]} determines the outcome"] = reference
+        for what, (rows, events) in groups.items():
+            if events < 1e-6 or (logistic and rows - events < 1e-6):
                 raise OperatorError(f"{what}, so there is no estimate: leave it out, or merge categories")
 
-    def _check_separation(self, weights: Tensor) -> None:
-        if self.family in ("logistic", "cox") and float(weights[1:].abs().max() if len(weights) > 1 else 0) > SEPARATED:
-            name = self._names[int(weights[1:].abs().argmax()) + 1]
-            raise OperatorError(f"{name} separates the outcomes, so there is no estimate: leave it out")
+
+def _variation(information: Tensor) -> Tensor:
+    """(P,): each term's sum of squares around its mean."""
+    return (information.diagonal() - information[0].square() / information[0, 0]).clamp(min=0)
+
+
+def _check_independence(terms: tuple[Term, ...], information: Tensor) -> None:
+    variation = _variation(information)
+    for at, term in enumerate(terms[1:], 1):
+        own, others = information[at, at], information[:at, at]
+        if variation[at] <= DISTINCT * own.clamp(min=1):
+            if term.category:
+                raise OperatorError(f"{term.name} is in all rows or in none: leave it out, or merge categories")
+            raise OperatorError(
+                f"{term.name} is constant, or its values fill too little of its range: leave it out, or narrow the "
+                "range in the study"
+            )
+        if own - others @ torch.linalg.solve(information[:at, :at], others) <= DISTINCT * own:
+            raise OperatorError(f"{term.name} follows from the terms before it: leave it out")

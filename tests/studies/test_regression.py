@@ -57,8 +57,11 @@ def maps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return [f"{name}.toml" for name in HOSPITALS]
 
 
+@pytest.mark.parametrize("wide", [False, True], ids=["usual ranges", "wide ranges"])
 @pytest.mark.parametrize("pooled", POOLED["fits"], ids=lambda fit: fit["family"])
-def test_masked_sums_give_the_pooled_regression(maps: list[str], pooled: dict[str, Any]):
+def test_masked_sums_give_the_pooled_regression(maps: list[str], pooled: dict[str, Any], wide: bool):
+    if wide:  # as for laboratory values, whose extremes are thousands of times the median
+        Path("heart.toml").write_text(STUDY.replace("[40, 240]", "[0, 200000]").replace("[-5, 10]", "[-5, 5000]"))
     done = murmur("study", "fit", "heart.toml", pooled["formula"], *maps, "--family", pooled["family"], "--json")
     assert done.code == 0, done.err
     found = json.loads(done.out)
@@ -95,6 +98,50 @@ def test_a_term_that_follows_from_others_is_named(maps: list[str]):
         Path(name).write_text(Path(name).read_text() + 'same = { from = "9" }\n')
     done = murmur("study", "fit", "heart.toml", "ill ~ exang + same", *maps)
     assert done.code == 1 and "same: yes follows from the terms before it" in done.err
+
+
+def fit_rows(columns: str, rows: list[str], *arguments: str):
+    """Fit `y ~ x` to three sites that each have these rows."""
+    Path("study.toml").write_text(f'name = "made"\n[columns]\n{columns}')
+    Path("rows.csv").write_text("\n".join(["x,y", *rows]))
+    Path("site.toml").write_text('study = "study.toml"\ntable = "rows.csv"\n')
+    return murmur("study", "fit", "study.toml", "y ~ x", *["site.toml"] * 3, "--json", *arguments)
+
+
+NUMBER, YES_NO, COUNT = "{ range = [0, 100] }", '{ type = "yes/no" }', '{ type = "whole" }'
+LEVELS = '{ categories = ["a", "b", "c"] }'
+
+
+@pytest.mark.usefixtures("maps")
+@pytest.mark.parametrize(("usual", "rare"), [(1, 300), (1_000_000, 2_000_000)])
+def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
+    """A full first step would overflow. The estimate is the ratio of the means, its variance 1 / a + 1 / b."""
+    rows = [f"no,{usual}"] * 199 + [f"yes,{rare}"]
+    done = fit_rows(f"x = {YES_NO}\ny = {COUNT}", rows, "--family", "poisson")
+    assert done.code == 0, done.err
+    found = json.loads(done.out)["estimates"][1]
+    error = (1 / (3 * 199 * usual) + 1 / (3 * rare)) ** 0.5
+    assert (found["ratio"], found["error"]) == pytest.approx((rare / usual, error), rel=1e-8)
+
+
+@pytest.mark.usefixtures("maps")
+@pytest.mark.parametrize(
+    ("x", "y", "rows", "family", "said"),
+    [
+        (NUMBER, YES_NO, [f"{n},{int(n > 9)}" for n in range(20)], "auto", "x separates the outcomes"),
+        (NUMBER, YES_NO, ["9,1", *(f"{n},{int(n > 9)}" for n in range(20))], "auto", "x separates the outcomes"),
+        (LEVELS, YES_NO, ["a,0", "b,0", "b,1", "c,0", "c,1"] * 4, "auto", "x: a determines the outcome"),
+        (LEVELS, COUNT, ["a,1", "b,2", "c,0"] * 4, "poisson", "x: c determines the outcome"),
+        (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "the outcome is the same in all rows"),
+        (LEVELS, COUNT, ["a,1", "b,2", "c,-1"] * 4, "poisson", "needs counts"),
+        (LEVELS, NUMBER, ["a,1", "b,2", "b,3"] * 4, "auto", "x: c is in all rows or in none"),
+        (NUMBER, NUMBER, [f"{n},{2 * n}" for n in range(20)], "auto", "y follows exactly from the terms"),
+        ("{ range = [0, 1e9] }", NUMBER, [f"{n},{n % 3}" for n in range(20)], "auto", "narrow the range"),
+    ],
+)
+def test_a_fit_without_an_exact_estimate_names_the_cause(x: str, y: str, rows: list[str], family: str, said: str):
+    done = fit_rows(f"x = {x}\ny = {y}", rows, "--family", family)
+    assert done.code == 1 and said in " ".join((done.out + done.err).split())
 
 
 def test_two_sites_are_too_few(maps: list[str]):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -40,7 +41,9 @@ def maps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ["0.toml", "1.toml", "2.toml"]
 
 
-def test_hazard_ratios_equal_the_stratified_fit_of_all_rows(maps: list[str]):
+@pytest.mark.parametrize("oldest", [120, 1_000_000])
+def test_hazard_ratios_equal_the_stratified_fit_of_all_rows(maps: list[str], oldest: int):
+    Path("cohort.toml").write_text(STUDY.replace("[0, 120]", f"[0, {oldest}]"))
     pooled = json.loads((Path(__file__).parent / "pooled.json").read_text())["cox"]
     done = murmur("study", "fit", "cohort.toml", pooled["formula"], *maps, "--json")
     assert done.code == 0, done.err
@@ -50,6 +53,13 @@ def test_hazard_ratios_equal_the_stratified_fit_of_all_rows(maps: list[str]):
         assert [one[name] for one in found["estimates"]] == pytest.approx(pooled[name], rel=1e-6, abs=1e-6), name
     said = murmur("study", "fit", "cohort.toml", pooled["formula"], *maps).out
     assert "437 events" in said and "Hazard ratios with 95 % confidence intervals: Age, per year 1.03" in said
+
+
+def test_a_category_without_events_is_named(maps: list[str]):
+    for table in Path().glob("?.csv"):
+        table.write_text(re.sub(r"(,f,\d+),1", r"\1,0", table.read_text()))
+    done = murmur("study", "fit", "cohort.toml", "died ~ age + sex", *maps)
+    assert done.code == 1 and "sex separates the outcomes" in done.err
 
 
 def test_a_study_without_a_time_has_no_cox_regression(maps: list[str]):
