@@ -151,7 +151,8 @@ def check_units(units: Dict[str, str], name: str, column: Column, source: Source
     """Raise OperatorError if a row of `units`, or the column's name, contradicts the study and the mapping."""
     said, about = source.unit or column.unit, f"{name} {column.label}"
     named = in_name(source.from_)
-    unit = units.get(name) or (named if source.times == 1 and factor(named, said, about) else "")
+    is_unit = "/" in named or factor(named, said, about)  # "(a)" or "(m)" may mean something else
+    unit = units.get(name) or (named if source.times == 1 and is_unit else "")
     if unit and said and not isclose(factor(unit, said, about) or 0, 1):
         raise OperatorError(f"{name}: the table states {unit}, not {said}: set unit = {unit!r} in map.toml")
 

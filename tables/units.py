@@ -30,34 +30,33 @@ _OTHERS = {  # unit: dimension, factor to the dimension's base unit
 _SAME = {"kilograms": "kg", "pounds": "lb", "inches": "in", "year": "years", "yr": "years", "y": "years", "a": "years",
          "month": "months", "week": "weeks", "day": "days", "d": "days", "mm Hg": "mmHg", "torr": "mmHg",
          "percent": "%", "hours": "h", "minutes": "min"}  # fmt: skip
-SUBSTANCES = {  # g/mol, by what a column's name or label contains; the first that fits counts
-    "cholesterol|chol|ldl|hdl|cholesterin": 386.65,
-    "triglycerid|trigly": 885.4,
+SUBSTANCES = {  # g/mol, by the whole words of a column's name or label
+    r"cholesterol|cholest[eé]r\w+|t?chol|[lh]dlc?": 386.65,
+    r"trigly\w*|trigs?": 885.4,
     "urea nitrogen|bun": 28.01,
     "glucose|glukose|gluc": 180.16,
-    "creatinine|creat|kreatinin": 113.12,
-    "urea|harnstoff": 60.06,
+    "cr[eé]atinine?|creat|kreatinin": 113.12,
+    "(urea|harnstoff)(?! nitrogen)": 60.06,
     "uric acid|urate|harnsäure": 168.11,
-    "bilirubin": 584.66,
-    "haemoglobin|hemoglobin|hämoglobin": 16114.0,
+    "bilirubine?": 584.66,
+    "haemoglobin|h[eé]moglobine?|hämoglobin": 16114.0,
     "calcium": 40.08,
     "magnesium": 24.305,
-    "phosph": 30.97,
+    "phosph|phosphate?|phosphorus": 30.97,
     "sodium": 22.99,
     "potassium": 39.1,
     "chloride": 35.45,
-    "ferritin": 0.0,
     "iron": 55.845,
     "lactate": 90.08,
     "ammonia": 17.03,
     "cortisol": 362.46,
     "testosterone": 288.42,
     "estradiol|oestradiol": 272.38,
-    "progesterone": 314.46,
+    "(?<!oh )progesterone": 314.46,
     "vitamin d|25 oh": 400.64,
     "vitamin b12|b12": 1355.37,
     "folate|folic": 441.4,
-    "homocystein": 135.18,
+    "homocysteine?": 135.18,
     "thyroxine|t4": 776.87,
     "lithium": 6.94,
     "digoxin": 780.94,
@@ -83,11 +82,11 @@ def factor(before: str, after: str, about: str = "") -> float | None:
     if one.dimension == other.dimension:
         return one.factor / other.factor
     weight = molar_mass(about)
-    if weight and one.dimension == other.dimension.replace("amount", "mass"):  # grams to moles
-        return one.factor / weight / other.factor
-    if weight and other.dimension == one.dimension.replace("amount", "mass"):
-        return one.factor * weight / other.factor
-    return None
+    if not weight or one.dimension.replace("amount", "mass") != other.dimension.replace("amount", "mass"):
+        return None
+    if "amount" in one.dimension.partition("/")[2] + other.dimension.partition("/")[2]:
+        return None  # a ratio such as mg/mmol, whose denominator may be another substance than the name's
+    return one.factor / other.factor * (weight if one.dimension.startswith("amount") else 1 / weight)
 
 
 def stated(cell: str) -> str:
@@ -102,12 +101,10 @@ def in_name(name: str) -> str:
 
 
 def molar_mass(about: str) -> float | None:
-    """g/mol of the substance in a column's name or label; None if unknown."""
+    """g/mol of the substance in a column's name or label; None if there is none, or several."""
     text = re.sub(r"[_\s.-]+", " ", about.casefold())
-    for names, grams in SUBSTANCES.items():
-        if any(re.search(rf"(?<![^\W\d_]){re.escape(name)}", text) for name in names.split("|")):
-            return grams or None
-    return None
+    found = {grams for names, grams in SUBSTANCES.items() if re.search(rf"(?<![^\W\d])({names})(?![^\W\d])", text)}
+    return found.pop() if len(found) == 1 else None
 
 
 def others(unit: str, about: str = "") -> Iterator[tuple[str, float]]:

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from murmur.protocol.errors import OperatorError
+from murmur.tables.columns import Column, Source
 from murmur.tables.dictionaries import import_dictionary
-from murmur.tables.study import load_study
+from murmur.tables.study import check_units, load_study
 
 from ..command import murmur
 
@@ -128,3 +129,10 @@ def test_a_range_has_a_decimal_comma_or_is_reported_as_missing(tmp_path: Path):
     assert "age has no range" in done.out
     study = load_study(tmp_path / "My_Study.toml")
     assert (study.name, study.columns["chol"].range) == ("my-study", (1.5, 20))
+
+
+def test_a_unit_in_a_name_is_not_ignored_if_it_cannot_be_converted():
+    column, source = Column(unit="mg/mmol"), Source.model_validate({"from": "ACR (mg/g)"})
+    with pytest.raises(OperatorError, match="the table states mg/g, not mg/mmol"):
+        check_units({}, "acr", column, source)
+    check_units({}, "acr", column, source.model_copy(update={"times": 0.113}))

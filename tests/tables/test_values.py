@@ -78,6 +78,8 @@ def test_an_unknown_column_is_numbers_if_all_of_it_is():
         ("mg/dL", "mmol/L", "cholesterol", 1 / 38.67),
         ("mmol/L", "mg/dL", "Glucose", 18.016),
         ("mg/dl", "µmol/l", "creatinine", 88.4),
+        ("mg/dL", "mmol/L", "bun Blood urea nitrogen", 0.357),
+        ("mg/dL", "mmol/L", "ldl_c2 Cholestérol LDL", 1 / 38.67),
         ("lb", "kg", "", 0.4536),
         ("kPa", "mm Hg", "", 7.5006),
         ("µg/L", "ng/mL", "ferritin", 1),
@@ -86,3 +88,18 @@ def test_an_unknown_column_is_numbers_if_all_of_it_is():
 def test_units_convert_as_laboratories_do(before, after, about, times):
     assert factor(before, after, about) == pytest.approx(times, rel=1e-3)
     assert factor("mg/dL", "mmol/L", "crp") is None
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "about"),
+    [
+        ("mg/g", "mg/mmol", "albumin to creatinine ratio"),
+        ("pg/mL", "pmol/L", "glucagon"),
+        ("ng/mL", "nmol/L", "cholecalciferol"),
+        ("mg/dL", "µmol/L", "creatine"),
+        ("mg/dL", "mmol/L", "phospholipids"),
+        ("mg/dL", "mmol/L", "LDL triglycerides"),
+    ],
+)
+def test_ratios_and_substances_with_similar_names_are_not_guessed(before: str, after: str, about: str):
+    assert factor(before, after, about) is None
