@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TextIO
 
 import numpy as np
 import torch
@@ -15,6 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.studies.risk_model import RiskModel
 from murmur.tables.blocks import RowBlock, open_blocks
 from murmur.tables.columns import Column, Source
+from murmur.tables.export import write_rows
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_units
 from murmur.tables.values import Value, convert
@@ -96,14 +97,18 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     return RegressionModel(CALLED[result["family"]], needed, result, study, weights), study
 
 
-def predicted(model: FittedModel, study: Study, path: Path, mapping: TableMapping) -> Iterator[Sequence[Any]]:
-    """The table's rows with a prediction, if there is one, and the names of missing values; the header first.
+def write_predictions(
+    model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO
+) -> tuple[int, int]:
+    """Write the table's rows with a prediction and the names of missing values, in a form that its spreadsheet opens.
 
-    A block of rows is in memory at a time. Raises OperatorError for what `murmur table check` refuses.
+    Returns the number of rows, and of those without a prediction. A block of rows is in memory at a time.
+    Raises OperatorError for what `murmur table check` refuses.
     """
     named = {name: mapping.name_in_table(name) for name in model.columns}
+    rows, unpredicted, mark = 0, 0, "."
     with open_blocks(path, [*dict.fromkeys(named.values())], mapping.format) as table:
-        yield [*table.header, model.name, "missing"]
+        separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
         units = {name: table.units.get(table.places[there], "") for name, there in named.items()}
         for name, source in sources.items():
@@ -114,7 +119,15 @@ def predicted(model: FittedModel, study: Study, path: Path, mapping: TableMappin
                 cells = [row[table.places[there]] for row in block.rows]
                 values, sources[name] = _values(name, study.columns[name], cells, block, sources[name])
                 columns[name] = encoded(study.columns[name], values)
-            yield from _rows(model(columns), columns, block)
+            if not rows:
+                mark = "," if separator == ";" and all(one.decimal != "." for one in sources.values()) else "."
+                if not all(cell.isascii() for row in (table.header, *block.rows) for cell in row):
+                    file.write("\ufeff")  # without a byte order mark, Excel does not read UTF-8
+                write_rows(file, [[*table.header, model.name, "missing"]], separator)
+            found = model(columns)
+            write_rows(file, _rows(found, columns, block, mark), separator)
+            rows, unpredicted = rows + len(found), unpredicted + int(np.isnan(found).sum())
+    return rows, unpredicted
 
 
 def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tensor]:
@@ -123,11 +136,11 @@ def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tenso
     return {**version, "edges": (low + (version["edges"] + 1) / 2 * (high - low)).float(), "used": torch.ones(len(low))}
 
 
-def _rows(found: Array, columns: Mapping[str, Array], block: RowBlock) -> Iterator[Sequence[Any]]:
+def _rows(found: Array, columns: Mapping[str, Array], block: RowBlock, mark: str) -> Iterator[Sequence[Any]]:
     unknown = {name: mask.tolist() for name, column in columns.items() if (mask := np.isnan(column)).any()}
     for at, (row, value) in enumerate(zip(block.rows, found.tolist(), strict=True)):
         lacking = ", ".join(name for name, missing in unknown.items() if missing[at])
-        yield [*row, f"{value:.6g}" if value == value else "", lacking]
+        yield [*row, f"{value:.6g}".replace(".", mark) if value == value else "", lacking]
 
 
 def _values(name: str, column: Column, cells: list[str], block: RowBlock, source: Source) -> tuple[list[Value], Source]:

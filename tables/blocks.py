@@ -39,13 +39,14 @@ class RowBlock:
 class Blocks:
     """header: names of all columns. places: where the wanted ones are. blocks: can be read once.
 
-    units: those that a row below the names states, by place.
+    units: those that a row below the names states, by place. separator: of a CSV file.
     """
 
     header: Row
     places: dict[str, int]
     blocks: Iterator[RowBlock]
     units: dict[int, str] = field(default_factory=dict[int, str])
+    separator: str = ","
 
 
 @contextmanager
@@ -81,7 +82,8 @@ def open_blocks(path: Path, names: Sequence[str], told: Format) -> Generator[Blo
         lines = io.TextIOWrapper(file, encoding=encoding, newline="")
         blocks = _blocks(path, reader(lines, dialect), at, head, named=named)
         units = dict(enumerate(map(stated, below[0][named:]))) if len(below) > 1 and has_units(*below[:2]) else {}
-        yield Blocks(header=head, places=places(path, head, names), blocks=blocks, units=units)
+        where = places(path, head, names)
+        yield Blocks(header=head, places=where, blocks=blocks, units=units, separator=dialect.separator)
 
 
 def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
@@ -90,7 +92,8 @@ def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
     head = [*table.columns]
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
     at, units = places(path, table.there, names), {head.index(name): unit for name, unit in table.units.items()}
-    return Blocks(header=head, places=at, blocks=iter([RowBlock(rows=rows, numbers=table.rows)]), units=units)
+    blocks = iter([RowBlock(rows=rows, numbers=table.rows)])
+    return Blocks(header=head, places=at, blocks=blocks, units=units, separator=table.separator)
 
 
 def _whole_lines(data: bytes) -> bytes:

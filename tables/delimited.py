@@ -60,7 +60,7 @@ def grid(text: str, dialect: Dialect) -> Grid | None:
         except csv.Error:
             return None
     doubt = _swallowed(rows) if len(rows) < text.count("\n") else ""
-    return Grid(rows=rows, described=dialect.described, doubt=doubt)
+    return Grid(rows=rows, described=dialect.described, doubt=doubt, separator=dialect.separator)
 
 
 def _swallowed(rows: list[Row]) -> str:

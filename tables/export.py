@@ -21,6 +21,6 @@ def safe(cell: Any) -> str:
     return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
 
 
-def write_rows(file: TextIO, rows: Iterable[Sequence[Any]]) -> None:
+def write_rows(file: TextIO, rows: Iterable[Sequence[Any]], separator: str = ",") -> None:
     """Write rows to an open file."""
-    csv.writer(file, lineterminator="\n").writerows([safe(cell) for cell in row] for row in rows)
+    csv.writer(file, delimiter=separator, lineterminator="\n").writerows([safe(cell) for cell in row] for row in rows)

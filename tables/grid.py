@@ -24,13 +24,14 @@ class Grid:
     """One way to read a file, or one sheet of it.
 
     rows: from the file's first, also the empty ones. name: of the sheet. doubt: why the rows can't be right, if they
-    can't.
+    can't. separator: of a CSV file.
     """
 
     rows: list[Row]
     described: str
     name: str = ""
     doubt: str = ""
+    separator: str = ","
 
 
 def clean(text: str) -> str:

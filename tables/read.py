@@ -27,7 +27,7 @@ class Table:
 
     header: the row with the column names; there: all names in it.
     described: how the file was read. notes: what the person should know, such as rows that were left out.
-    units: those that a row below the names states.
+    units: those that a row below the names states. separator: of a CSV file.
     """
 
     columns: dict[str, list[str]]
@@ -37,6 +37,7 @@ class Table:
     there: list[str] = field(default_factory=list[str])
     notes: list[str] = field(default_factory=list[str])
     units: dict[str, str] = field(default_factory=dict[str, str])
+    separator: str = ","
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -193,6 +194,7 @@ def _read(path: Path, one: Grid, at: int | None, names: Sequence[str], how: str)
         there=head,
         notes=notes,
         units=units,
+        separator=one.separator,
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -43,22 +42,12 @@ def _predict(version: dict[str, Any], table: Path, map_: Path | None, to: Path) 
     import io
 
     from murmur.protocol.files import whole_file
-    from murmur.studies.predict import load_model, predicted
-    from murmur.tables.export import write_rows
+    from murmur.studies.predict import load_model, write_predictions
     from murmur.tables.study import Mapping, load_mapping
 
     model, study = load_model(version)
-    rows = missing = 0
-
-    def counted() -> Iterator[Any]:
-        nonlocal rows, missing
-        for row in predicted(model, study, table, load_mapping(map_) if map_ else Mapping()):
-            rows, missing = rows + 1, missing + (not row[-2])
-            yield row
-
     with whole_file(to) as file:
         text = io.TextIOWrapper(file, encoding="utf-8", newline="")
-        write_rows(text, counted())
-        text.flush()
-        text.detach()
-    return rows - 1, missing
+        counts = write_predictions(model, study, table, load_mapping(map_) if map_ else Mapping(), text)
+        text.detach()  # flushes
+    return counts

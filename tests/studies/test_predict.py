@@ -74,8 +74,8 @@ def predict(folder: Path, text: str, *, version: str = "fit") -> list[dict[str, 
     model = folder / f"{version}.safetensors"
     done = murmur("predict", model, folder / "new.csv", "--map", folder / "map.toml", "--out", out)
     assert done.code == 0, done.err
-    with out.open(encoding="utf-8", newline="") as file:
-        return list(csv.DictReader(file))
+    with out.open(encoding="utf-8-sig", newline="") as file:
+        return [row | {"risk": row["risk"].replace(",", ".")} for row in csv.DictReader(file, delimiter=";")]
 
 
 def test_each_row_keeps_its_cells_and_gets_a_risk_or_the_reason_why_not(folder: Path):
@@ -126,6 +126,21 @@ def test_units_encodings_and_other_columns_are_respected(folder: Path, first: in
     table = "age;crp;sex;change;note\nyears;mg/L;;;\n" + "61;5;f;-1,5;a, b, c, d, e, f, g\n" * 20
     Path("new.csv").write_text(table, encoding="utf-16")
     assert not murmur("predict", "fit.safetensors", "new.csv", "--out", "risk.csv").err
-    assert Path("risk.csv").read_text().count('61,5,f,"-1,5",') == 20
+    assert Path("risk.csv").read_text().count("61;5;f;-1,5;") == 20
     Path("new.csv").write_text(table.replace("mg/L", "mg/dL"))
     assert "the table states mg/dL" in murmur("predict", "fit.safetensors", "new.csv", "--out", "risk.csv").err
+
+
+@pytest.mark.parametrize(
+    ("table", "written"),
+    [
+        ("age,crp,sex\n61,2.5,f\n", "age,crp,sex,risk,missing\n61,2.5,f,0."),
+        ("age;crp;sex\n61;2,5;f\n", "age;crp;sex;risk;missing\n61;2,5;f;0,"),
+        ("age;crp;sex\n61;2.5;f\n", "age;crp;sex;risk;missing\n61;2.5;f;0."),
+        ("age,crp,sex,nom\n61,2,f,Zoé\n", "\ufeffage,crp,sex,nom,risk,missing\n61,2,f,Zoé,0."),
+    ],
+)
+def test_the_spreadsheet_that_saved_a_table_opens_its_predictions(folder: Path, table: str, written: str):
+    (folder / "new.csv").write_text(table)
+    murmur("predict", folder / "fit.safetensors", folder / "new.csv", "--out", folder / "risk.csv")
+    assert (folder / "risk.csv").read_text().startswith(written)
