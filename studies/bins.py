@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 
 import numpy as np
 import torch
@@ -15,18 +16,36 @@ from .design import Array, scaled
 
 # N = rows, K = columns
 
-CELLS = 1024  # equal parts of a column's range, from which the edges of its bins are chosen
+OCTAVES = 20  # how often cells are halved towards the lower end of a range
 BINS = 33  # of a column, the last for missing values
 MISSING = BINS - 1
 FEWEST_ROWS = 10  # in a number's bin, so that no edge marks an individual value
 NEVER = float(np.finfo(np.float32).max)  # an edge that no value reaches; versions and JSON have no infinity
 
 
+def cell_borders(cells: int, per_octave: int) -> Array:
+    """Borders of cells from 0 to 1: `cells` equal ones, of which the lowest `per_octave` are divided logarithmically.
+
+    Laboratory values need this: their range reaches thousands of times the median.
+    """
+    lowest = per_octave / cells * 2.0 ** (np.arange(-OCTAVES * per_octave, 0) / per_octave)
+    return np.concatenate([[0], lowest, np.arange(per_octave, cells + 1) / cells])
+
+
+def count_cells(borders: Array, places: Array) -> Tensor:
+    """The number of places, from 0 to 1, in each cell."""
+    return torch.from_numpy(np.bincount(borders[1:-1].searchsorted(places, "right"), minlength=len(borders) - 1))
+
+
+BORDERS = cell_borders(1024, 16)  # the edges of a column's bins are chosen from these
+CELLS = len(BORDERS) - 1
+
+
 def cells_of(column: Column, values: Array) -> Tensor:
     """(CELLS,): a site's rows in each cell. values: from `encoded`."""
-    known = scaled(column, values[~np.isnan(values)])
-    place = known if column.categories else (known + 1) / 2 * CELLS
-    return torch.from_numpy(np.bincount(place.astype(np.int64).clip(0, CELLS - 1), minlength=CELLS))
+    if column.categories:  # each has its own bin
+        return torch.zeros(CELLS)
+    return count_cells(BORDERS, (scaled(column, values[~np.isnan(values)]) + 1) / 2)
 
 
 def edges_of(column: Column, cells: Tensor) -> Tensor:
@@ -55,13 +74,12 @@ def rounded(rows: Tensor) -> Tensor:
 
 def _quantiles(column: Column, cells: Tensor) -> list[float]:
     assert column.range, "models only have numbers with a range"
-    low, width = column.range[0], (column.range[1] - column.range[0]) / CELLS
-    digits, found = 1 - math.floor(math.log10(width)), list[float]()
-    inside, remaining = 0.0, float(cells.sum())
-    for cell, rows in enumerate(cells.tolist(), 1):
+    low, span = column.range[0], column.range[1] - column.range[0]
+    inside, remaining, found = 0.0, float(cells.sum()), list[float]()
+    for rows, (start, end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
         inside += rows
         if inside >= max(FEWEST_ROWS, remaining / (MISSING - len(found))) and remaining - inside >= FEWEST_ROWS:
-            edge = low + cell * width
+            edge, digits = low + end * span, 1 - math.floor(math.log10((end - start) * span))
             found.append(math.ceil(edge) if column.type == "whole" else round(edge, digits))
             inside, remaining = 0.0, remaining - inside
     return found

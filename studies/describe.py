@@ -9,7 +9,6 @@ from typing import Any
 from murmur.tables.columns import Column
 from murmur.tables.study import Study
 
-PRECISION = 4096  # parts of the range that quartiles are told apart by
 MOST_CATEGORIES = 64
 
 
@@ -57,12 +56,13 @@ def _column(column: Column, found: Mapping[str, Any], at: int) -> dict[str, Any]
         return {"known": known, "counts": dict(zip(column.categories, map(_count, counts), strict=True))}
     low, high = column.range or (-1.0, 1.0)
     half, middle = (high - low) / 2, (high + low) / 2
-    error = 0.5 if column.type == "whole" else half / PRECISION
+    quartiles = zip(found["quartiles"][at].tolist(), found["precision"][at].tolist(), strict=True)
+    least = 0.5 if column.type == "whole" else 0.0
     return {
         "known": known,
         "mean": float(found["mean"][at]) * half + middle,
         "deviation": float(found["deviation"][at]) * half,
-        "quartiles": [_shortest(value * half + middle, error) for value in found["quartiles"][at].tolist()],
+        "quartiles": [_shortest(value * half + middle, max(error * half, least)) for value, error in quartiles],
         "histogram": [*map(_count, found["bars"][at].tolist())],
     }
 

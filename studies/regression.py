@@ -8,6 +8,7 @@ from torch import Tensor
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import FEWEST_SITES
+from murmur.studies import precise_sums
 from murmur.studies.design import Design, Term, parse
 from murmur.studies.likelihood import Likelihood, likelihood, partial_likelihood
 from murmur.studies.newton import Newton, Verdict
@@ -20,7 +21,6 @@ from murmur.studies.site import ENOUGH_PEOPLE, has_enough, study_columns
 MOST_ROUNDS = 40
 DISTINCT = 1e-9  # share of a term's sum of squares that other terms must leave, for results that are exact to 1e-6
 LEAST_RESIDUALS = 1e-9  # the same for the sum of squared residuals of a scaled outcome
-FRACTION = "fraction/"  # the likelihood is sent in two parts, because 51 bits are too few for both its size and digits
 
 
 class Regression(Algorithm):
@@ -54,8 +54,7 @@ class Regression(Algorithm):
         counts: dict[str, tuple[int, ...]] = {"extreme": (), "rows": (), "sites": (), "missing": (size + 1,)}
         if self.family != "linear":
             counts["events"] = ()
-        whole = {name: Sent(shape, self.most) for name, shape in (parts | counts).items()}
-        return whole | {FRACTION + name: Sent(shape, 1.0) for name, shape in parts.items()}
+        return precise_sums.declare(parts, self.most) | {name: Sent(shape, self.most) for name, shape in counts.items()}
 
     def work(self, site: Site) -> Tensors:
         design = self.design
@@ -68,20 +67,19 @@ class Regression(Algorithm):
         complete = ~unknown.any(1)
         x, y, weights = inputs[complete], outcome[complete], site.before["weights"]
         if time is None:
-            *parts, extreme = likelihood(self.family, x, y, weights)
+            found = likelihood(self.family, x, y, weights)
         else:
-            *parts, extreme = partial_likelihood(x, time[complete], y, weights)
+            found = partial_likelihood(x, time[complete], y, weights)
         enough = torch.tensor(has_enough(columns, complete.numpy()))
-        sums = Tensors(extreme=extreme, rows=complete.sum(), missing=unknown.sum(0), sites=enough)
-        for name, value in zip(Likelihood._fields, parts, strict=False):
-            sums[name], sums[FRACTION + name] = value.round(), value - value.round()
+        sums = precise_sums.split(deviance=found.deviance, score=found.score, information=found.information)
+        sums |= Tensors(extreme=found.extreme, rows=complete.sum(), missing=unknown.sum(0), sites=enough)
         if self.family != "linear":
             sums["events"] = y.sum()
         return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
-        total, weights = mean, server.model["weights"]
-        found = Likelihood(*(total[name] + total.get(FRACTION + name, 0) for name in Likelihood._fields))
+        total, weights = precise_sums.join(mean), server.model["weights"]
+        found = Likelihood(*(total[name] for name in Likelihood._fields))
         if server.round == 1:
             self._check(total, found)
             server.model |= total.only("rows", "missing").prefixed("counts/")

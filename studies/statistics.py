@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.studies import FEWEST_SITES
+from murmur.studies import precise_sums
+from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
-from murmur.studies.design import scaled
+from murmur.studies.design import Array, scaled
 from murmur.studies.result import read_dictionary, written
 from murmur.studies.site import has_enough, study_columns
 from murmur.tables.columns import Column
@@ -17,6 +20,7 @@ from murmur.tables.study import Study
 # N = rows, K = columns, C = cells of a column, B = bars of a histogram, O = categories of the outcome
 
 CELLS, BARS = 64, 8
+BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
 QUARTILES = (0.25, 0.5, 0.75)
 SMALL = 5  # smaller counts are hidden
 HIDDEN = -1.0
@@ -47,12 +51,13 @@ class Statistics(Algorithm):
     def sends(self, model: Tensors) -> dict[str, Sent]:
         about = self.about
         size, outcomes = len(about.columns), _outcomes(about)
-        shapes: dict[str, tuple[int, ...]] = {"fine": (size, 3, CELLS)}
-        if _is_first(model):
-            shapes = {"total": (), "cells": (size, CELLS)}
-            shapes |= dict.fromkeys(("known", "sites", "sum", "squares"), (size,))
-            shapes |= {"by_outcome": (size, CELLS, outcomes)} if outcomes else {}
-        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+        if not _is_first(model):
+            return {"fine": Sent((size, 3, CELLS), self.most)}
+        shapes: dict[str, tuple[int, ...]] = {"total": (), "cells": (size, CELLS), "coarse": (size, len(BORDERS) - 1)}
+        shapes |= dict.fromkeys(("known", "sites"), (size,))
+        shapes |= {"by_outcome": (size, CELLS, outcomes)} if outcomes else {}
+        counts = {name: Sent(shape, self.most) for name, shape in shapes.items()}
+        return counts | precise_sums.declare({"sum": (size,), "squares": (size,)}, self.most)
 
     def work(self, site: Site) -> Tensors:
         about = self.about
@@ -70,8 +75,8 @@ class Statistics(Algorithm):
             total=torch.tensor(len(values)),
             known=known.sum(0),
             sites=torch.tensor([has_enough(found, rows) for rows in known.numpy().T]),
-            sum=filled.sum(0),
-            squares=filled.square().sum(0),
+            coarse=torch.stack([count_cells(BORDERS, _places(column)) for column in values.T]),
+            **precise_sums.split(sum=filled.sum(0), squares=filled.square().sum(0)),
             cells=torch.stack([_counts(column[known[:, k]]) for k, column in enumerate(cells)]),
         )
         if outcomes := _outcomes(about):
@@ -85,8 +90,8 @@ class Statistics(Algorithm):
 
     def step(self, server: Server, mean: Tensors) -> None:
         if server.round == 1:
-            server.state["first"] = mean
-            around = torch.stack([_quartile_cells(cells) for cells in mean["cells"]])
+            server.state["first"] = precise_sums.join(mean)
+            around = torch.stack([_quartile_cells(cells) for cells in mean["coarse"]])
             around[mean["sites"] < FEWEST_SITES] = HIDDEN  # no cell, so nothing is sent
             server.model = Tensors({**server.model, "around": around})
             return
@@ -100,13 +105,14 @@ class Statistics(Algorithm):
         known, cells = first["known"], first["cells"]
         average = first["sum"] / known.clamp(min=1)
         spread = ((first["squares"] - known * average.square()) / (known - 1).clamp(min=1)).clamp(min=0).sqrt()
-        quartiles = torch.stack([_quartiles(*column) for column in zip(cells, around, fine, strict=True)])
+        quartiles = torch.stack([_quartiles(*column) for column in zip(first["coarse"], around, fine, strict=True)])
         numbers = torch.tensor([not column.categories for column in self.about.columns.values()])
         found = Tensors(
             known=known,
             mean=average,
             deviation=spread,
-            quartiles=quartiles,
+            quartiles=quartiles[:, 0],
+            precision=quartiles[:, 1],
             bars=torch.stack([_hide(row) for row in cells.reshape(len(known), BARS, -1).sum(2)]),
             categories=torch.stack([_hide(row) for row in cells]),
         )
@@ -142,27 +148,37 @@ def _counts(cells: Tensor) -> Tensor:
     return torch.bincount(cells.long().clamp(0, CELLS - 1), minlength=CELLS)
 
 
+def _places(values: Tensor) -> Array:
+    """The known values of a scaled column, from 0 to 1."""
+    return ((values[~values.isnan()].numpy() + 1) / 2).clip(0, np.nextafter(1, 0))
+
+
 def _fine(values: Tensor, around: Tensor) -> Tensor:
-    """(3, C): counts in the quartiles' cells, each divided again."""
-    place = (values[~values.isnan()] + 1) / 2 * CELLS
-    whole = place.clamp(0, CELLS - 1e-9)
-    return torch.stack([_counts((whole[whole.floor() == cell] - cell) * CELLS) for cell in around])
+    """(3, C): counts in the quartiles' cells, each divided again; none for a hidden column."""
+    places = _places(values)
+    cells = BORDERS.searchsorted(places, "right") - 1
+    return torch.stack([count_cells(_divided(cell), places[cells == cell]) for cell in around.long().tolist()])
+
+
+def _divided(cell: int) -> Array:
+    return np.linspace(BORDERS[cell], BORDERS[cell + 1], CELLS + 1)
 
 
 def _quartile_cells(cells: Tensor) -> Tensor:
     """(3,): the cell that contains each quartile."""
     ranks = torch.tensor(QUARTILES, dtype=torch.float64) * cells.sum()
-    return torch.searchsorted(cells.cumsum(0), ranks).clamp(max=CELLS - 1).double()
+    return torch.searchsorted(cells.cumsum(0), ranks).clamp(max=len(cells) - 1).double()
 
 
 def _quartiles(cells: Tensor, around: Tensor, fine: Tensor) -> Tensor:
-    """(3,): the quartiles, from -1 to 1, each to 1 / 4096 of the range."""
-    found: list[float] = []
+    """(2, 3): the quartiles, from -1 to 1, and their largest errors."""
+    found: list[tuple[float, float]] = []
     for share, cell, inner in zip(QUARTILES, around.long().tolist(), fine, strict=True):
         rank = share * float(cells.sum()) - float(cells[: max(cell, 0)].sum())
         at = int(torch.searchsorted(inner.cumsum(0), torch.tensor(rank, dtype=inner.dtype)).clamp(max=CELLS - 1))
-        found.append((cell + (at + 0.5) / CELLS) / CELLS * 2 - 1)
-    return torch.tensor(found, dtype=torch.float64)
+        start, end = _divided(cell)[at : at + 2].tolist()
+        found.append((start + end - 1, end - start))
+    return torch.tensor(found, dtype=torch.float64).T
 
 
 def _hide(counts: Tensor) -> Tensor:

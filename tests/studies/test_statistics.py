@@ -59,6 +59,14 @@ def test_masked_sums_describe_all_rows(rows: np.ndarray):
         )
 
 
+def test_values_that_fill_little_of_their_range_are_described_as_well(rows: np.ndarray):
+    Path("made.toml").write_text(STUDY.replace("[0, 2000]", "[0, 1_000_000]"))
+    about = json.loads(murmur("study", "stats", "made.toml", *MAPS, "--json").out)["columns"]["crp"]
+    known = rows[:, 1][~np.isnan(rows[:, 1])]
+    assert (about["mean"], about["deviation"]) == pytest.approx((known.mean(), known.std(ddof=1)), rel=1e-6)
+    assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75], method="inverted_cdf"), rel=0.02)
+
+
 def test_categories_are_counted_by_outcome(rows: np.ndarray):
     """Ward b has 247 rows; ward c has few, so that ward a is hidden, too."""
     found = json.loads(murmur("study", "stats", "made.toml", *MAPS, "--json").out)["columns"]["ward"]["by_outcome"]
