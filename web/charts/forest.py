@@ -10,10 +10,31 @@ from markupsafe import Markup
 
 from ..svg import INKS, axis, log_ticks
 
-ROW, TOP, FOOT = 26, 34, 34  # pixels
-LEFT, PLOT, RIGHT = 250, 330, 200  # widths: names, plot, numbers
-WIDEST = 1000.0  # ratios beyond 1/1000 and 1000 end in an arrow
-SHORTEST = 34  # characters of a name that always fit
+TOP, FOOT = 34, 34  # pixels
+WIDEST = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Shape:
+    """Positions in pixels. A row's name, numbers and interval are at these distances from its top."""
+
+    width: int
+    left: int  # of the plot
+    plot: int
+    row: int
+    name_y: int
+    numbers_x: int
+    numbers_y: int
+    interval_y: int
+    characters: int  # of a name that always fit
+
+
+WIDE = Shape(
+    width=780, left=250, plot=330, row=26, name_y=17, numbers_x=594, numbers_y=17, interval_y=13, characters=34
+)
+NARROW = Shape(
+    width=320, left=20, plot=280, row=62, name_y=16, numbers_x=12, numbers_y=33, interval_y=47, characters=42
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -27,7 +48,9 @@ class Row:
     said: str = ""
 
 
-def forest(rows: Sequence[Row], *, title: str, axis_label: str, ratios: bool, headed: bool = True) -> Markup:
+def forest(
+    rows: Sequence[Row], *, title: str, axis_label: str, ratios: bool, headed: bool = True, shape: Shape = WIDE
+) -> Markup:
     """ratios: on a logarithmic axis around 1, else around 0. headed: with the title in the picture."""
     shown = [r for r in rows if all(map(math.isfinite, (r.value, r.low, r.high)))]
     neutral = 1.0 if ratios else 0.0
@@ -37,10 +60,11 @@ def forest(rows: Sequence[Row], *, title: str, axis_label: str, ratios: bool, he
     if high - low < 1e-9:
         low, high = low - 1, high + 1
     low, high = low - 0.03 * (high - low), high + 0.03 * (high - low)
-    width, height = LEFT + PLOT + RIGHT, TOP + ROW * len(shown) + FOOT
+    top = TOP if headed else 8
+    width, height = shape.width, top + shape.row * len(shown) + FOOT
 
     def at(value: float) -> float:
-        return LEFT + PLOT * (_scale(value, ratios) - low) / (high - low)
+        return shape.left + shape.plot * (_scale(value, ratios) - low) / (high - low)
 
     bottom = height - FOOT
     out = [
@@ -55,45 +79,44 @@ def forest(rows: Sequence[Row], *, title: str, axis_label: str, ratios: bool, he
     if all(abs(tick - _scale(neutral, ratios)) > 0.06 * (high - low) for tick in ticks):
         ticks = [*ticks, _scale(neutral, ratios)]
     for tick in ticks:
-        x = f"{LEFT + PLOT * (tick - low) / (high - low):.1f}"
+        x = f"{shape.left + shape.plot * (tick - low) / (high - low):.1f}"
         out.append(
             Markup(
                 '<line class="rule" x1="{x}" x2="{x}" y1="{t}" y2="{b}" stroke="#dfe6e6"/>'
                 '<text class="tick" x="{x}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{v}</text>'
-            ).format(x=x, t=TOP, b=bottom, y=bottom + 14, v=f"{10**tick if ratios else tick:.3g}")
+            ).format(x=x, t=top, b=bottom, y=bottom + 14, v=f"{10**tick if ratios else tick:.3g}")
         )
     out.append(
         Markup(
             '<line class="neutral" x1="{x:.1f}" x2="{x:.1f}" y1="{t}" y2="{b}" stroke="#51676a" '
             'stroke-dasharray="4 3"/>'
             '<text class="tick" x="{m}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{label}</text>'
-        ).format(x=at(neutral), t=TOP, b=bottom, m=LEFT + PLOT // 2, y=bottom + 28, label=axis_label)
+        ).format(x=at(neutral), t=top, b=bottom, m=shape.left + shape.plot // 2, y=bottom + 28, label=axis_label)
     )
     for n, row in enumerate(shown):
-        out.append(_row(row, TOP + ROW * n + ROW // 2, at))
+        out.append(_row(row, top + shape.row * n, at, shape))
     return Markup("").join([*out, Markup("</svg>")])
 
 
-def _row(row: Row, y: int, at: Callable[[float], float]) -> Markup:
-    left, middle, right = at(row.low), at(row.value), at(row.high)
-    name = row.name if len(row.name) <= SHORTEST else row.name[: SHORTEST - 1] + "…"
+def _row(row: Row, top: int, at: Callable[[float], float], shape: Shape) -> Markup:
+    name = row.name if len(row.name) <= shape.characters else row.name[: shape.characters - 1] + "…"
     return Markup(
-        '<text class="said" x="12" y="{ty}" fill="#14282a">{name}<title>{whole}</title></text>'
-        '<line x1="{l:.1f}" x2="{r:.1f}" y1="{y}" y2="{y}" stroke="{ink}" stroke-width="2"/>'
-        '<rect x="{sx:.1f}" y="{sy}" width="9" height="9" fill="{ink}"/>'
-        '<text class="said" x="{nx}" y="{ty}" fill="#14282a">{numbers}</text>'
+        '<text class="said" x="12" y="{name_y}" fill="#14282a">{name}<title>{row.name}</title></text>'
+        '<line class="interval" x1="{l:.1f}" x2="{r:.1f}" y1="{y}" y2="{y}" stroke="{ink}" stroke-width="2"/>'
+        '<rect class="estimate" x="{sx:.1f}" y="{sy}" width="9" height="9" fill="{ink}"/>'
+        '<text class="said" x="{shape.numbers_x}" y="{numbers_y}" fill="#14282a">{row.said}</text>'
     ).format(
+        row=row,
+        shape=shape,
         name=name,
-        whole=row.name,
-        l=left,
-        r=right,
-        y=y,
-        ty=y + 4,
-        sx=middle - 4.5,
-        sy=y - 4.5,
-        nx=LEFT + PLOT + 14,
+        name_y=top + shape.name_y,
+        numbers_y=top + shape.numbers_y,
+        y=top + shape.interval_y,
+        l=at(row.low),
+        r=at(row.high),
+        sx=at(row.value) - 4.5,
+        sy=top + shape.interval_y - 4.5,
         ink=INKS["a"],
-        numbers=row.said,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +100,7 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
     ):
         assert text in said, text
     assert "1 – 7.33: hidden; 7.33 – 13.7: 400" in page and "&lt; 5: -0.25; ≥ 5: +0.50" in page
+    assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["780", "320"]  # the second is for phones
     assert "<b>Cholesterol" not in page and not flaws(page, "en")
 
 
