@@ -103,7 +103,8 @@ def list_runs(
     json_: Json = False,
 ) -> None:
     """List runs, newest first."""
-    from murmur.commands.run.watch import kind
+    from murmur.commands.run.watch import kind, standing
+    from murmur.web.run.attention import failure
 
     asked: dict[str, Any] = {"search": search, "state": state, "task": task, "sort": sort, "after": after}
     with exit_on_error(), connected(data) as c:
@@ -122,6 +123,9 @@ def list_runs(
     )
     columns = ("run", "state", "rounds", "strategy", "updates", f"best {metric}" if best else metric, "started")
     print_table("Runs", columns, rows)
+    for v in found.runs:
+        if v.state == "failed":
+            out.print(f"[red]{v.id}[/]: {plain(failure(v) or standing(v))}", soft_wrap=True)
     if found.after:
         out.print(f"{len(found.runs)} of {found.total:,} runs. Next page: --after {found.after}", soft_wrap=True)
 

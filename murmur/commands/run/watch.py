@@ -18,6 +18,7 @@ from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.sections import CLIPPED
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
+from murmur.web.run.attention import failure
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 
@@ -44,6 +45,8 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
         detail = _once_there(client, run_id)
         latest = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
         out.print(f"{plain(stands(detail.run))}  {latest}".rstrip(), soft_wrap=True)
+        if cause := failure(detail.run):
+            out.print(plain(cause), soft_wrap=True)
     return 0 if state == "finished" else FAILED
 
 

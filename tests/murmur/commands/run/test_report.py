@@ -5,8 +5,10 @@ from __future__ import annotations
 import io
 import warnings
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -30,6 +32,7 @@ from murmur.protocol.views import (
     WorldRound,
 )
 
+from ....command import murmur
 from ...views import AT, detail_of, view
 
 with warnings.catch_warnings():  # typer triggers a deprecation warning of newer click versions
@@ -252,3 +255,15 @@ def test_following_ends_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch):
         for event in Scripted(*STORY).watch("r", timeout_s=3):
             seen.append(event.id)
     assert seen == [1, 2, 3]
+
+
+def test_watching_and_listing_a_failed_run_name_its_first_cause(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    detail = detail_of(state="failed", reason="0 clients left", cause=Missing(client="va", reason="out of memory"))
+    client = Mock(Client, run=Mock(return_value=detail), watch=Mock(return_value=()))
+    client.run_page.return_value = Mock(runs=[detail.run], after="")
+    assert watching.watch(client, "r", as_json=False) == 1
+    assert capsys.readouterr().out.endswith("First failure at va: out of memory.\n")
+    monkeypatch.setattr("murmur.commands.run.group.connected", lambda data: nullcontext(client))
+    assert murmur("run", "list").out.endswith("r: First failure at va: out of memory.\n")
