@@ -27,7 +27,7 @@ MurmurError
 from __future__ import annotations
 
 import re
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 _MARKERS = re.compile(r"\n[ \t]*[~^][ ~^]*(?=\n|$)")  # the lines with which Python marks a part of the code above
 
@@ -48,6 +48,11 @@ class MurmurError(Exception):
     def retry_after_s(self) -> int | None:
         """Seconds until the request may succeed, for `Retry-After`; None if unknown."""
         return None
+
+    def without_data(self) -> Self:
+        """Declare that the message has none of a site's data, so that an agent sends it with its values."""
+        self.facts["public"] = self.detail
+        return self
 
     def problem(self) -> dict[str, Any]:
         """The RFC 9457 problem document of this error."""

@@ -240,7 +240,7 @@ class Link(Channel):
             raise TooLarge(
                 f"a proxy refuses uploads in pieces of {refused:,} bytes (413). Let it accept bodies of at least "
                 f"{LEAST_PIECE_BYTES >> 10} KiB, better {PIECE_BYTES >> 20} MiB; in nginx: client_max_body_size"
-            )
+            ).without_data()
         self._piece_bytes = max(LEAST_PIECE_BYTES, refused // 2)
         log.warning("proxy refuses large requests", extra={"refused": refused, "now": self._piece_bytes})
 

@@ -261,7 +261,8 @@ class Channel:
             code = response.status_code
             sent = int(response.request.headers.get("Content-Length", 0))
             if code == 413 and sent > SMALL_BYTES:
-                raise TooLarge(f"a proxy refuses requests of {sent:,} bytes: raise its limit", gateway=code)
+                said = f"a proxy refuses requests of {sent:,} bytes: raise its limit"
+                raise TooLarge(said, gateway=code).without_data()
             raise Unavailable(f"an answer {code} that is not a coordinator's: is a proxy in between?", gateway=code)
         if version != str(PROTOCOL_VERSION):
             raise ProtocolMismatch(

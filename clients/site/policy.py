@@ -29,7 +29,7 @@ def check_assignment(
     if assignment.task not in tasks:
         here = ", ".join(sorted(tasks)) or "none"
         said = f"the task {assignment.task!r} is not installed at this site (installed: {here})"
-        raise NotAllowed(said, public=said)  # the coordinator knows these names
+        raise NotAllowed(said).without_data()
     creates = assignment.kind is Kind.CREATE
     if creates and not policy.create_models:
         raise PrivacyRefusal("policy_create", "this site does not create first models")
@@ -55,16 +55,16 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
     name = custom.name if custom else name
     if not any(fnmatchcase(name, pattern) for pattern in policy.algorithms):
         allowed = ", ".join(policy.algorithms) or "none"
-        raise NotAllowed(f"this site does not run the algorithm {name!r} (allowed: {allowed})")
+        raise NotAllowed(f"this site does not run the algorithm {name!r} (allowed: {allowed})").without_data()
     if custom is None:
         return
     if name not in files:
-        raise NotAllowed(f"the algorithm {name!r} is not installed at this site")
+        raise NotAllowed(f"the algorithm {name!r} is not installed at this site").without_data()
     if (here := digest(files[name])) != custom.sha256:
         raise NotAllowed(
             f"this site's file of the algorithm {name!r} has the SHA-256 {here[:12]}…, the run's has "
             f"{custom.sha256[:12]}…: install the same file, once you have read it"
-        )
+        ).without_data()
 
 
 def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:

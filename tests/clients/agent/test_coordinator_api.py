@@ -7,6 +7,7 @@ import pytest
 from murmur.clients.agent import coordinator_api as link_module
 from murmur.clients.agent import requests as requests_module
 from murmur.clients.agent.coordinator_api import Link
+from murmur.clients.agent.failure_report import describe
 from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
     PeerError,
@@ -240,8 +241,9 @@ def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch
 
     server = Behind()
     if pieces is None:
-        with pytest.raises(TooLarge, match=r"pieces of 1,024 bytes.*client_max_body_size"):
+        with pytest.raises(TooLarge, match=r"pieces of 1,024 bytes.*client_max_body_size") as refused:
             server.link.upload(A, blob)
+        assert "pieces of 1,024 bytes" in describe(refused.value, share="place")[1]  # the admin has to change it
     else:
         assert server.link.upload(A, blob) == SHA
         assert server.received == BLOB and server.log == ["POST", *pieces]

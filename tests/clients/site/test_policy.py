@@ -1,6 +1,7 @@
 import pytest
 
 from murmur.aggregation.algorithm.installed import digest, installed
+from murmur.clients.agent.failure_report import describe
 from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.protocol.algorithms import CustomAlgorithm
@@ -87,5 +88,6 @@ def test_the_policy_says_which_algorithms_run_here():
     check(assignment(), only)
     check(assignment().model_copy(update={"mu": 0.1}), only)
     for other in (assignment().model_copy(update={"algorithm": "scaffold"}), with_algorithm()):
-        with pytest.raises(NotAllowed, match=r"does not run the algorithm '\w+' \(allowed: fedavg, fedp\*\)"):
+        with pytest.raises(NotAllowed, match=r"does not run the algorithm '\w+' \(allowed: fedavg, fedp\*\)") as no:
             check(other, only)
+        assert describe(no.value, share="place")[1] == no.value.detail
