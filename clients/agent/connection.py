@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 Option = tuple[int, int, int] | tuple[int, int, bytes]
 
-# A dead connection is given up after 15 to 30 s. The coordinator drops a silent client after 60 s, so the agent must
+# A dead connection is given up after about 15 s. The coordinator drops a silent client after 60 s, so the agent must
 # notice an outage or a forgetful firewall well before that. Uploads then resume where they stopped.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 15_000}
 
@@ -33,7 +33,20 @@ def make_transport(ca: Path | None, *, proxy: str = "", verify: bool = True) -> 
         context.verify_mode = ssl.CERT_NONE
     # The server closes idle connections after 75 s. Closing them earlier here avoids writing to a closed one.
     limits = httpx.Limits(keepalive_expiry=60)
-    return httpx.HTTPTransport(verify=context, proxy=proxy or None, socket_options=socket_options(), limits=limits)
+    return _Transport(verify=context, proxy=proxy or None, socket_options=socket_options(), limits=limits)
+
+
+class _Transport(httpx.HTTPTransport):
+    """Closes idle connections when one is lost: they probably died with it, and each would cost another 15 s."""
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        try:
+            return super().handle_request(request)
+        except httpx.TransportError:
+            for connection in self._pool.connections:
+                if connection.is_idle():
+                    connection.close()
+            raise
 
 
 def _only(ca: Path) -> ssl.SSLContext:

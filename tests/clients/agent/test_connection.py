@@ -1,10 +1,12 @@
 import socket
 import threading
 import time
+from contextlib import ExitStack
 
+import httpx
 import pytest
 
-from murmur.clients.agent.connection import _KEEPALIVE, socket_options
+from murmur.clients.agent.connection import _KEEPALIVE, make_transport, socket_options
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
@@ -85,3 +87,26 @@ def test_a_dead_connection_is_noticed_long_before_the_coordinator_drops_the_clie
         tcp = {name: connection.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in _KEEPALIVE}
     idle_s = tcp["TCP_KEEPIDLE"] + tcp["TCP_KEEPINTVL"] * tcp["TCP_KEEPCNT"]
     assert max(idle_s, tcp["TCP_USER_TIMEOUT"] / 1000) <= Cohort().patience_s / 2
+
+
+def test_idle_connections_are_not_used_after_one_was_lost():
+    """A firewall that forgets one connection forgets all. The server answers once on each of its first two."""
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n"
+    with socket.create_server(("127.0.0.1", 0)) as server, httpx.Client(transport=make_transport(None)) as client:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+
+        def run():
+            with ExitStack() as stack:
+                for name in (b"1", b"2", b"3"):
+                    connection = stack.enter_context(server.accept()[0])
+                    connection.recv(4096)
+                    connection.sendall(answer + name)
+
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        with client.stream("GET", url) as first:
+            assert (client.get(url).text, first.read()) == ("2", b"1")
+        with pytest.raises(httpx.ReadTimeout):
+            client.get(url, timeout=0.05)
+        assert client.get(url).text == "3"
+        thread.join()
