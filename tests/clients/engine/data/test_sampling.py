@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from murmur.clients.engine.data.batches import Schedule
-from murmur.clients.engine.data.sampling import Mixed, Once, apportion, drawing
+from murmur.clients.engine.data.sampling import Mixed, Once, apportion, sampler_for
 from murmur.clients.engine.data.sources import Sets, classes
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.protocol.errors import OperatorError
@@ -45,7 +45,7 @@ def test_shares_become_whole_numbers_that_add_up():
 @pytest.mark.parametrize("mode", ["mixed", "round-robin"])
 def test_weights_of_3_to_1_are_drawn_as_3_to_1(mode, make_job):
     job = make_job(mixture=Mixture(mode=mode, weights={"ct": 3, "mri": 1}), batch_size=16)
-    how = drawing(job, sets(ct=250, mri=750), None)
+    how = sampler_for(job, sets(ct=250, mri=750), None)
     for epoch in range(3):
         counts = Counter("ct" if row < 250 else "mri" for batch in how.batches(epoch) for row in batch.tolist())
         assert counts == {"ct": 750, "mri": 250}
@@ -53,9 +53,9 @@ def test_weights_of_3_to_1_are_drawn_as_3_to_1(mode, make_job):
 
 def test_without_weights_every_row_comes_once(make_job):
     job, data = make_job(), sets(ct=30, none=0, mri=11)
-    assert isinstance(drawing(job, data, None), Once)
-    turns = drawing(make_job(mixture=Mixture(mode="round-robin")), data, None)
-    for how in (drawing(job, data, None), turns):
+    assert isinstance(sampler_for(job, data, None), Once)
+    turns = sampler_for(make_job(mixture=Mixture(mode="round-robin")), data, None)
+    for how in (sampler_for(job, data, None), turns):
         assert sorted(drawn(how, 1)) == list(range(41))
 
 
@@ -63,13 +63,13 @@ def test_a_temperature_makes_shares_equal_by_and_by(make_job):
     shares = []
     for temperature in (1, 2, 1e6):
         job = make_job(mixture=Mixture(mode="round-robin", temperature=temperature))
-        counts = Counter(row < 900 for row in drawn(drawing(job, sets(ct=900, mri=100), None), 1))
+        counts = Counter(row < 900 for row in drawn(sampler_for(job, sets(ct=900, mri=100), None), 1))
         shares.append(counts[True])
     assert shares == [900, 750, 500]  # 30 : 10 is the proportion of the square roots
 
 
 def test_rows_of_a_set_come_again_only_when_all_were_there(make_job):
-    how = drawing(make_job(mixture=Mixture(weights={"ct": 1, "mri": 1})), sets(ct=7, mri=50), None)
+    how = sampler_for(make_job(mixture=Mixture(weights={"ct": 1, "mri": 1})), sets(ct=7, mri=50), None)
     seen = Counter(drawn(how, 5))
     of_ct, of_mri = [seen[row] for row in range(7)], [seen[row] for row in range(7, 57)]
     assert max(of_ct) - min(of_ct) <= 1 and max(of_mri) - min(of_mri) <= 1
@@ -80,20 +80,20 @@ def test_rows_of_a_set_come_again_only_when_all_were_there(make_job):
 
 def test_sets_that_take_turns_have_batches_of_their_own_sizes(make_job):
     mixture = Mixture(mode="round-robin", weights={"ct": 1, "mri": 1}, batch_sizes={"ct": 4, "mri": 10})
-    how = drawing(make_job(mixture=mixture), sets(ct=20, mri=20), None)
+    how = sampler_for(make_job(mixture=mixture), sets(ct=20, mri=20), None)
     batches = [[("ct" if row < 20 else "mri") for row in batch.tolist()] for batch in how.batches(0)]
     assert all(len(set(batch)) == 1 for batch in batches)
     assert [(b[0], len(b)) for b in batches] == [
         ("ct", 4), ("mri", 10), ("ct", 4), ("ct", 4), ("ct", 4), ("mri", 10), ("ct", 4),
     ]  # fmt: skip
     assert how.steps == 7
-    equal = drawing(make_job(mixture=Mixture(mode="round-robin"), batch_size=5), sets(ct=20, mri=20), None)
+    equal = sampler_for(make_job(mixture=Mixture(mode="round-robin"), batch_size=5), sets(ct=20, mri=20), None)
     assert [int(batch[0]) < 20 for batch in equal.batches(0)] == [True, False] * 4
 
 
 def test_every_class_is_drawn_as_often(make_job):
     data = TensorDataset(torch.arange(100), torch.tensor([0] * 90 + [1] * 7 + [5] * 3))
-    how = drawing(make_job(balanced=True), data, data.tensors[1])
+    how = sampler_for(make_job(balanced=True), data, data.tensors[1])
     for epoch in range(4):
         counts = Counter(data.tensors[1][torch.cat([*how.batches(epoch)])].tolist())
         assert sorted(counts.values()) == [33, 33, 34]
@@ -108,7 +108,7 @@ def test_classes_of_each_set_are_balanced_within_its_share(make_job):
         "mri": TensorDataset(torch.zeros(10), torch.tensor([0] * 8 + [2] * 2)),
     })  # fmt: skip
     kinds = classes(object(), "train", data)
-    how = drawing(make_job(balanced=True, mixture=Mixture(weights={"ct": 3, "mri": 2})), data, kinds)
+    how = sampler_for(make_job(balanced=True, mixture=Mixture(weights={"ct": 3, "mri": 2})), data, kinds)
     counts = Counter((row < 40, int(kinds[row])) for row in drawn(how, 1))
     assert counts == {(True, 0): 15, (True, 1): 15, (False, 0): 10, (False, 2): 10}
 
@@ -128,9 +128,9 @@ def test_ranks_share_the_sample_and_a_resumed_one_continues_at_its_step(make_job
     print("seed", seed)
     for _ in range(30):
         job, data, labels = everything(make_job, dice)
-        how, world = drawing(job, data, labels), dice.randint(1, 3)
+        how, world = sampler_for(job, data, labels), dice.randint(1, 3)
         ranks = [Ranks(rank=r, world=world, device=torch.device("cpu")) for r in range(world)]
-        schedules = [Schedule(job, len(data), r, drawing=how, sets=data) for r in ranks]
+        schedules = [Schedule(job, len(data), r, sampler=how, sets=data) for r in ranks]
         batches = [*itertools.chain(how.batches(0), how.batches(1))]
         assert len(batches) == schedules[0].steps == 2 * how.steps
         for batch, steps in zip(batches, zip(*schedules, strict=True), strict=True):
@@ -146,10 +146,10 @@ def test_ranks_share_the_sample_and_a_resumed_one_continues_at_its_step(make_job
 
 def test_another_seed_round_or_client_draws_otherwise(make_job):
     mixture, data = Mixture(weights={"ct": 1, "mri": 1}), sets(ct=30, mri=60)
-    base = drawn(drawing(make_job(mixture=mixture), data, None), 1)
-    assert base == drawn(drawing(make_job(mixture=mixture), data, None), 1)
+    base = drawn(sampler_for(make_job(mixture=mixture), data, None), 1)
+    assert base == drawn(sampler_for(make_job(mixture=mixture), data, None), 1)
     for other in ({"seed": 4}, {"round": 2}, {"client": "south"}):
-        assert drawn(drawing(make_job(mixture=mixture, **other), data, None), 1) != base
+        assert drawn(sampler_for(make_job(mixture=mixture, **other), data, None), 1) != base
 
 
 @pytest.mark.parametrize(
@@ -166,11 +166,11 @@ def test_another_seed_round_or_client_draws_otherwise(make_job):
 )
 def test_a_mixture_that_does_not_fit_the_data_is_refused(settings, data, words, make_job):
     with pytest.raises(OperatorError, match=words):
-        drawing(make_job(**settings), data, None)
+        sampler_for(make_job(**settings), data, None)
 
 
 def test_a_weight_for_a_set_that_a_site_lacks_is_no_mistake(make_job):
-    how = drawing(make_job(mixture=Mixture(weights={"ct": 1, "pet": 5})), sets(ct=3), None)
+    how = sampler_for(make_job(mixture=Mixture(weights={"ct": 1, "pet": 5})), sets(ct=3), None)
     assert isinstance(how, Mixed) and sorted(drawn(how, 1)) == [0, 1, 2]
 
 
