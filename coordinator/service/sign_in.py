@@ -20,6 +20,7 @@ from ..store.credentials import Kind
 LINK_S = 15 * 60
 WELCOME_S = 3 * 86_400  # of a new user's link
 MEMORY_KIB, PASSES = 19_456, 2  # OWASP's first recommendation for Argon2id: 19 MiB, two passes, one lane
+_NO_PASSWORD = f"$argon2id$v=19$m={MEMORY_KIB},t={PASSES},p=1${'A' * 22}${'A' * 43}"  # as slow to check as a real hash
 _slots = threading.Semaphore(2)  # each check needs 19 MiB and tens of milliseconds of CPU
 
 
@@ -28,7 +29,6 @@ class People:
 
     def __init__(self, store: Store, *, session_s: float) -> None:
         self._accounts, self._credentials, self._session_s = store.accounts, store.credentials, session_s
-        self._nobody = _hash_password(secrets.token_urlsafe())
 
     def add(self, name: str, role: Role, password: str | None = None, *, by: str = OPERATOR) -> str:
         """Add an account; returns its stored name. Without a password, only one-time links can sign it in.
@@ -80,7 +80,7 @@ class People:
     def login(self, name: str, password: str) -> str:
         """A session token; raises NotAuthenticated, after the same time for an unknown name as for a wrong password."""
         known = self._accounts.password(name)
-        if not _fits(password, known or self._nobody) or known is None:
+        if not _fits(password, known or _NO_PASSWORD) or known is None:
             raise NotAuthenticated()
         return self._grant(name, "session", self._session_s)
 
