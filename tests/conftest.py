@@ -21,7 +21,13 @@ INTEGRATION = (  # paths below tests/, by their start
     # real processes, or a browser
     "clients/agent/test_agent.py",
     "clients/checks/test_site_check.py",
+    "clients/engine/data/test_loader_processes.py",
     "clients/engine/parallel/test_gradient_exchange.py",
+    "clients/engine/test_checkpoint.py::test_a_job_resumed_after_a_killed_rank",
+    "clients/engine/test_criterion.py::test_a_model_in_shards",
+    "clients/engine/test_criterion.py::test_ranks_",
+    "clients/engine/test_criterion.py::test_two_processes",
+    "clients/engine/test_local_algorithms.py::test_a_training_is_bit_identical_after_a_kill",
     "clients/engine/test_plans.py",
     "clients/trainer/",
     "e2e/test_tls.py",
@@ -46,9 +52,10 @@ INTEGRATION = (  # paths below tests/, by their start
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Mark the tests of `make test-integration`: the files above, and those with PostgreSQL or several ranks."""
-    on_postgres = hasattr(item, "callspec") and item.callspec.params.get("database") == "postgres"
-    if on_postgres or "in_ranks" in item.fixturenames or item.nodeid.removeprefix("tests/").startswith(INTEGRATION):
+    """Mark the tests of `make test-integration`: those named above, and those with PostgreSQL or several ranks."""
+    given = item.callspec.params if hasattr(item, "callspec") else {}
+    in_ranks = "in_ranks" in item.fixturenames or given.get("where") == "in_ranks"
+    if in_ranks or given.get("database") == "postgres" or item.nodeid.removeprefix("tests/").startswith(INTEGRATION):
         item.add_marker("integration")
 
 

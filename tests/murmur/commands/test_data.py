@@ -1,19 +1,15 @@
 """`murmur data partition`."""
 
 import json
-import warnings
 from pathlib import Path
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 
 from murmur.simulation.partitioning import dirichlet
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # typer triggers a deprecation warning of click
-    from typer.testing import CliRunner
-
-    from murmur.cli import app
+from ...command import COMMANDS
 
 
 @pytest.fixture
@@ -23,7 +19,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def run(*words: object):
-    return CliRunner().invoke(app, ["data", "partition", *map(str, words)])
+    return CliRunner().invoke(COMMANDS, ["data", "partition", *map(str, words)])
 
 
 def test_a_division_is_shown_drawn_and_kept(file: Path, tmp_path: Path):

@@ -6,26 +6,21 @@ import hashlib
 import json
 import subprocess
 import sys
-import warnings
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner, Result
 
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings, write_settings
+from murmur.commands.audit import manifests as auditing
 from murmur.commands.audit.manifests import read_manifests, trusted_keys
 from murmur.protocol.encoding import b64, fingerprint
 
+from ....command import COMMANDS
 from ....privacy.conftest import public_of
 from ....privacy.manifests import COHORT, history, keys, masked
-
-with warnings.catch_warnings():  # typer triggers a deprecation warning of newer click versions
-    warnings.simplefilter("ignore", DeprecationWarning)
-    from typer.testing import CliRunner, Result
-
-    from murmur import cli
-    from murmur.commands.audit import manifests as auditing
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +35,7 @@ def folder(tmp_path: Path, texts: list[str]) -> Path:
 
 
 def murmur(*arguments: object) -> Result:
-    return CliRunner(env={"COLUMNS": "200"}).invoke(cli.app, [str(a) for a in arguments])
+    return CliRunner(env={"COLUMNS": "200"}).invoke(COMMANDS, [str(a) for a in arguments])
 
 
 def test_a_valid_run_is_reported_in_three_lines_with_what_was_not_checked(folder: Path):

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import json
-import warnings
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from safetensors.torch import load_file
 
 from murmur.clients.engine.state import initial_model
 from murmur.clients.task import load_task
+from murmur.commands.model.export import compress, measure
 from murmur.protocol.errors import OperatorError
 
-with warnings.catch_warnings():  # typer triggers a deprecation warning of newer click versions
-    warnings.simplefilter("ignore", DeprecationWarning)
-    from typer.testing import CliRunner
-
-    from murmur.cli import app
-    from murmur.commands.model.export import compress, measure
+from ....command import COMMANDS
 
 TASKS = Path(__file__).parents[3] / "clients" / "engine" / "sample_tasks.py"
 ROWS = f"{TASKS}:Images"
@@ -32,7 +28,7 @@ def model(tmp_path: Path) -> Path:
 
 
 def run(*arguments: object):
-    return CliRunner().invoke(app, ["model", "export", *map(str, arguments)])
+    return CliRunner().invoke(COMMANDS, ["model", "export", *map(str, arguments)])
 
 
 def test_an_exported_model_is_compared_with_the_original(model: Path, tmp_path: Path):
