@@ -55,6 +55,13 @@ class Objective:
                     "models do, write train(context) and evaluate(context): see docs/custom-loops.md"
                 )
             raise
+        except IndexError as error:
+            if str(error).startswith("Target "):  # torch's words for a class without an output
+                error.add_note(
+                    "cross entropy needs one output for each class, and classes count from 0. For a model with one "
+                    "output, use nn.BCEWithLogitsLoss() as the criterion, with float targets of the output's shape"
+                )
+            raise
         if not isinstance(loss, Tensor) or loss.ndim:
             raise OperatorError(f"the task's loss gave {_described(loss)}; it must be the sum over the batch, a scalar")
         return loss

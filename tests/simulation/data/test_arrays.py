@@ -122,6 +122,12 @@ def test_what_does_not_fit_is_refused(given: dict[str, Any], said: str) -> None:
         from_arrays(**settings | given)
 
 
+def test_a_model_with_one_output_gets_advice_instead_of_only_an_index() -> None:
+    clients = from_arrays(torch.ones(12, 2), torch.arange(12) % 2, nn.Linear(2, 1), by=iid(12, 2))
+    with pytest.raises(IndexError, match="BCEWithLogitsLoss"):
+        simulate(clients, rounds=1)
+
+
 def test_pixels_are_classes_and_ignored_ones_do_not_lower_the_accuracy() -> None:
     images = torch.randn(12, 2, 4, 4, generator=torch.Generator().manual_seed(0))
     pixels, same = images.argmax(1), nn.Conv2d(2, 2, 1, bias=False)
