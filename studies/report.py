@@ -6,6 +6,7 @@ import io
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -93,21 +94,22 @@ def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]
     study: the columns in the formula. model: weights (P,), covariance (P, P) without the dispersion, deviance, rows,
     and missing (P + 1,): the rows that lack each term and the outcome.
     """
-    from scipy import stats
+    from scipy import special  # scipy.stats takes a second to import
 
     family = about.family
     found: dict[str, Array] = {name: np.asarray(tensor, np.float64) for name, tensor in model.items()}
     rows, size = int(found["rows"]), len(design.terms)
     back, shift = _unscaled(design), np.zeros(size)
     covariance, deviance, spread = found["covariance"], float(found["deviance"]), 1.0
-    by: Any = stats.norm
+    cdf, quantile = special.ndtr, special.ndtri
     if family == "linear":
         spread, shift[0] = design.outcome.width, design.outcome.centre
         covariance = covariance * deviance / (rows - size)
-        deviance, by = deviance * spread**2, stats.t(rows - size)
+        deviance *= spread**2
+        cdf, quantile = partial(special.stdtr, rows - size), partial(special.stdtrit, rows - size)
     weights = spread * (back @ found["weights"]) + shift
     errors = spread * np.sqrt(np.diag(back @ covariance @ back.T))
-    reach = float(by.ppf((1 + LEVEL) / 2))
+    reach = float(quantile((1 + LEVEL) / 2))
     estimates: list[Estimate] = []
     for term, weight, error in zip(design.terms, weights.tolist(), errors.tolist(), strict=True):
         low, high = weight - reach * error, weight + reach * error
@@ -121,7 +123,7 @@ def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]
                 unit=term.unit,
                 coefficient=weight,
                 error=error,
-                p=float(2 * by.sf(abs(weight / error))),
+                p=float(2 * cdf(-abs(weight / error))),
                 low=low,
                 high=high,
                 ratio=ratio,

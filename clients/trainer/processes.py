@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-PRELOAD = ["murmur.clients.engine.preload", "murmur.clients.trainer.trainer", "murmur.clients.engine.rank_process"]
+PRELOAD = ["murmur.clients.trainer.preload", "murmur.clients.trainer.trainer"]
 
 _context = get_context("forkserver")
 _main_hidden = threading.Lock()
