@@ -55,6 +55,16 @@ def test_hazard_ratios_equal_the_stratified_fit_of_all_rows(maps: list[str], old
     assert "437 events" in said and "Hazard ratios with 95 % confidence intervals: Age, per year 1.03" in said
 
 
+def test_a_site_without_complete_rows_changes_nothing(maps: list[str]):
+    Path("3.csv").write_text("age,sex,days,died\n,f,100,1\n")
+    Path("3.toml").write_text('study = "cohort.toml"\ntable = "3.csv"\n')
+    three, four = (
+        json.loads(murmur("study", "fit", "cohort.toml", "died ~ age", *sites, "--json").out)["estimates"]
+        for sites in (maps, [*maps, "3.toml"])
+    )
+    assert three == four
+
+
 def test_a_category_without_events_is_named(maps: list[str]):
     for table in Path().glob("?.csv"):
         table.write_text(re.sub(r"(,f,\d+),1", r"\1,0", table.read_text()))
