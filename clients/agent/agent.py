@@ -289,7 +289,8 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
     thread.start()
     if agent.page is not None and sys.stderr.isatty():  # only for a person at the terminal, not for logs
         sys.stderr.write(f"this site's own page (the link logs in once): {agent.page.link()}\n")
-    ended.wait()
+    while not ended.wait(0.5):  # a signal that reaches another thread does not wake this one, which runs its handler
+        pass
     agent.stop()
     thread.join()
     for failure in failures:
