@@ -6,7 +6,6 @@ import datetime as dt
 import gc
 import json
 import logging
-import os
 import resource
 import socket
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from types import FrameType
 import uvicorn
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.files import whole_file
 from murmur.protocol.folders import require_shared_memory
 from murmur.protocol.host_names import valid
 from murmur.protocol.joining import SYSTEM
@@ -131,12 +131,10 @@ def _introduce(parts: Parts, settings: Settings, url: str, ca: str, local: str =
         parts.people.add(ADMIN, "admin")
     path = settings.data / "operator.json"
     token = parts.people.api_token(None, lifetime_s=TOKEN_S, label="operator.json").token
-    if path.exists():
-        old = json.loads(path.read_text()).get("token", "")
-        parts.people.replace(old, token)
-    path.unlink(missing_ok=True)
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        json.dump({"url": url, "token": token, "ca": ca, "local": local}, file)
+    with suppress(FileNotFoundError, json.JSONDecodeError):  # earlier releases could leave it empty after a crash
+        parts.people.replace(json.loads(path.read_text()).get("token", ""), token)
+    with whole_file(path, mode=0o600) as file:  # commands may read it at any moment
+        file.write(json.dumps({"url": url, "token": token, "ca": ca, "local": local}).encode())
     return Address(url=url, login=f"{url}/login?link={parts.people.link(None)}", token_file=str(path))
 
 

@@ -10,7 +10,6 @@ import hashlib
 import hmac
 import json
 import logging
-import os
 import secrets
 import select
 import shlex
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.files import whole_file
 
 from ..agent.agent_state import AgentState
 
@@ -60,9 +60,8 @@ class SitePage:
         self._thread = threading.Thread(target=self._serve, name="site page", daemon=True)
 
     def start(self) -> None:
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "w") as file:
-            json.dump({"url": self.url, "key": self._key}, file)
+        with whole_file(self._path, mode=0o600) as file:
+            file.write(json.dumps({"url": self.url, "key": self._key}).encode())
         self._thread.start()
 
     def link(self) -> str:

@@ -33,3 +33,10 @@ def test_each_start_replaces_the_operators_token_and_keeps_what_it_made(app: Fas
     made = parts.service.make_token(operator, label="export", days=1, role="viewer", parent=operator.credential)
     second = start(parts)
     assert [parts.people.holder("api", t) is not None for t in (first, second, made.token)] == [False, True, True]
+
+
+def test_an_empty_operator_file_does_not_prevent_the_start(app: FastAPI):
+    parts: Parts = app.state.parts
+    file = parts.settings.data / "operator.json"
+    file.touch(0o644)
+    assert parts.people.holder("api", start(parts)) and file.stat().st_mode & 0o777 == 0o600
