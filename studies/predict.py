@@ -113,6 +113,7 @@ def write_predictions(
         units = {name: table.units.get(table.places[there], "") for name, there in named.items()}
         for name, source in sources.items():
             check_units(units, name, study.columns[name], source)
+        header = [*table.header, model.name, "missing"]
         for block in table.blocks:
             columns: dict[str, Array] = {}
             for name, there in named.items():
@@ -123,10 +124,12 @@ def write_predictions(
                 mark = "," if separator == ";" and all(one.decimal != "." for one in sources.values()) else "."
                 if not all(cell.isascii() for row in (table.header, *block.rows) for cell in row):
                     file.write("\ufeff")  # without a byte order mark, Excel does not read UTF-8
-                write_rows(file, [[*table.header, model.name, "missing"]], separator)
+                write_rows(file, [header], separator)
             found = model(columns)
             write_rows(file, _rows(found, columns, block, mark), separator)
             rows, unpredicted = rows + len(found), unpredicted + int(np.isnan(found).sum())
+    if not rows:
+        write_rows(file, [header], separator)
     return rows, unpredicted
 
 

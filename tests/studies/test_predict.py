@@ -144,3 +144,13 @@ def test_the_spreadsheet_that_saved_a_table_opens_its_predictions(folder: Path, 
     (folder / "new.csv").write_text(table)
     murmur("predict", folder / "fit.safetensors", folder / "new.csv", "--out", folder / "risk.csv")
     assert (folder / "risk.csv").read_text().startswith(written)
+
+
+def test_a_table_without_rows_keeps_its_header(folder: Path):
+    import duckdb
+
+    table = folder / "none.parquet"
+    with duckdb.connect() as database:
+        database.sql("SELECT 61 AS age, 2.5 AS crp, 'f' AS sex LIMIT 0").write_parquet(str(table))
+    murmur("predict", folder / "fit.safetensors", table, "--out", folder / "risk.csv")
+    assert (folder / "risk.csv").read_text() == "age,crp,sex,risk,missing\n"
