@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.kernels import settle
 from murmur.protocol.optimizers import near
+from murmur.protocol.system.kernels import settle
 
 settle()
 

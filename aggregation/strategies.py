@@ -11,9 +11,9 @@ from __future__ import annotations
 from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-from murmur.protocol.sections import Strategy
+from murmur.protocol.recipe_sections import Strategy
 
-from .flower.strategy import name_for
+from .flower.installed import name_for
 
 if TYPE_CHECKING:  # imports torch
     from .algorithm.base import Algorithm

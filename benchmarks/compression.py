@@ -23,9 +23,9 @@ from torch.nn.functional import cross_entropy
 
 from murmur.clients.engine import compression
 from murmur.clients.engine.compression import Shaping, quantized, read_tensors, rounded
-from murmur.clients.engine.distillation import divergence
+from murmur.clients.engine.loss.distillation import divergence
 from murmur.clients.engine.state import write_tensors
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
 
 from .report import Figure, document, note, print_report
 

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from murmur.clients.agent.coordinator_api import CHUNK_BYTES, PIECE_BYTES
+from murmur.clients.agent.transfers import CHUNK_BYTES, PIECE_BYTES
 from murmur.protocol import PROTOCOL_VERSION
 
 from .process import Coordinator

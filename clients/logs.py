@@ -7,7 +7,7 @@ import logging
 import sys
 from typing import TextIO
 
-from murmur.protocol import environment
+from murmur.protocol.system import environment
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", "color_message"}
 

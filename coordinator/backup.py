@@ -24,9 +24,9 @@ from .blobs.folder import blob_file
 from .data_folder import LOCK, alone
 from .settings import Settings
 from .store import Store
-from .store.copying import copy_from_file, copy_to_file
-from .store.engine import open_engine, wait_for_server
-from .store.migrate import current
+from .store.sql.copying import copy_from_file, copy_to_file
+from .store.sql.engine import open_engine, wait_for_server
+from .store.sql.migrate import current
 
 TRIES = 5
 DATABASE = "murmur.db"

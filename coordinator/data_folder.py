@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.folders import require_writable
+from murmur.protocol.system.folders import require_writable
 
 LOCK = "lock"
 

@@ -17,10 +17,10 @@ from types import FrameType
 import uvicorn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.files import whole_file
-from murmur.protocol.folders import require_shared_memory
-from murmur.protocol.host_names import valid
 from murmur.protocol.joining import SYSTEM
+from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.folders import require_shared_memory
+from murmur.protocol.system.host_names import valid
 
 from . import tls
 from .api.http import Parts

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from murmur.protocol.files import whole_file
+from murmur.protocol.system.files import whole_file
 
 CA_DAYS, SERVER_DAYS = 3650, 397  # 397 days is the maximum that browsers accept
 RENEW_DAYS = 30

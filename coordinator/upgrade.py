@@ -12,10 +12,10 @@ from murmur.protocol.errors import OperatorError
 
 from .backup import DATABASE, SMALL
 from .settings import Settings
-from .store.copying import copy_to_file
-from .store.database import Database
-from .store.engine import wait_for_server
-from .store.migrate import current, revisions
+from .store.sql.copying import copy_to_file
+from .store.sql.database import Database
+from .store.sql.engine import wait_for_server
+from .store.sql.migrate import current, revisions
 
 log = logging.getLogger(__name__)
 

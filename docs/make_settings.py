@@ -14,9 +14,9 @@ from pydantic.fields import FieldInfo
 
 from murmur.clients.settings import VARIABLES, Settings
 from murmur.coordinator.settings import Settings as CoordinatorSettings
-from murmur.protocol import toml
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Parallel
+from murmur.protocol.recipe_sections import Parallel
+from murmur.protocol.system import toml
 
 RECIPE = """# Recipe settings
 

@@ -18,10 +18,6 @@ from pydantic import BaseModel, ValidationError
 
 from murmur.model_upload import UNKNOWN, send_model, until_done
 from murmur.notebook import Run, overview
-from murmur.protocol import environment
-from murmur.protocol.accounts import CredentialView, UserView
-from murmur.protocol.audit import AuditView, LogReport
-from murmur.protocol.budgets import RunBudget
 from murmur.protocol.errors import (
     BadRequest,
     MurmurError,
@@ -32,15 +28,13 @@ from murmur.protocol.errors import (
     Unavailable,
     from_problem,
 )
-from murmur.protocol.files import whole_file
 from murmur.protocol.joining import without_credentials
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.proxies import proxy_options, tls_hint
 from murmur.protocol.recipe import Recipe, changed, parse_recipe
-from murmur.protocol.registry import AliasView, LineageView, Retention
-from murmur.protocol.roles import Role
-from murmur.protocol.run_lists import MOST, PAGE, RunPage, RunQuery
 from murmur.protocol.studies import StudyView
+from murmur.protocol.system import environment
+from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.proxies import proxy_options, tls_hint
 from murmur.protocol.views import (
     OVER,
     ClientView,
@@ -52,6 +46,12 @@ from murmur.protocol.views import (
     RunView,
     VersionView,
 )
+from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.audit import AuditView, LogReport
+from murmur.protocol.views.budgets import RunBudget
+from murmur.protocol.views.registry import AliasView, LineageView, Retention
+from murmur.protocol.views.roles import Role
+from murmur.protocol.views.run_lists import MOST, PAGE, RunPage, RunQuery
 
 V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0
@@ -179,8 +179,8 @@ class Client:
     def run_page(self, **query: Any) -> RunPage:
         """Some runs, newest first.
 
-        query: the fields of `murmur.protocol.run_lists.RunQuery`: search, name, state, task, sort, limit, and `after`
-        with the cursor of the page before.
+        query: the fields of `murmur.protocol.views.run_lists.RunQuery`: search, name, state, task, sort, limit, and
+        `after` with the cursor of the page before.
         """
         try:
             params = RunQuery(**query).model_dump(exclude_defaults=True) | {"limit": query.get("limit", PAGE)}

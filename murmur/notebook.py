@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from murmur.protocol.joining import without_credentials
-from murmur.protocol.run_lists import RunPage
 from murmur.protocol.views import RunDetail
+from murmur.protocol.views.run_lists import RunPage
 
 
 class Run(RunDetail):
@@ -26,8 +26,8 @@ class Run(RunDetail):
         return frame(self.values())
 
     def _repr_html_(self) -> str:
-        from murmur.commands.run.watch import standing
         from murmur.web.charts.notebook import shown
+        from murmur.web.run.attention import standing
 
         run = self.run
         kind = "masked" if run.recipe.secure.on else "plain"

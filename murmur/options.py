@@ -1,14 +1,21 @@
-"""Options of the form key=value for several commands."""
+"""Options that several commands share."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import click
+import typer
 from typer.core import TyperCommand
 
 from murmur.output import USAGE, fail
-from murmur.protocol import toml
+from murmur.protocol.system import toml
+
+Json = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
+Option = Annotated[list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")]
+Set = Annotated[
+    list[str] | None, typer.Option("--set", help="override a recipe setting, for example train.lr=0.1; repeatable")
+]
 
 SECURE = ("real", "ideal", "off")
 

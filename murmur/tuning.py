@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from murmur.client import Client
 from murmur.privacy.dp.plan import event_of
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.system import toml
 from murmur.protocol.views import OVER, RunDetail
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, joined
 from murmur.simulation.search.search import Pruned, Pruner, RunningTrial, Search, Trial, search

@@ -15,8 +15,8 @@ from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 import numpy as np
 
 from murmur.protocol.errors import BadUpdate, SumTooLarge
-from murmur.protocol.sections import ring_room
-from murmur.protocol.threads import in_order
+from murmur.protocol.recipe_sections import ring_room
+from murmur.protocol.system.threads import in_order
 from murmur.protocol.wire import ring_dtype
 
 from .masks import CHUNK, Array, Keystream

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from murmur.protocol.threads import in_order
+from murmur.protocol.system.threads import in_order
 
 CHUNK = 1 << 16  # elements; 256 KiB of a 32-bit vector, which fit a second-level cache
 RING = np.dtype("<u4")

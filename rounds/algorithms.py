@@ -30,11 +30,11 @@ from murmur.aggregation.algorithm.files import (
 )
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
-from murmur.aggregation.local import without_extras
+from murmur.aggregation.control_variates import without_extras
 from murmur.protocol.algorithms import CustomAlgorithm, RoundPlan, bits_for
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Strategy, changed_train
+from murmur.protocol.recipe_sections import Strategy, changed_train
 from murmur.protocol.tensors import Layout, check_file, map_file, read_layout
 
 from .steps import ClientUpdate, Mean

@@ -7,7 +7,7 @@ from murmur.aggregation.algorithm.declared import options_of
 from murmur.aggregation.algorithm.installed import digest, installed, make
 from murmur.aggregation.strategies import of_page
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import BUILT_IN, Strategy
+from murmur.protocol.recipe_sections import BUILT_IN, Strategy
 from murmur.rounds.algorithms import with_weighting
 
 from .algorithm_identity import fingerprint
@@ -76,7 +76,7 @@ def resumed_flower(strategy: Strategy, passed: Strategy) -> Strategy:
     """
     if not strategy.flower:
         return strategy
-    from murmur.aggregation.flower.strategy import build  # imports flwr
+    from murmur.aggregation.flower.installed import build  # imports flwr
 
     found = strategy.with_given(passed.given if passed.flower == strategy.flower else None)
     build(found)

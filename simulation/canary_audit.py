@@ -21,7 +21,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
-from murmur.clients.engine.objective import Objective
+from murmur.clients.engine.loss.objective import Objective
 from murmur.clients.engine.randomness import derive_seed
 from murmur.clients.engine.state import built, uncompiled
 from murmur.clients.task import Task, optional, task_imports

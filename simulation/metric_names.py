@@ -14,7 +14,7 @@ from murmur.clients.engine.data.sources import Sets, Stream, read
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.engine.state import built
 from murmur.clients.task import Task, optional, task_imports
-from murmur.protocol.sections import Name
+from murmur.protocol.recipe_sections import Name
 
 log = logging.getLogger(__name__)
 

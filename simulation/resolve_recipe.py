@@ -9,7 +9,7 @@ from typing import Any, Literal
 from murmur.clients.task import recipe_defaults
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.sections import SMALLEST_SUM, Dp, Strategy
+from murmur.protocol.recipe_sections import SMALLEST_SUM, Dp, Strategy
 
 from .federation import Federation
 from .metric_names import metric_names

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.randomness import seeded
-from murmur.clients.engine.tensor_roles import local_of
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
 

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.files import whole_file
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.studies import dictionary_sha256
+from murmur.protocol.system import toml
+from murmur.protocol.system.files import whole_file
 
 from .columns import Column, Source
 from .database import is_database

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from murmur.protocol.accounts import CredentialView, UserView
-from murmur.protocol.audit import AuditView, LogReport
-from murmur.protocol.budgets import BudgetPage, OwnerBudget
-from murmur.protocol.roles import Account, Owner, Role
-from murmur.protocol.run_lists import RunQuery
+from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.audit import AuditView, LogReport
+from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
+from murmur.protocol.views.roles import Account, Owner, Role
+from murmur.protocol.views.run_lists import RunQuery
 
 
 class Administration(Protocol):

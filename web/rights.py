@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from murmur.protocol.roles import Account, Owner, Right, require
+from murmur.protocol.views.roles import Account, Owner, Right, require
 
 from .console import Console
 

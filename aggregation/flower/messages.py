@@ -1,4 +1,4 @@
-"""Converts a round to Flower's records and back. Imports flwr: see `flower.py`."""
+"""Converts a round to Flower's records and back. Imports flwr."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from flwr.app import RecordDict as Records
 from flwr.serverapp.strategy import Strategy
 
 from murmur.protocol.encoding import sha256_hex
-from murmur.protocol.errors import BadUpdate
-from murmur.protocol.flower import HUB, quiet
+from murmur.protocol.errors import BadUpdate, MurmurError
+from murmur.protocol.system.flower import HUB, quiet
 
-from .strategy import Reply
+from .replies import Reply
 
 Values = np.ndarray[Any, Any]
 WEIGHT = "num-examples"
@@ -36,6 +36,17 @@ class Lazy(Array):
         buffer = BytesIO()
         np.save(buffer, self.numpy(), allow_pickle=False)
         return buffer.getvalue()
+
+
+def ask(rule: Strategy, round: int, old: Mapping[str, Values], replies: Sequence[Reply]) -> dict[str, Values]:
+    """The arrays that a strategy returns for a model and its clients' replies; raises BadUpdate if it fails."""
+    try:
+        begin(rule, round, old)
+        return combine(rule, round, old, replies)
+    except MurmurError:
+        raise
+    except Exception as error:
+        raise BadUpdate(f"the Flower strategy failed in round {round}: {type(error).__name__}: {error}") from error
 
 
 def begin(strategy: Strategy, round: int, old: Mapping[str, Values]) -> dict[str, Any]:

@@ -19,13 +19,14 @@ import numpy as np
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Strategy
+from murmur.protocol.recipe_sections import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec
 
-from ..local import without_extras
-from .messages import begin
+from ..control_variates import without_extras
+from .installed import build
+from .messages import ask, begin
+from .replies import Reply, wide_dtype
 from .state import read_state, write_state
-from .strategy import Reply, ask, build, wide_dtype
 
 Array = np.ndarray[Any, Any]
 SCALES = (1e-2, 1.0, 1e-1)  # of the updates of a round

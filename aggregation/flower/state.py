@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Strategy
+from murmur.protocol.recipe_sections import Strategy
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, map_file, read_layout, write_file
+
+from .installed import build
 
 if TYPE_CHECKING:
     from flwr.serverapp.strategy import Strategy as FlowerStrategy
@@ -36,8 +38,6 @@ def write_state(path: Path, rule: FlowerStrategy, strategy: Strategy) -> bool:
 
     Raises OperatorError for an attribute that can't be stored.
     """
-    from .strategy import build
-
     arrays: dict[str, Array] = {}
     changes = _changes(build(strategy), rule, arrays, "")
     if not changes:

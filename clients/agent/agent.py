@@ -4,7 +4,7 @@
 
 It imports no torch and accepts no connections from the coordinator. SIGTERM and SIGINT end it and its trainers within
 seconds; it reports current work as failed, so that the round does not wait for it. After a kill, a restarted agent gets
-its assignments again and resumes plain rounds (see `resumable`).
+its assignments again and resumes plain rounds (see `work_folders`).
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from murmur.protocol.errors import (
     TooLate,
     Unavailable,
 )
-from murmur.protocol.folders import require_writable
 from murmur.protocol.messages import COMPARE, CREATE, AgentInfo, Assignment, Poll
+from murmur.protocol.system.folders import require_writable
 
 from .. import logs
 from ..flower.defaults import app_defaults

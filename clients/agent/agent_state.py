@@ -22,8 +22,8 @@ from ..site.record import Record
 from ..site.stop_switch import Switch, refusal
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
-from .resumable import WorkStore
 from .studies import SiteStudies
+from .work_folders import WorkStore
 
 LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
 

@@ -1,17 +1,12 @@
-"""The agent's requests to its coordinator, and resumable uploads and downloads."""
+"""The agent's requests to its coordinator."""
 
 from __future__ import annotations
 
-import hashlib
 import logging
-import os
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import BinaryIO
 from urllib.parse import quote
 
 from murmur.protocol.algorithms import ALGORITHMS_HEADER
-from murmur.protocol.errors import PeerError, TooLarge, Unavailable, WrongOffset
+from murmur.protocol.errors import Unavailable
 from murmur.protocol.messages import (
     CLONED_HEADER,
     FEATURES,
@@ -27,35 +22,27 @@ from murmur.protocol.messages import (
     Enrol,
     Enrolled,
     Failure,
-    Message,
     Poll,
     Progress,
     Step,
     StepKind,
     StudyDictionary,
-    UploadOffer,
-    UploadState,
     Work,
 )
 
-from .requests import Channel, parse_answer
+from .requests import assignment_path, message_json, parse_answer
+from .transfers import Transfers
 
 LONGEST_WAIT_S = 240  # of a poll; fewer requests by idle agents
 SHORTEST_WAIT_S = 20
 GRACE_S = 40.0  # additional time for a response after the requested wait
 CUT_S = 15.0  # if a poll is interrupted later than this, the wait was probably too long for a proxy
 GATEWAY = frozenset({502, 503, 504})  # from a proxy, if there is no problem document
-STUCK = 20  # attempts without progress before an upload fails
-PIECE_BYTES = 8 << 20  # per PATCH: with a round-trip time of 200 ms, waiting for its response costs 2 % at 1 MB/s
-LEAST_PIECE_BYTES = 256 << 10  # a proxy with a lower limit is misconfigured
-CHUNK_BYTES = 256 << 10
 
 log = logging.getLogger(__name__)
 
-OnBytes = Callable[[int], None]
 
-
-class Link(Channel):
+class Link(Transfers):
     """A client's side of the protocol. Calls repeat until the coordinator has answered.
 
     They raise its errors: TooLate if the assignment is void, NotApproved, Conflict, ...; and Unavailable after `abort`,
@@ -67,7 +54,6 @@ class Link(Channel):
     algorithms = ""  # of this site, in the format of `ALGORITHMS_HEADER`
     allows: tuple[str, ...] = ()  # words of `KNOWS_HEADER` that depend on the site's policy
     inline_bytes = 0  # `Complete` may contain updates of up to this size, as last announced by the coordinator
-    _piece_bytes = 0  # per PATCH; 0: PIECE_BYTES. Halved for the lifetime of this process if a proxy refuses it
     # requested duration of a poll. Halved for the lifetime of this process if a proxy interrupts it
     _wait_s = LONGEST_WAIT_S
 
@@ -82,11 +68,11 @@ class Link(Channel):
 
     def enrol(self, enrol: Enrol) -> Enrolled:
         """Use the invitation, signed with the new key. Gives up after 5 attempts, because a person is waiting."""
-        return self.signed("/v1/enrol", _json(enrol), Enrolled, tries=5)
+        return self.signed("/v1/enrol", message_json(enrol), Enrolled, tries=5)
 
     def study(self, name: str, *, tries: int = 5) -> StudyDictionary:
         """The current dictionary of a study. Gives up after `tries` attempts."""
-        return self.signed("/v1/study", _json(AskStudy(name=name)), StudyDictionary, tries=tries)
+        return self.signed("/v1/study", message_json(AskStudy(name=name)), StudyDictionary, tries=tries)
 
     def poll(self, poll: Poll) -> Work:
         """Ask for work with a long poll, as long as connections to this coordinator have lasted."""
@@ -102,7 +88,7 @@ class Link(Channel):
             headers |= {ALGORITHMS_HEADER: self.algorithms} if self.algorithms else {}
             try:
                 with self.open(
-                    "POST", "/v1/poll", body=_json(poll), headers=headers, read_s=wait_s + GRACE_S
+                    "POST", "/v1/poll", body=message_json(poll), headers=headers, read_s=wait_s + GRACE_S
                 ) as response:
                     stated = response.headers.get(INLINE_HEADER, "0")
                     cloned = CLONED_HEADER in response.headers
@@ -121,7 +107,7 @@ class Link(Channel):
 
     def step(self, assignment: Assignment, after: StepKind | None) -> Step | None:
         """The coordinator's next step after `after`, by long polling; None on timeout."""
-        path = f"{_path(assignment)}/step?fence={assignment.fence}&after={after or ''}"
+        path = f"{assignment_path(assignment)}/step?fence={assignment.fence}&after={after or ''}"
 
         def once() -> Step | None:
             with self.open("GET", path) as response:
@@ -130,149 +116,16 @@ class Link(Channel):
         return self.persist(once)
 
     def answer(self, assignment: Assignment, kind: AnswerKind, text: str) -> None:
-        path = f"{_path(assignment)}/answers/{kind}?fence={assignment.fence}"
+        path = f"{assignment_path(assignment)}/answers/{kind}?fence={assignment.fence}"
         self.signed(path, text.encode(), Accepted)
 
     def complete(self, assignment: Assignment, complete: Complete) -> None:
-        self.signed(f"{_path(assignment)}/complete", _json(complete), Accepted)
+        self.signed(f"{assignment_path(assignment)}/complete", message_json(complete), Accepted)
 
     def fail(self, assignment: Assignment, failure: Failure, *, tries: int = 8) -> None:
-        self.signed(f"{_path(assignment)}/failure", _json(failure), Accepted, tries=tries)
+        self.signed(f"{assignment_path(assignment)}/failure", message_json(failure), Accepted, tries=tries)
 
     def progress(self, assignment: Assignment, progress: Progress) -> None:
         """Send a heartbeat. It is tried only once, because the next one has newer data."""
-        path = f"{_path(assignment)}/progress?fence={assignment.fence}"
-        self.bearer("POST", path, Accepted, body=_json(progress), tries=1)
-
-    def download(self, sha256: str, path: Path, *, size: int, on_bytes: OnBytes | None = None) -> None:
-        """Download a blob to `path`, resuming an earlier attempt. The file gets its name after its hash was checked.
-
-        size: in bytes; another size or hash raises PeerError. on_bytes: called regularly with the number of bytes so
-        far; its exceptions end the download.
-        """
-        part = path.with_name(path.name + ".part")
-        with part.open("a+b") as file:
-            resumed = file.tell() > 0
-            while True:
-                self.persist(lambda: self._fetch_rest(sha256, file, size, on_bytes), mark=file.tell)
-                file.flush()
-                os.fsync(file.fileno())
-                file.seek(0)
-                found = hashlib.file_digest(file, "sha256").hexdigest()
-                if found == sha256:
-                    break
-                file.truncate(0)
-                if not resumed:
-                    part.unlink()
-                    raise PeerError(f"a blob came with the SHA-256 {found}, {sha256} was asked for")
-                resumed = False  # the existing part may have been wrong, so start over once
-        part.replace(path)
-
-    def _fetch_rest(self, sha256: str, file: BinaryIO, size: int, on_bytes: OnBytes | None) -> None:
-        have = file.seek(0, os.SEEK_END)
-        if have == size:
-            return
-        if have > size:
-            have = file.truncate(0)
-        headers = {"Range": f"bytes={have}-"} if have else {}
-        with self.open("GET", f"/v1/blobs/{sha256}", headers=headers) as response:
-            if response.status_code != 206:
-                have = file.truncate(0)
-            elif not (said := response.headers.get("Content-Range", "")).startswith(f"bytes {have}-"):
-                raise PeerError(f"asked for a blob from byte {have} on, got {said!r}")
-            # if httpx buffered to a given size, it would lose data when the connection breaks
-            for chunk in response.iter_raw():
-                have += len(chunk)
-                if have > size:
-                    raise PeerError(f"a blob goes on after the {size} bytes that it was said to have")
-                file.write(chunk)
-                if on_bytes is not None:
-                    on_bytes(have)
-        if have < size:
-            raise Unavailable(f"a download ended after {have} of {size} bytes")
-
-    def upload(self, assignment: Assignment, path: Path, *, on_bytes: OnBytes | None = None) -> str:
-        """Upload an update in pieces, from the coordinator's current offset; returns its SHA-256.
-
-        on_bytes: called regularly with the number of bytes so far; its exceptions end the upload. Waits while the
-        coordinator is unavailable or its disk is full; fails only if it answers but accepts nothing.
-        """
-        with path.open("rb") as file:
-            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-            size = file.tell()
-            target = f"{_path(assignment)}/upload"
-            resume = f"{target}?fence={assignment.fence}"
-            offer = UploadOffer(fence=assignment.fence, sha256=sha256, size=size)
-
-            def offered() -> UploadState:
-                if on_bytes is not None:
-                    on_bytes(0)  # so that an unwanted upload also ends here
-                return self._post_signed(target, _json(offer), UploadState)
-
-            offset = _offset(self.persist(offered), size)
-            stuck = away = 0
-            while offset < size:
-                waits = False
-                try:
-                    state = self._send_piece(resume, file, offset, size, on_bytes)
-                except WrongOffset:
-                    state = self.bearer("GET", resume, UploadState)
-                except TooLarge as error:
-                    if "gateway" not in error.facts:
-                        raise
-                    self._send_less(min(self._piece_bytes or PIECE_BYTES, size - offset))
-                    continue
-                except Unavailable as error:
-                    self.pause(away, error)
-                    waits = True
-                    state = self.bearer("GET", resume, UploadState)
-                moved = _offset(state, size)
-                away = away + 1 if waits and moved <= offset else 0
-                stuck = stuck + 1 if not waits and moved <= offset else 0
-                if stuck > STUCK:
-                    raise PeerError(f"the upload stays at byte {offset} of {size} after {stuck} pieces")
-                offset = moved
-        return sha256
-
-    def _send_less(self, refused: int) -> None:
-        """Halve the pieces after a proxy's 413; at the minimum, raises TooLarge, which names the limit to change."""
-        if refused <= LEAST_PIECE_BYTES:
-            raise TooLarge(
-                f"a proxy refuses uploads in pieces of {refused:,} bytes (413). Let it accept bodies of at least "
-                f"{LEAST_PIECE_BYTES >> 10} KiB, better {PIECE_BYTES >> 20} MiB; in nginx: client_max_body_size"
-            ).without_data()
-        self._piece_bytes = max(LEAST_PIECE_BYTES, refused // 2)
-        log.warning("proxy refuses large requests", extra={"refused": refused, "now": self._piece_bytes})
-
-    def _send_piece(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> UploadState:
-        end = min(offset + (self._piece_bytes or PIECE_BYTES), size)
-
-        def body() -> Iterator[bytes]:
-            file.seek(offset)
-            while (at := file.tell()) < end:
-                chunk = file.read(min(CHUNK_BYTES, end - at))
-                yield chunk
-                if on_bytes is not None:
-                    on_bytes(at + len(chunk))
-
-        headers = {
-            "Upload-Offset": str(offset),
-            "Content-Length": str(end - offset),  # otherwise the body would be chunked
-            "Content-Type": "application/offset+octet-stream",
-        }
-        return self.bearer("PATCH", path, UploadState, body=body, headers=headers, tries=1)
-
-
-def _path(assignment: Assignment) -> str:
-    return f"/v1/assignments/{assignment.id}"
-
-
-def _json(message: Message) -> bytes:
-    """Omit unset fields, because coordinators of earlier releases reject unknown ones."""
-    return message.model_dump_json(exclude_unset=True).encode()
-
-
-def _offset(state: UploadState, size: int) -> int:
-    if state.size != size or state.offset > size:
-        raise PeerError(f"the coordinator is at byte {state.offset} of {state.size} of an upload of {size} bytes")
-    return state.offset
+        path = f"{assignment_path(assignment)}/progress?fence={assignment.fence}"
+        self.bearer("POST", path, Accepted, body=message_json(progress), tries=1)

@@ -16,8 +16,8 @@ from murmur import __version__
 from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.joining import Join, parse_join
 from murmur.protocol.messages import AgentInfo, Enrol, Enrolled
-from murmur.protocol.proxies import proxy_for
-from murmur.protocol.threads import processors
+from murmur.protocol.system.proxies import proxy_for
+from murmur.protocol.system.threads import processors
 
 from ..identity import create_identity, load_identity
 from ..settings import (

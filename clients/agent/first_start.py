@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from murmur.protocol import environment
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import environment
 
 from ..settings import DIRECTORY, FILE, JOIN, VARIABLES
 from .enrolment import enrol

@@ -34,9 +34,9 @@ from murmur.protocol.errors import (
     Unavailable,
     from_problem,
 )
-from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Message, Token
-from murmur.protocol.proxies import proxy_for, tls_hint
+from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Assignment, Message, Token
 from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
+from murmur.protocol.system.proxies import proxy_for, tls_hint
 
 from ..identity import Identity
 from .connection import Connections, make_transport
@@ -292,6 +292,16 @@ class Channel:
             f"not authenticated: this machine's clock is {abs(ahead_s):.0f} s {side} the coordinator's: set it with "
             "`sudo timedatectl set-ntp true`"
         )
+
+
+def assignment_path(assignment: Assignment) -> str:
+    """The address of an assignment's requests."""
+    return f"/v1/assignments/{assignment.id}"
+
+
+def message_json(message: Message) -> bytes:
+    """Omit unset fields, because coordinators of earlier releases reject unknown ones."""
+    return message.model_dump_json(exclude_unset=True).encode()
 
 
 def parse_answer(response: httpx.Response, kind: type[M]) -> M:

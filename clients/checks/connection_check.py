@@ -7,7 +7,6 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import httpx
@@ -15,17 +14,14 @@ from cryptography import x509
 
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, ProtocolMismatch, Unavailable
 from murmur.protocol.messages import Accepted
-from murmur.protocol.proxies import proxy_for
+from murmur.protocol.system.proxies import proxy_for
 
 from ..agent.coordinator_api import Link
 from ..identity import load_identity
 from ..settings import Settings
 from ..site.record import FILE as RECORD
 from ..site.record import Record
-from .check_result import green, red, yellow
-
-if TYPE_CHECKING:
-    from .site_check import Report
+from .check_result import Report, green, red, yellow
 
 LEAST_BYTES, MOST_BYTES = 64 << 10, 8 << 20  # of a measured transfer; the coordinator's maximum
 CLOCK_S = 30.0  # signatures are valid for five minutes, so this warns early

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from murmur.protocol.errors import MurmurError, PrivacyRefusal
-from murmur.protocol.threads import processors
+from murmur.protocol.system.threads import processors
 
 from ..error_text import headline, public_text, traceback_text
 from ..job import Cancelled, Job, Result

@@ -17,8 +17,8 @@ from tempfile import TemporaryDirectory
 from time import monotonic
 from typing import Any
 
-from murmur.protocol.flower import telemetry_off
 from murmur.protocol.messages import TrainDefaults
+from murmur.protocol.system.flower import telemetry_off
 
 from ..settings import TaskEntry
 from ..task import FLOWER

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
+from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
     from .server_app import FirstMessage

@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.flower import HUB, be_somebody, quiet
+from murmur.protocol.system.flower import HUB, quiet, set_task_identity
 
 from .client_fn import as_list
 
@@ -78,7 +78,7 @@ def _end_thread() -> NoReturn:
 
 def first_message(server: ServerApp, run_config: Mapping[str, Any]) -> FirstMessage:
     """The ServerApp's message of its first round; raises OperatorError if it fails before that or sends nothing."""
-    be_somebody()
+    set_task_identity()
     context = Context(HUB, HUB, {}, RecordDict(), {**run_config})
     try:
         with quiet():

@@ -8,7 +8,7 @@ from typing import Any
 from flwr.app import ConfigRecord
 from pydantic import ValidationError
 
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
 
 NAMES = {
     "lr": ("lr", "learning-rate"),

@@ -28,7 +28,7 @@ from murmur.web.text.language_button import address, choose, language_of
 from ..agent.agent_state import AgentState
 from . import page_content
 from .page_content import Boards
-from .page_server import is_link
+from .page_links import is_link
 from .receipt import make_receipt
 
 LOOK_S = 0.5  # between two checks for changes on an open page
@@ -42,7 +42,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 def site_app(site: AgentState, *, port: int, key: str, closing: Callable[[], bool] = lambda: False) -> Starlette:
-    """key: signs links (see `page_server`). closing: whether open streams should end."""
+    """key: signs links (see `page_links`). closing: whether open streams should end."""
     return _Site(site, port, key, closing).app
 
 

@@ -6,8 +6,6 @@ web server is imported when the first browser connects.
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import json
 import logging
 import secrets
@@ -15,14 +13,14 @@ import select
 import shlex
 import socket
 import threading
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.files import whole_file
+from murmur.protocol.system.files import whole_file
 
 from ..agent.agent_state import AgentState
+from .page_links import signed_link
 
 if TYPE_CHECKING:
     import uvicorn
@@ -31,7 +29,6 @@ log = logging.getLogger(__name__)
 
 FILE = "site.json"
 HOST = "127.0.0.1"
-LINK_S = 600
 
 
 class SitePage:
@@ -66,7 +63,7 @@ class SitePage:
 
     def link(self) -> str:
         """A link that signs in one browser once, within ten minutes."""
-        return _link(self.url, self._key)
+        return signed_link(self.url, self._key)
 
     def close(self) -> None:
         self._closing.set()
@@ -101,7 +98,7 @@ def new_link(directory: Path) -> str:
     """A link to the page of the agent that uses this folder; raises OperatorError if none is running."""
     try:
         found = json.loads((directory / FILE).read_text())
-        return _link(str(found["url"]), str(found["key"]))
+        return signed_link(str(found["url"]), str(found["key"]))
     except FileNotFoundError:
         start = shlex.join(("murmur", "client", "join", "--dir", str(directory)))
         raise OperatorError(
@@ -110,19 +107,3 @@ def new_link(directory: Path) -> str:
         ) from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise OperatorError(f"cannot read {directory / FILE}: {error}; restart the agent") from None
-
-
-def _link(url: str, key: str) -> str:
-    text = f"{int(time.time()) + LINK_S}.{secrets.token_hex(8)}"
-    return f"{url}/login?link={text}.{_mac(text, key)}"
-
-
-def is_link(text: str, key: str, now: float) -> bool:
-    """Whether a link was signed with this key and is not too old. The caller checks that it was not used before."""
-    about, _, mac = text.rpartition(".")
-    until = about.partition(".")[0]
-    return hmac.compare_digest(mac.encode(), _mac(about, key).encode()) and until.isdecimal() and int(until) >= now
-
-
-def _mac(text: str, key: str) -> str:
-    return hmac.new(key.encode(), text.encode(), hashlib.sha256).hexdigest()

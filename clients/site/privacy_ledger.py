@@ -23,7 +23,7 @@ from typing import Literal
 from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment
-from murmur.protocol.sections import Dp, Train
+from murmur.protocol.recipe_sections import Dp, Train
 
 from ..settings import SitePolicy
 

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, parse_json, unb64
 from murmur.protocol.errors import BadRequest, OperatorError
-from murmur.protocol.toml import decode
+from murmur.protocol.system.toml import decode
 
 from ..identity import Identity
 from ..settings import Settings

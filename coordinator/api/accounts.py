@@ -8,10 +8,10 @@ from fastapi import APIRouter, Depends, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
-from murmur.protocol.accounts import CredentialView, UserView
-from murmur.protocol.audit import AuditView, LogReport
 from murmur.protocol.errors import NotAllowed
-from murmur.protocol.roles import Account, Role
+from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.audit import AuditView, LogReport
+from murmur.protocol.views.roles import Account, Role
 
 from .http import Admin, Holder, WithParts, person
 

@@ -7,8 +7,8 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from murmur.protocol.registry import Alias, AliasView, LineageView, Retention
-from murmur.protocol.sections import Name
+from murmur.protocol.recipe_sections import Name
+from murmur.protocol.views.registry import Alias, AliasView, LineageView, Retention
 
 from .http import Admin, WithParts, person
 

@@ -9,8 +9,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from murmur.protocol.run_lists import MOST, RunQuery
 from murmur.protocol.views import RunView
+from murmur.protocol.views.run_lists import MOST, RunQuery
 
 from .http import Parts
 

@@ -12,8 +12,8 @@ from starlette.concurrency import run_in_threadpool
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import TooLarge
 from murmur.protocol.messages import Digest, UploadState
-from murmur.protocol.roles import Account
 from murmur.protocol.tensors import read_layout
+from murmur.protocol.views.roles import Account
 
 from ..core.first_model import MAX_MODEL_BYTES
 from .http import Parts, Starter, WithParts, chunks_of, person

@@ -26,10 +26,10 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
 from obstore.store import S3Store
 
-from murmur.protocol import environment
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, OperatorError, TooLarge, Unavailable, WrongOffset
 from murmur.protocol.joining import without_credentials
+from murmur.protocol.system import environment
 
 from .cache import LIMIT_BYTES, Cache
 from .contract import READ_BYTES, Swept, checked_digest, checked_part, hash_file, other_bytes

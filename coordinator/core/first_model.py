@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from murmur.aggregation.algorithm.installed import installed
-from murmur.aggregation.local import first_version, without_extras
+from murmur.aggregation.control_variates import first_version, without_extras
 from murmur.privacy.dp.plan import check_run
 from murmur.privacy.terms import terms_of
 from murmur.protocol.algorithms import RoundPlan

@@ -18,7 +18,7 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from ..store.database import Database
+from ..store.sql.database import Database
 from .cloned_agents import ClonedAgents
 from .wakeups import ALL, Hub, Notice
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from murmur.protocol.errors import NotFound
-from murmur.protocol.run_lists import RunQuery
 from murmur.protocol.views import VersionView
+from murmur.protocol.views.run_lists import RunQuery
 
 from .service import Service
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from murmur.protocol.errors import NotFound
-from murmur.protocol.registry import LineageView
 from murmur.protocol.views import PrivacyView, RunView, VersionView
+from murmur.protocol.views.registry import LineageView
 
 from ..store import Store
 

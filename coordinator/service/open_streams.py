@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from murmur.protocol.errors import Unavailable
 
-from ..store.credentials import Credentials
+from ..store.access.credentials import Credentials
 from .sign_in import hash_token
 
 CHECK_S = 1.0  # maximum delay until a stream ends after its credential expired or was revoked by another process

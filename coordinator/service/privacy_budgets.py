@@ -6,10 +6,10 @@ from dataclasses import replace
 from functools import lru_cache
 
 from murmur.privacy.dp.plan import event_of, view_of
-from murmur.protocol.budgets import BudgetPage, RunBudget
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.run_lists import RunQuery
 from murmur.protocol.views import RunView
+from murmur.protocol.views.budgets import BudgetPage, RunBudget
+from murmur.protocol.views.run_lists import RunQuery
 
 from ..store import Store
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from murmur.aggregation.local import with_controls
+from murmur.aggregation.control_variates import with_controls
 from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.protocol.algorithms import CustomAlgorithm

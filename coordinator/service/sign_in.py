@@ -9,13 +9,13 @@ import threading
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from murmur.protocol.account_names import OPERATOR, account_name, normalized
-from murmur.protocol.accounts import CredentialView, UserView
 from murmur.protocol.errors import NotAuthenticated, OperatorError
-from murmur.protocol.roles import Account, Role
+from murmur.protocol.views.account_names import OPERATOR, account_name, normalized
+from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.roles import Account, Role
 
 from ..store import Store
-from ..store.credentials import Kind
+from ..store.access.credentials import Kind
 
 LINK_S = 15 * 60
 WELCOME_S = 3 * 86_400  # of a new user's link

@@ -6,6 +6,7 @@ url = "http://mlflow.example:5000"
 """
 
 from .following import Follower, Pull, Sink, Source, tell
-from .settings import SinkSettings, open_sink
+from .opening import open_sink
+from .settings import SinkSettings
 
 __all__ = ["Follower", "Pull", "Sink", "SinkSettings", "Source", "open_sink", "tell"]

@@ -12,7 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.files import sync_folder
+from murmur.protocol.system.files import sync_folder
 from murmur.protocol.views import EventView, RunView, VersionView
 
 COLUMNS = ("at", "run", "name", "version", "metric", "value")

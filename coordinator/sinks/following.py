@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Protocol
 
 from murmur.protocol.errors import BadRequest, MurmurError, NotFound, Unavailable
-from murmur.protocol.files import write_json
 from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.system.files import write_json
 from murmur.protocol.views import OVER, EventView, RunDetail, RunView, VersionView
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""The settings of sinks; their libraries are only imported when a sink is opened."""
+"""The settings of sinks."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
-
-from .following import Sink
 
 
 def _is_secret(text: str) -> str:
@@ -74,28 +72,3 @@ class WebhookSettings(_Section):
 SinkSettings = Annotated[
     CsvSettings | JsonlSettings | TensorboardSettings | MlflowSettings | WebhookSettings, Field(discriminator="kind")
 ]
-
-
-def open_sink(settings: SinkSettings) -> Sink:
-    """Raises OperatorError if a package is missing or a file can't be written."""
-    match settings:
-        case CsvSettings(path=path):
-            from .files import CsvSink
-
-            return CsvSink(path)
-        case JsonlSettings(path=path):
-            from .files import JsonlSink
-
-            return JsonlSink(path)
-        case TensorboardSettings(path=path):
-            from .tensorboard import TensorboardSink
-
-            return TensorboardSink(path)
-        case MlflowSettings():
-            from .mlflow import MlflowSink
-
-            return MlflowSink(settings)
-        case WebhookSettings():
-            from .webhook import WebhookSink
-
-            return WebhookSink(settings)

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 
 from murmur.protocol.errors import Unavailable
-from murmur.protocol.proxies import proxy_options
+from murmur.protocol.system.proxies import proxy_options
 from murmur.protocol.views import EventView, RunView, VersionView
 from murmur.web.text import labels, refusals
 

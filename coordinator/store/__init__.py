@@ -5,24 +5,24 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 
-from .accounts import Accounts
+from .access.accounts import Accounts
+from .access.audit import Audit
+from .access.credentials import Credentials
 from .assignments import Assignments
-from .audit import Audit
 from .clients import Clients
-from .credentials import Credentials
-from .database import Database
 from .deletion import Deletion
 from .events import Events
 from .heartbeats import HeartbeatStore
 from .leases import Lease
 from .manifests import Manifests
-from .migrate import migrate
 from .privacy import Ledger
 from .records import Records
 from .registry import Registry
 from .rounds import Rounds
 from .runs import Runs
 from .simulations import Simulations
+from .sql.database import Database
+from .sql.migrate import migrate
 from .studies import Studies
 from .tallies import Tallies
 

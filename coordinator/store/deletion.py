@@ -8,10 +8,10 @@ from __future__ import annotations
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.registry import Retention
+from murmur.protocol.views.registry import Retention
 
-from .audit import note
-from .database import Database, Transaction
+from .access.audit import note
+from .sql.database import Database, Transaction
 from .tables import alias, result, retention, run, version
 
 NEWEST = 3  # versions that a running run still needs

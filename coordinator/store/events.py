@@ -6,9 +6,9 @@ from sqlalchemy import func, select
 
 from murmur.protocol.views import EventView
 
-from .database import Database
+from .sql.database import Database
+from .sql.times import utc
 from .tables import event
-from .times import utc
 
 
 class Events:

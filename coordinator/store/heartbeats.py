@@ -16,9 +16,9 @@ from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.messages import Progress
 
 from .attempts import HELD, phases_with, refusal, same_attempt
-from .database import Database, Transaction
+from .sql.database import Database, Transaction
+from .sql.times import ONLINE_S
 from .tables import assignment, attempt, client, event
-from .times import ONLINE_S
 
 EVENT_S = 1.0  # minimum interval between two progress events of a run; pages then read the rows
 

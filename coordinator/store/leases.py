@@ -11,7 +11,7 @@ from __future__ import annotations
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from .database import Database, Transaction
+from .sql.database import Database, Transaction
 from .tables import lease
 
 LEASE_S = 4.0  # time after the last renewal until another coordinator takes over

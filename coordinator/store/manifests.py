@@ -9,9 +9,9 @@ from sqlalchemy import select
 from murmur.protocol.errors import NotFound
 from murmur.protocol.views import ManifestView
 
-from .database import Database
+from .sql.database import Database
+from .sql.times import utc
 from .tables import assignment, manifest, run
-from .times import utc
 
 PIECE = 16  # manifests read at a time; with 1,000 clients, each has half a megabyte
 

@@ -12,7 +12,7 @@ from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.views import PrivacyView
 
 from .attempts import Key
-from .database import Database, Transaction
+from .sql.database import Database, Transaction
 from .tables import assignment, privacy_event, round_, run, update
 
 

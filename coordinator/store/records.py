@@ -11,7 +11,7 @@ from sqlalchemy import select
 from murmur.protocol.views import Track
 
 from .attempts import SENT
-from .database import Database
+from .sql.database import Database
 from .tables import assignment, update
 from .tallies import Tallies
 

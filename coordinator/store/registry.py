@@ -8,12 +8,12 @@ from sqlalchemy import ColumnElement, RowMapping, Select, and_, func, insert, se
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.registry import Action, AliasView, VersionRef
+from murmur.protocol.views.registry import Action, AliasView, VersionRef
 
-from .audit import note
-from .database import Database, Transaction
+from .access.audit import note
+from .sql.database import Database, Transaction
+from .sql.times import utc
 from .tables import alias, assignment, event, manifest, run, version
-from .times import utc
 
 _under = alias.alias("under")
 _moves = (

@@ -8,9 +8,9 @@ from typing import Any
 
 from sqlalchemy import func, insert, select, update
 
-from murmur.protocol.run_lists import falls
+from murmur.protocol.views.run_lists import falls
 
-from .database import Transaction
+from .sql.database import Transaction
 from .tables import metric, result, version
 
 

@@ -17,10 +17,10 @@ from murmur.protocol.recipe import Recipe
 
 from ..core.rounds import State
 from .attempts import Key
-from .database import Database, Transaction
 from .privacy import Spent, spend
 from .results import add_metrics, add_version
 from .runs import end_run, start_run
+from .sql.database import Database, Transaction
 from .tables import alias, attempt, round_, run, version
 
 Sums = Mapping[str, tuple[float, float]]  # by metric: a sum and its denominator

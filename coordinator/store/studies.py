@@ -10,10 +10,10 @@ from sqlalchemy import Connection, RowMapping, Select, func, insert, select, upd
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, exposed
 
-from .audit import note
-from .database import Database
+from .access.audit import note
+from .sql.database import Database
+from .sql.times import utc
 from .tables import study, study_release
-from .times import utc
 
 
 class Studies:

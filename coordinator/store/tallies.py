@@ -25,11 +25,11 @@ from sqlalchemy import (
     update,
 )
 
-from murmur.protocol.budgets import OwnerBudget
 from murmur.protocol.views import LATE
+from murmur.protocol.views.budgets import OwnerBudget
 
 from . import tables
-from .database import Database
+from .sql.database import Database
 from .tables import assignment, round_, run, tally
 
 BATCH = 50  # runs in one transaction

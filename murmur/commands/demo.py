@@ -15,24 +15,46 @@ import time
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
+import typer
 from rich.console import Console
 from rich.table import Table
 
 from murmur.child_processes import Children
-from murmur.client import Client
-from murmur.commands.coordinator.accounts import sign_in_link
-from murmur.local_federation import admit, start_agent, start_coordinator, until, wait
-from murmur.output import FAILED, err, fail, out, plain, print_json
+from murmur.output import FAILED, err, exit_on_error, fail, out, plain, print_json
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe import Recipe, load_recipe
-from murmur.protocol.studies import STUDY
+
+if TYPE_CHECKING:
+    from murmur.client import Client
+    from murmur.protocol.recipe import Recipe
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 MARKER, DATA = ".murmur-demo", "coordinator"
 STUDY_NAME, FORMULA = "heart-disease", "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
 LINK_S = 86_400.0  # validity of the last line's link: the demo runs until it is stopped
+
+
+def demo(
+    rounds: Annotated[int, typer.Option(min=1, max=1000)] = 25,
+    strategy: Annotated[str, typer.Option(help="fedprox or fedavg")] = "fedprox",
+    processes: Annotated[int, typer.Option(min=1, max=16, help="training processes per hospital")] = 1,
+    plain: Annotated[bool, typer.Option("--plain", help="turn off secure aggregation")] = False,
+    seed: int = 0,
+    study: Annotated[bool, typer.Option(help="start with statistics and a regression of the tables")] = True,
+    exit_: Annotated[bool, typer.Option("--exit", help="exit after the run")] = False,
+    json_: Annotated[bool, typer.Option("--json", help="print one JSON object as the last line")] = False,
+    folder: Annotated[
+        Path, typer.Option("--dir", help="folder to create; an earlier demo's folder is replaced")
+    ] = Path("murmur-demo"),
+) -> None:
+    """Analyze four hospitals' tables and train one model, on this machine, with a dashboard. Needs no setup."""
+    if strategy not in ("fedavg", "fedprox"):
+        raise typer.BadParameter("fedavg or fedprox", param_hint="--strategy")
+    with exit_on_error():
+        Demo(folder=folder, rounds=rounds, strategy=strategy, processes=processes, secure=not plain, seed=seed).run(
+            with_study=study, stay=not exit_, as_json=json_
+        )
 
 
 @dataclass(kw_only=True)
@@ -47,6 +69,9 @@ class Demo:
     seed: int
 
     def run(self, *, with_study: bool, stay: bool, as_json: bool) -> None:
+        from murmur.commands.coordinator.accounts import sign_in_link
+        from murmur.local_federation import wait
+
         screen = err if as_json else out
         started = time.monotonic()
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
@@ -91,16 +116,22 @@ class Demo:
         return folder
 
     def _recipe(self, example: Path) -> Recipe:
+        from murmur.protocol.recipe import load_recipe
+
         changes: dict[str, Any] = {"rounds": self.rounds, "seed": self.seed, "secure__on": self.secure}
         if self.strategy == "fedavg":
             changes |= {"strategy__name": "fedavg", "strategy__mu": 0.0}
         return load_recipe(example / "recipe.toml", **changes)
 
     def _coordinator(self, children: Children) -> tuple[Client, str]:
+        from murmur.local_federation import start_coordinator
+
         return start_coordinator(children, self.folder / DATA, self.folder / "logs" / "coordinator.log")
 
     def _hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
         from murmur.clients.settings import SitePolicy, TaskEntry
+        from murmur.local_federation import admit, start_agent, until
+        from murmur.protocol.studies import STUDY
 
         for name in HOSPITALS:
             folder = self.folder / name

@@ -30,7 +30,7 @@ def doctor(
     json_: Annotated[bool, typer.Option("--json", help="one line of JSON")] = False,
 ) -> None:
     """Check this machine: PyTorch, GPUs, memory, disk, and the coordinator and client on it."""
-    from murmur.clients.checks.site_check import Report
+    from murmur.clients.checks.check_result import Report
     from murmur.commands.client.check_report import show_finding
 
     report = Report((lambda finding: None) if json_ else show_finding)
@@ -69,8 +69,8 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
 
 def client(directory: Path) -> Iterator[CheckResult]:
     """Check a client's settings, disk, and connection to the coordinator."""
+    from murmur.clients.checks.check_result import Report
     from murmur.clients.checks.connection_check import reach
-    from murmur.clients.checks.site_check import Report
     from murmur.clients.settings import load_settings
     from murmur.machine_report import disk
     from murmur.protocol.errors import MurmurError
@@ -120,7 +120,7 @@ def database(url: str) -> Iterator[CheckResult]:
     from sqlalchemy import create_engine
     from sqlalchemy.engine import make_url
 
-    from murmur.coordinator.store.engine import old_sqlite
+    from murmur.coordinator.store.sql.engine import old_sqlite
 
     parsed = make_url(url)
     if parsed.get_backend_name() == "sqlite":
@@ -143,7 +143,7 @@ def database(url: str) -> Iterator[CheckResult]:
 
 
 def schema(current: str) -> CheckResult:
-    from murmur.coordinator.store.migrate import revisions
+    from murmur.coordinator.store.sql.migrate import revisions
 
     head, known = revisions()
     if current == head:
@@ -174,7 +174,7 @@ def answers(url: str, ca: str) -> Iterator[CheckResult]:
 
     import httpx
 
-    from murmur.protocol.proxies import proxy_for
+    from murmur.protocol.system.proxies import proxy_for
 
     try:
         verify = ssl.create_default_context(cafile=ca or None)

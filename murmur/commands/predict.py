@@ -41,7 +41,7 @@ def _predict(version: dict[str, Any], table: Path, map_: Path | None, to: Path) 
     """Write the file; how many rows it has, and how many of them lack a prediction."""
     import io
 
-    from murmur.protocol.files import whole_file
+    from murmur.protocol.system.files import whole_file
     from murmur.studies.predict import load_model, write_predictions
     from murmur.tables.study import Mapping, load_mapping
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from murmur.options import parse_values
+from murmur.options import Json, parse_values
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json
 
 if TYPE_CHECKING:
@@ -21,7 +21,6 @@ recipe = typer.Typer(
 )
 
 WIDTH = 112  # maximum length of a recipe's line, including the comment
-Json = Annotated[bool, typer.Option("--json", help="one line of JSON")]
 
 
 @recipe.command("new")
@@ -88,8 +87,8 @@ def schema() -> str:
 
 def template(name: str, task: str) -> str:
     """A recipe's text: required settings, and every other one as a comment."""
-    from murmur.protocol import toml
     from murmur.protocol.recipe import Recipe
+    from murmur.protocol.system import toml
 
     given = {"name": toml.value(name), "task": toml.value(task)}
     return "\n".join(_lines(Recipe, "", given)) + "\n"
@@ -98,7 +97,7 @@ def template(name: str, task: str) -> str:
 def _lines(model: type[BaseModel], table: str, given: dict[str, str]) -> Iterator[str]:
     from pydantic import BaseModel
 
-    from murmur.protocol import toml
+    from murmur.protocol.system import toml
 
     inner: list[tuple[str, type[BaseModel]]] = []
     for name, field in model.model_fields.items():
@@ -125,10 +124,10 @@ def problems(path: Path, changes: dict[str, Any]) -> list[tuple[int | None, str,
     """All errors in a recipe's file: the line if known, the key, and advice."""
     from pydantic import ValidationError
 
-    from murmur.protocol import toml
     from murmur.protocol.errors import OperatorError
     from murmur.protocol.mistakes import line_of, mistakes
     from murmur.protocol.recipe import Recipe, changed
+    from murmur.protocol.system import toml
 
     try:
         text = toml.decode(path.read_bytes())

@@ -2,59 +2,102 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack, closing
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-from murmur.commands.run.report import show_privacy
-from murmur.coordinator.store.simulations import Simulated
-from murmur.output import err, out, plain, print_json, print_table
-from murmur.privacy.dp.plan import view_of
+import typer
+
+from murmur.options import SECURE, Json, Option, Set, parse_changes, parse_values
+from murmur.output import err, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import TRAIN_LOSS
-from murmur.protocol.recipe import Recipe, changed, load_recipe, parse_recipe
-from murmur.protocol.sections import CLIPPED
-from murmur.simulation import Backend, CentralTest, History, simulate
-from murmur.simulation.resolve_recipe import UNNAMED, Secure
-from murmur.simulation.run_store import RunStore, Versions
-from murmur.simulation.sigterm import ended_by_sigterm
-from murmur.simulation.worlds.picture import picture
-from murmur.simulation.worlds.settings import World, load_world
-from murmur.web.text.labels import took
-from murmur.world_report import show_world
+
+if TYPE_CHECKING:
+    from murmur.coordinator.store.simulations import Simulated
+    from murmur.protocol.recipe import Recipe
+    from murmur.simulation import History
+    from murmur.simulation.run_store import RunStore, Versions
+    from murmur.simulation.worlds.settings import World
 
 LAST = "last"  # instead of a run's id
 
 
-def simulate_command(
-    target: str,
-    *,
-    clients: int,
-    rounds: int | None,
-    cohort: int | None,
-    seed: int | None,
-    secure: Secure,
-    options: dict[str, Any],
-    changes: dict[str, Any],
-    save: Path | None,
-    backend: Backend,
-    world: str | None,
-    test: dict[str, Any],
-    plot: Path | None,
-    data: Path | None,
-    versions: Versions,
-    resume: str,
-    workers: int,
-    ray: str,
-    as_json: bool,
+@exit_on_error()
+def simulate(
+    target: Annotated[
+        str,
+        typer.Argument(help="folder with task.py and recipe.toml, module:name of a federation, or flower:APP"),
+    ] = "",
+    clients: Annotated[int, typer.Option(min=1)] = 10,
+    rounds: Annotated[int | None, typer.Option(min=0, help="overrides the recipe")] = None,
+    cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
+    seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
+    secure: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[real|ideal|off]",
+            help="real, also without a value: masked updates; ideal: same result without masks; off, also "
+            "--plain: plain updates \\[default: from the recipe]",
+        ),
+    ] = None,
+    backend: Annotated[str, typer.Option(help="auto, vectorized, sequential, processes or ray")] = "auto",
+    workers: Annotated[int, typer.Option(min=0, help="worker processes or Ray actors; 0: one per core")] = 0,
+    ray: Annotated[str, typer.Option(help="address of a Ray cluster; by default, Ray starts on this machine")] = "",
+    world: Annotated[
+        str | None,
+        typer.Option(
+            help="simulate time: hospitals, laptops, phones, or a TOML file; change it with --set world.KEY=…"
+        ),
+    ] = None,
+    option: Option = None,
+    set_: Set = None,
+    save: Annotated[Path | None, typer.Option(help="file for the final model (safetensors)")] = None,
+    data: Annotated[Path | None, typer.Option(help="data folder that stores the run \\[default: murmur-data]")] = None,
+    store: Annotated[bool, typer.Option("--store/--no-store", help="store the run in the data folder")] = True,
+    all_versions: Annotated[
+        bool, typer.Option("--all-versions", help="keep the files of all versions, not only the first and the latest")
+    ] = False,
+    test_clients: Annotated[
+        int, typer.Option(min=0, help="number of clients that do not train and whose test data measures every version")
+    ] = 0,
+    test_task: Annotated[
+        str, typer.Option(help="task whose test data measures every version instead: file.py:Class or module:Class")
+    ] = "",
+    test_every: Annotated[int, typer.Option(min=1, help="rounds between tests")] = 1,
+    patience: Annotated[int, typer.Option(min=0, help="end after this many tests without improvement; 0: never")] = 0,
+    test_metric: Annotated[str, typer.Option(help="metric for --patience")] = "loss",
+    resume: Annotated[
+        str, typer.Option(metavar="RUN", help="continue an interrupted run; last: the latest of this command")
+    ] = "",
+    plot: Annotated[Path | None, typer.Option(help="file for a chart of the simulated time (SVG)")] = None,
+    json_: Json = False,
 ) -> None:
-    """Simulate and print the results; writes the final model to `save`, the chart of simulated time to `plot`.
+    """Simulate many clients on this machine, with the tasks and algorithms of a real run."""
+    from murmur.protocol.recipe import parse_recipe
+    from murmur.simulation import CentralTest
+    from murmur.simulation import simulate as run_simulation
+    from murmur.simulation.resolve_recipe import UNNAMED
+    from murmur.simulation.run_store import RunStore
+    from murmur.simulation.sigterm import ended_by_sigterm
+    from murmur.simulation.worlds.picture import picture
 
-    test: as for `CentralTest`. data: data folder for storing the run; None: do not store it. resume: id of the stored
-    run to continue; "last": the newest unfinished run of this command, or else a new one.
-    """
-    there, changes = _world(world, changes)
+    if secure not in (None, *SECURE):
+        raise typer.BadParameter("real, ideal or off", param_hint="--secure")
+    if not target and not resume:
+        raise typer.BadParameter("name what to simulate, or use --resume RUN", param_hint="TARGET")
+    options = parse_values(option)
+    data = (data or Path(os.environ.get("MURMUR_DATA", "murmur-data"))) if store else None
+    versions: Versions = "all" if all_versions else "newest"
+    test = {
+        "clients": test_clients,
+        "task": test_task,
+        "every": test_every,
+        "patience": patience,
+        "metric": test_metric,
+    }
+    there, changes = _world(world, parse_changes(set_))
     if plot is not None and there is None and not resume:
         raise OperatorError("--plot needs --world")
     if changes and secure is not None:  # a recipe is validated as a whole, including masks
@@ -81,7 +124,9 @@ def simulate_command(
         if tested := given.get("test"):
             given["test"] = CentralTest(**tested)
         try:
-            history = simulate(target, recipe, **given, **changed, store=stored, resume=resume, progress=not as_json)
+            history = run_simulation(
+                target, recipe, **given, **changed, store=stored, resume=resume, progress=not json_
+            )
         except KeyboardInterrupt:
             if stored is not None and stored.id:
                 err.print(f"interrupted: continue with `murmur simulate --resume {stored.id}`", soft_wrap=True)
@@ -90,7 +135,7 @@ def simulate_command(
             history.save(save)
         if plot is not None and history.world is not None:
             plot.write_text(picture(history))
-    if as_json:
+    if json_:
         return print_json(history.to_json())
     _show(history, ideal=secure == "ideal")
     if history.run:
@@ -141,6 +186,9 @@ def _digest(recipe: Recipe | None) -> str:
 
 def _recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
     """The folder's recipe with the changes; None if there is neither."""
+    from murmur.protocol.recipe import changed, load_recipe, parse_recipe
+    from murmur.simulation.resolve_recipe import UNNAMED
+
     path = Path(target) / "recipe.toml"
     if path.exists():
         return load_recipe(path, **changes)
@@ -153,6 +201,8 @@ def _recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
 
 def _world(given: str | None, changes: dict[str, Any]) -> tuple[World | None, dict[str, Any]]:
     """The simulated world with its changes, if there is one, and the changes of the recipe."""
+    from murmur.simulation.worlds.settings import load_world
+
     own = {name.removeprefix("world__"): value for name, value in changes.items() if name.startswith("world__")}
     rest = {name: value for name, value in changes.items() if not name.startswith("world__")}
     if given is None and own:
@@ -170,6 +220,13 @@ def _test(test: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _show(history: History, *, ideal: bool) -> None:
+    from murmur.commands.run.report import show_privacy
+    from murmur.privacy.dp.plan import view_of
+    from murmur.protocol.messages import TRAIN_LOSS
+    from murmur.protocol.recipe_sections import CLIPPED
+    from murmur.web.text.labels import took
+    from murmur.world_report import show_world
+
     names, world, tests = sorted(history.final), history.world, history.tests
     tested = sorted({name for found in tests.values() for name in found})
     times = [took(at) for at in world.versions_s] if world else []

@@ -11,31 +11,19 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from subprocess import Popen
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
+import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from murmur.child_processes import Children
-from murmur.options import parse_pairs
-from murmur.output import FAILED, err, out, plain, print_json, print_table
-from murmur.protocol import toml
+from murmur.options import Json, Option, parse_pairs
+from murmur.output import FAILED, err, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe import changed, parse_recipe
-from murmur.simulation.resolve_recipe import UNNAMED
-from murmur.simulation.search.sweep import (
-    SweepResult,
-    Value,
-    axes,
-    columns,
-    curves_csv,
-    grid,
-    notebook,
-    picture,
-    ranked,
-    rows,
-    table_csv,
-)
-from murmur.simulation.sigterm import ended_by_sigterm
+from murmur.protocol.system import toml
+
+if TYPE_CHECKING:
+    from murmur.simulation.search.sweep import SweepResult, Value
 
 FIRST_BYTES = 1 << 30  # assumed memory of a simulation until one has been measured
 LOOK_S = 0.2
@@ -54,29 +42,55 @@ class SweepPoint:
         return sha256(json.dumps([self.arguments, self.recipe]).encode()).hexdigest()[:16]
 
 
-def sweep_command(
-    target: str,
-    *,
-    settings: list[str] | None,
-    arguments: Sequence[str],
-    secure: str | None,
-    metric: str,
-    jobs: int,
-    folder: Path,
-    data: Path,
-    as_json: bool,
-) -> int:
-    """Simulate the missing combinations, write the tables and the chart; returns the exit code.
+@exit_on_error()
+def sweep(
+    target: Annotated[str, typer.Argument(help="as for `murmur simulate`; lists in recipe.toml are varied")],
+    set_: Annotated[
+        list[str] | None, typer.Option("--set", help="values to combine: train.lr=0.1,0.01; or one value for all")
+    ] = None,
+    clients: Annotated[int, typer.Option(min=1)] = 10,
+    rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
+    cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
+    seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
+    secure: Annotated[
+        str | None, typer.Option(metavar="[real|ideal|off]", help="as for `murmur simulate`; --plain means off")
+    ] = None,
+    backend: Annotated[str, typer.Option(help="as for `murmur simulate`")] = "auto",
+    option: Option = None,
+    metric: Annotated[
+        str, typer.Option(help="metric for the ranking: accuracy, loss, or name:min or name:max")
+    ] = "loss",
+    jobs: Annotated[int, typer.Option(min=0, help="simulations at a time; 0: as many as cores and memory allow")] = 0,
+    folder: Annotated[
+        Path, typer.Option("--dir", help="folder for the results; the same command continues there")
+    ] = Path("murmur-sweep"),
+    data: Annotated[Path | None, typer.Option(help="data folder that stores the runs \\[default: murmur-data]")] = None,
+    json_: Json = False,
+) -> None:
+    """Simulate every combination of settings, several at once, and write a table, charts and a notebook."""
+    from murmur.simulation.search.sweep import (
+        SweepResult,
+        columns,
+        curves_csv,
+        notebook,
+        picture,
+        ranked,
+        rows,
+        table_csv,
+    )
+    from murmur.simulation.sigterm import ended_by_sigterm
 
-    settings: name=value, or name=value,value for varied ones. arguments: of `murmur simulate`, the same for all.
-    """
-    points = _points(target, settings, [*arguments, "--data", str(data)], secure)
+    given = {"clients": clients, "rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure, "backend": backend}
+    arguments = [f"--{name}={value}" for name, value in given.items() if value is not None]
+    arguments += [f"--option={o}" for o in option or ()]
+    data = data or Path(os.environ.get("MURMUR_DATA", "murmur-data"))
+    points = _points(target, set_, [*arguments, "--data", str(data)], secure)
     done = folder / "points"
     done.mkdir(parents=True, exist_ok=True)
     missing = [p for p in points if not (done / f"{p.key}.json").exists()]
     with ExitStack() as stack:
         stack.enter_context(ended_by_sigterm())
-        bar = stack.enter_context(_bar(hidden=as_json or not err.is_terminal))
+        bar = stack.enter_context(_bar(hidden=json_ or not err.is_terminal))
         shown = bar.add_task("sweeping", total=len(points), completed=len(points) - len(missing))
         reasons: dict[str, str] = {}
         for point, said in _run(missing, folder / "logs", jobs or os.cpu_count() or 1):
@@ -88,7 +102,7 @@ def sweep_command(
             else:
                 reasons[point.key] = trial.reason
             bar.advance(shown)
-            if not as_json:
+            if not json_:
                 values = "  ".join(f"{name} {value:.4g}" for name, value in sorted(trial.final.items()))
                 bar.console.print(plain(f"{trial.label}: {values or trial.reason}"), soft_wrap=True)
     trials: list[SweepResult] = []
@@ -105,7 +119,7 @@ def sweep_command(
         ("sweep.ipynb", notebook(f"Sweep of {target}", metric)),
     ):
         (folder / name).write_text(text)
-    if as_json:
+    if json_:
         told = [{"params": dict(t.params), "final": dict(t.final), "reason": t.reason,
                  "run": t.history.get("run") if t.history else None} for t in trials]  # fmt: skip
         print_json({"metric": metric, "trials": told, "folder": str(folder)})
@@ -115,11 +129,15 @@ def sweep_command(
             f"{len(trials)} simulations, by {metric}", [*params, *metrics, "rounds", "s", "run", ""], rows(trials)
         )
         out.print(f"table.csv, curves.csv, sweep.svg and sweep.ipynb are in [bold]{plain(str(folder))}[/]")
-    return FAILED if any(t.reason for t in trials) else 0
+    raise typer.Exit(FAILED if any(t.reason for t in trials) else 0)
 
 
 def _points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[SweepPoint]:
     """Every combination of the varied settings; all are checked before the first simulation."""
+    from murmur.protocol.recipe import changed, parse_recipe
+    from murmur.simulation.resolve_recipe import UNNAMED
+    from murmur.simulation.search.sweep import axes, grid
+
     path = Path(target) / "recipe.toml"
     values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
     values.pop("tune", None)
@@ -174,6 +192,8 @@ def _run(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Iterator[tuple[
 
 def _read(point: SweepPoint, said: str) -> SweepResult:
     """Parse the last line of a simulation's output: its history, or its error."""
+    from murmur.simulation.search.sweep import SweepResult
+
     last = said.strip().rpartition("\n")[2]
     try:
         return SweepResult(params=point.params, history=json.loads(last))

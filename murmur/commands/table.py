@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from murmur.commands.coordinator.group import Json
+from murmur.options import Json
 from murmur.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:

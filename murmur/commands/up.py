@@ -10,13 +10,17 @@ import shlex
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated
+
+import typer
 
 from murmur.child_processes import Children
-from murmur.client import Client
-from murmur.local_federation import admit, start_agent, start_coordinator, until, wait
-from murmur.output import out, shell_command
+from murmur.options import Option, parse_values
+from murmur.output import exit_on_error, out, shell_command
 from murmur.protocol.errors import OperatorError
+
+if TYPE_CHECKING:
+    from murmur.client import Client
 
 if TYPE_CHECKING:
     from murmur.clients.settings import TaskEntry
@@ -24,9 +28,20 @@ if TYPE_CHECKING:
 NAME, TASK = "local", "my-task"  # names of the client, and of the task in a new recipe
 
 
-def up(folder: Path, task: str, options: dict[str, Any], *, port: int) -> None:
-    """Start both and wait for Ctrl-C, which ends all processes. task: "file.py:Class"; "" if the client exists."""
+@exit_on_error()
+def up(
+    task: Annotated[
+        str, typer.Argument(help="file.py:Class or module:Class; omit it to continue an earlier `up`")
+    ] = "",
+    option: Option = None,
+    port: Annotated[int, typer.Option(min=1, max=65_535, help="port of the dashboard")] = 8443,
+    folder: Annotated[Path, typer.Option("--dir", help="folder for both; the next `up` continues there")] = Path(
+        "murmur-up"
+    ),
+) -> None:
+    """Try a task with your own data: start a coordinator, its dashboard and one client on this machine."""
     from murmur.commands.client.enroll import task_entry
+    from murmur.local_federation import start_agent, start_coordinator, until, wait
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
     folder = folder.resolve()
@@ -38,7 +53,7 @@ def up(folder: Path, task: str, options: dict[str, Any], *, port: int) -> None:
             if known
             else "name a task: murmur up task.py:Class"
         )
-    tasks = {TASK: task_entry(task, options)} if task else {}
+    tasks = {TASK: task_entry(task, parse_values(option))} if task else {}
     with Children(logs) as children:
         client, login = start_coordinator(children, folder / "coordinator", logs / "coordinator.log", port=port)
         _client(client, place, tasks)
@@ -59,6 +74,7 @@ def up(folder: Path, task: str, options: dict[str, Any], *, port: int) -> None:
 def _client(client: Client, place: Path, tasks: dict[str, TaskEntry]) -> None:
     """Enroll the client, or update an existing one with this coordinator's address."""
     from murmur.clients.settings import SitePolicy, load_settings
+    from murmur.local_federation import admit
 
     if not tasks:
         if (before := load_settings(place).coordinator) != client.url:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment, SecureTerms
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Dp
+from murmur.protocol.recipe_sections import Dp
 from murmur.protocol.tensors import Layout
 from murmur.protocol.views import PrivacyView
 

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Dp
+from murmur.protocol.recipe_sections import Dp
 
 from ..masks import CHUNK, Array
 from .mechanisms import MARGIN, TAIL, Noise

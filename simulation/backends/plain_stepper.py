@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim.sgd import SGD, sgd
 
-from murmur.clients.engine.local_algorithms import FedAvg, Proximal
-from murmur.clients.engine.optimizer_step import Stepper
 from murmur.clients.engine.session import Session
+from murmur.clients.engine.training.gradient_hooks import FedAvg, Proximal
+from murmur.clients.engine.training.optimizer_step import Stepper
 from murmur.clients.job import Job
 
 # The options that `sgd` supports.

@@ -14,7 +14,7 @@ from .schedules import Plan
 from .settings import World
 
 if TYPE_CHECKING:
-    from murmur.coordinator.store.worlds import Fate
+    from murmur.coordinator.store.views.worlds import Fate
 
 DRAWN = 2000  # client records kept for the chart, from the first round on
 TIMED = 50  # clients per round whose times are stored; those without a contribution first

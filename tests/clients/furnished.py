@@ -12,7 +12,7 @@ from murmur.clients.settings import SitePolicy
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.record import terms_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.sections import Dp, Train
+from murmur.protocol.recipe_sections import Dp, Train
 
 from .scripted import A
 

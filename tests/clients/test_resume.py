@@ -13,10 +13,10 @@ import time
 import pytest
 
 from murmur.clients.agent import conversation as conversation_module
-from murmur.clients.agent import coordinator_api as link_module
+from murmur.clients.agent import transfers
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.conversation import Conversation
-from murmur.clients.agent.resumable import SPARE, SPARE_S, WorkStore, work_digest
+from murmur.clients.agent.work_folders import SPARE, SPARE_S, WorkStore, work_digest
 from murmur.clients.engine.data.sampling import epoch_order
 from murmur.clients.engine.loop import run_job
 from murmur.clients.identity import create_identity
@@ -25,7 +25,7 @@ from murmur.clients.settings import parse_settings, write_settings
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.protocol.errors import TooLate, Unavailable
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
 
 from ..waiting import wait_until
 from .coordinator_double import CoordinatorDouble
@@ -188,7 +188,7 @@ def again(party, coordinator, **policy):
 @pytest.fixture
 def killed_in_mid_upload(plain, coordinator, monkeypatch):
     """An agent that hangs after the first piece of its update has arrived; released at the end of the test."""
-    monkeypatch.setattr(link_module, "PIECE_BYTES", 3000)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 3000)
     stuck, free = threading.Event(), threading.Event()
     real = coordinator.handle
 

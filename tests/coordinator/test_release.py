@@ -23,11 +23,11 @@ from alembic.config import Config
 from sqlalchemy import Connection, MetaData, Table, create_engine, insert, inspect, select, text
 
 from murmur.coordinator.store import tables
-from murmur.coordinator.store.migrate import SCRIPTS
+from murmur.coordinator.store.sql.migrate import SCRIPTS
 from murmur.privacy.verification import verify
 from murmur.protocol.messages import StepKind
-from murmur.protocol.run_lists import RunQuery, falls
 from murmur.protocol.tensors import masked_layout
+from murmur.protocol.views.run_lists import RunQuery, falls
 
 from ..fixtures.release import FOLDER, Member, recall, restore
 from .harness import MODEL, SLOW_ON_POSTGRES, World, masked_round, plain_file

@@ -6,7 +6,7 @@ import pytest
 from murmur.coordinator.serve import _hosts
 from murmur.coordinator.settings import Settings
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.host_names import valid
+from murmur.protocol.system.host_names import valid
 
 
 @pytest.fixture

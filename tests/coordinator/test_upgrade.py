@@ -10,7 +10,7 @@ from murmur.commands.coordinator.accounts import migrated
 from murmur.coordinator.backup import backup, restore
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store, tables
-from murmur.coordinator.store.migrate import current, migrate, revisions
+from murmur.coordinator.store.sql.migrate import current, migrate, revisions
 from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
 

@@ -9,11 +9,11 @@ from sqlalchemy.pool import NullPool
 
 from murmur.commands.client.enroll import study_from_variables
 from murmur.coordinator.settings import Settings
-from murmur.coordinator.store import engine
-from murmur.coordinator.store.migrate import migrate
+from murmur.coordinator.store.sql import engine
+from murmur.coordinator.store.sql.migrate import migrate
 from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.proxies import tls_hint
+from murmur.protocol.system.proxies import tls_hint
 from murmur.tables.study import load_mapping
 
 

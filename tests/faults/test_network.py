@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from murmur.clients.agent.coordinator_api import PIECE_BYTES
+from murmur.clients.agent.transfers import PIECE_BYTES
 
 from .door import Weather
 from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until

@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 
-from murmur.commands import simulate as simulating
-
 from ..command import RECIPE, TASK, murmur
 from ..small_disk import small_disk
 from ..waiting import wait_until
@@ -351,7 +349,7 @@ def test_an_interrupted_simulation_prints_how_to_resume_it(tmp_path: Path, monke
         store.id = "t-1"
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(simulating, "simulate", cut)
+    monkeypatch.setattr("murmur.simulation.simulate", cut)
     done = murmur("simulate", "somebody:federation", "--data", tmp_path)
     assert done.code == 130 and "interrupted: continue with `murmur simulate --resume t-1`" in done.err
 

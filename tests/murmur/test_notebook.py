@@ -13,7 +13,7 @@ import pytest
 from murmur import client as client_module
 from murmur.notebook import Run, overview
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.run_lists import RunPage
+from murmur.protocol.views.run_lists import RunPage
 
 from .views import detail_of, view
 

@@ -15,7 +15,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from murmur.protocol.flower import be_somebody
+from murmur.protocol.system.flower import set_task_identity
 
 
 class LocalGrid(Grid):
@@ -25,7 +25,7 @@ class LocalGrid(Grid):
     create_message: Any = None
 
     def __init__(self, app: ClientApp, nodes: int, run_config: Mapping[str, Any]) -> None:
-        be_somebody()
+        set_task_identity()
         self._app, self.sent = app, list[Message]()
         self.contexts = {
             number + 2: Context(

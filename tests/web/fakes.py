@@ -11,17 +11,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from murmur.protocol.account_names import account_name
-from murmur.protocol.accounts import CredentialView, UserView
-from murmur.protocol.audit import AuditView, LogReport, verify_log
-from murmur.protocol.budgets import BudgetPage, OwnerBudget, RunBudget
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.registry import AliasView, BestVersion, LineageView, ModelView, Retention, VersionRef
-from murmur.protocol.roles import Account, Owner, least
-from murmur.protocol.run_lists import RunPage, RunQuery
-from murmur.protocol.sections import Cohort, Secure, Strategy, Train
+from murmur.protocol.recipe_sections import Cohort, Secure, Strategy, Train
 from murmur.protocol.studies import StudyView
 from murmur.protocol.views import (
     AssignmentView,
@@ -41,6 +34,13 @@ from murmur.protocol.views import (
     Track,
     VersionView,
 )
+from murmur.protocol.views.account_names import account_name
+from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.audit import AuditView, LogReport, verify_log
+from murmur.protocol.views.budgets import BudgetPage, OwnerBudget, RunBudget
+from murmur.protocol.views.registry import AliasView, BestVersion, LineageView, ModelView, Retention, VersionRef
+from murmur.protocol.views.roles import Account, Owner, least
+from murmur.protocol.views.run_lists import RunPage, RunQuery
 from murmur.web.run.model_card import model_card
 
 START = datetime(2026, 3, 2, 9, 0, 0, tzinfo=UTC)

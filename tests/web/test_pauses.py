@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from starlette.testclient import TestClient
 
-from murmur.protocol.sections import Cohort
+from murmur.protocol.recipe_sections import Cohort
 from murmur.web.pages.rendering import Renderer
 from murmur.web.run import summary
 from murmur.web.text import refusals

@@ -8,7 +8,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Strategy
+from murmur.protocol.recipe_sections import Strategy
 
 from . import fakes
 from .harness import OWN, application

@@ -10,7 +10,7 @@ from fastapi import Query
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from murmur.protocol.roles import Right
+from murmur.protocol.views.roles import Right
 
 from ..console import Console
 from ..text.audit import audited

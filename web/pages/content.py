@@ -14,9 +14,6 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
-from murmur.protocol.budgets import BudgetPage, OwnerBudget
-from murmur.protocol.registry import AliasView, ModelView
-from murmur.protocol.run_lists import RunPage, RunQuery
 from murmur.protocol.views import (
     AssignmentView,
     ClientView,
@@ -27,6 +24,9 @@ from murmur.protocol.views import (
     RunView,
     VersionView,
 )
+from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
+from murmur.protocol.views.registry import AliasView, ModelView
+from murmur.protocol.views.run_lists import RunPage, RunQuery
 
 from ..console import Console
 from ..run import participation, summary

@@ -13,8 +13,8 @@ from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.errors import BadRequest, NotFound
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
-from murmur.protocol.run_lists import RunQuery
+from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
+from murmur.protocol.views.run_lists import RunQuery
 
 from ..console import Console
 from ..run import summary

@@ -10,10 +10,10 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import Mistake, mistakes
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.system import toml
 
 from ..text.form_errors import corrected
 from ..text.labels import heading

@@ -19,9 +19,9 @@ from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Re
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.roles import Account, Right
-from murmur.protocol.run_lists import RunQuery
-from murmur.protocol.sections import Name
+from murmur.protocol.recipe_sections import Name
+from murmur.protocol.views.roles import Account, Right
+from murmur.protocol.views.run_lists import RunQuery
 
 from ..console import Console
 from ..rights import authorize

@@ -11,8 +11,8 @@ from markupsafe import Markup
 from pydantic import ValidationError
 
 from murmur.protocol.errors import BadRequest
-from murmur.protocol.run_lists import BEST, METRIC, RunQuery, falls
 from murmur.protocol.views import RunView
+from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery, falls
 
 from ..run import summary
 from ..text import labels

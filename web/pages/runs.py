@@ -10,8 +10,8 @@ from fastapi import Query
 from starlette.requests import Request
 from starlette.responses import Response
 
-from murmur.protocol.run_lists import BEST, METRIC, RunQuery
 from murmur.protocol.views import RunDetail
+from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery
 
 from ..console import Console
 from ..text import labels

@@ -9,9 +9,9 @@ from fastapi import Form
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from murmur.protocol.account_names import OPERATOR
 from murmur.protocol.errors import MurmurError, NotAuthenticated
-from murmur.protocol.roles import ROLES, Account, Right, Role
+from murmur.protocol.views.account_names import OPERATOR
+from murmur.protocol.views.roles import ROLES, Account, Right, Role
 
 from ..console import Console
 from ..security import caller, with_retry

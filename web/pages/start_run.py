@@ -15,8 +15,8 @@ from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.mistakes import Mistake
 from murmur.protocol.recipe import Recipe, new_seed
-from murmur.protocol.roles import Account
 from murmur.protocol.views import RunEstimate, VersionView
+from murmur.protocol.views.roles import Account
 
 from ..console import Console
 from ..text.language import _

@@ -13,6 +13,7 @@ from murmur.protocol.views import AssignmentView, RoundView, RunView
 
 from ..text import refusals
 from ..text.language import _
+from ..text.reasons import told
 from . import summary
 
 QUIET = 1 / 3  # share of the allowed silence after which a client is named
@@ -117,6 +118,13 @@ _CHANGES = (
     (r"policy_plain", _masked),
     (r"no contact for|no progress for|not heard for", _patient),
 )
+
+
+def standing(run: RunView) -> str:
+    """The state of a run with its reason; if the reason names the state, only the reason."""
+    if not run.reason or run.reason.startswith(run.word):
+        return run.reason or run.word
+    return f"{run.word}: {told(run.reason)}"
 
 
 def failure(run: RunView) -> str:

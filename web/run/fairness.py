@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
-from murmur.protocol.run_lists import falls
 from murmur.protocol.views import RunDetail
+from murmur.protocol.views.run_lists import falls
 
 from ..text import labels
 from ..text.language import _, many

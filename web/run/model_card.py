@@ -8,7 +8,7 @@ from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.registry import LineageView
+from murmur.protocol.views.registry import LineageView
 
 from ..text import labels
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from murmur.protocol.sections import CLIPPED, Dp
+from murmur.protocol.recipe_sections import CLIPPED, Dp
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
 from .language import Spoken, _, many

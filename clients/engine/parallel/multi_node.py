@@ -35,7 +35,7 @@ import torch
 import torch.distributed as dist
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.threads import processors
+from murmur.protocol.system.threads import processors
 
 from ...job import Cancelled, Job
 from ...logs import by_lines

@@ -24,9 +24,9 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 from murmur.protocol.errors import OperatorError
 
 from ..data.batches import move
-from ..optimizer_step import Precision, autocast
 from ..randomness import seeded
-from ..training_step import Piece
+from ..training.optimizer_step import Precision, autocast
+from ..training.training_step import Piece
 from .mesh import Mesh
 from .rebalancing import Stopwatch, better, layer_costs
 from .splitting import rows

@@ -22,14 +22,14 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.parallel import parallelize_module
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Parallel
+from murmur.protocol.recipe_sections import Parallel
 from murmur.protocol.tensors import Layout
 
 from ...task import Task, optional
 from ..host_memory import return_large_blocks
-from ..meta_model import unfilled
+from ..model.meta_model import unfilled
+from ..model.tensor_roles import local_of, still
 from ..state import TYPES, built, check_model, layout_of, map_tensors, named_tensors, parts_of
-from ..tensor_roles import local_of, still
 from .mesh import Mesh
 from .pipeline import Stage
 from .splitting import blocks, keep_inputs_only, normalizes_batch, shared_parameters, stages, tensor_plan

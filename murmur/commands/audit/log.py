@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from murmur.commands.coordinator.group import Data, Json, connected
+from murmur.commands.coordinator.group import Data, connected
+from murmur.options import Json
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
-from murmur.protocol.toml import decode
+from murmur.protocol.system.toml import decode
 
 if TYPE_CHECKING:
-    from murmur.protocol.audit import AuditView
+    from murmur.protocol.views.audit import AuditView
 
 
 def log(
@@ -48,7 +49,7 @@ def verify_log(
 
     Exit code 0 if everything is valid, 1 if not.
     """
-    from murmur.protocol.audit import verify_log as verify
+    from murmur.protocol.views.audit import verify_log as verify
 
     earlier = {entry.n: entry.sha256 for entry in _read(_text(kept), str(kept))} if kept else {}
     if file:
@@ -80,7 +81,7 @@ def _text(path: Path) -> str:
 def _read(text: str, where: str) -> list[AuditView]:
     from pydantic import ValidationError
 
-    from murmur.protocol.audit import AuditView
+    from murmur.protocol.views.audit import AuditView
 
     found: list[AuditView] = []
     for i, line in enumerate(text.split("\n"), 1):

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, Json, connected
+from murmur.commands.coordinator.group import Data, connected
+from murmur.options import Json
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json, print_table, shell_command
-from murmur.protocol.files import whole_file
-from murmur.protocol.toml import decode
+from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.toml import decode
 
 if TYPE_CHECKING:
     from murmur.privacy.verification import AuditFinding, Chain, Report

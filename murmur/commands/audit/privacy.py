@@ -6,14 +6,16 @@ import json
 import math
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-from murmur.output import out, print_json, print_table
+import typer
+
+from murmur.options import Json, Option, Set, parse_changes, parse_values
+from murmur.output import FAILED, exit_on_error, out, print_json, print_table
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe import changed, load_recipe, parse_recipe
 
 if TYPE_CHECKING:
-    from murmur.simulation.canary_audit import Audit, Unit
+    from murmur.simulation.canary_audit import Audit
 
 DELTA = 1e-5
 UNITS = {"example": "one example of one client", "client": "one client's whole participation"}
@@ -24,27 +26,36 @@ ASSUMPTIONS = (
 )
 
 
+@exit_on_error()
 def audit_privacy(
-    target: str,
-    *,
-    unit: Unit,
-    canaries: int,
-    examples: int,
-    clients: int,
-    rounds: int | None,
-    seed: int,
-    delta: float | None,
-    confidence: float,
-    accounted: str | None,
-    secure: bool,
-    options: dict[str, Any],
-    changes: dict[str, Any],
-    as_json: bool,
-) -> bool:
-    """Audit and print; False if the bound contradicts the accounted epsilon.
+    target: Annotated[str, typer.Argument(help="folder with task.py and recipe.toml, or module:name of a federation")],
+    unit: Annotated[str, typer.Option(help="type of canary: example or client")] = "example",
+    canaries: Annotated[
+        int, typer.Option(min=8, max=100_000, help="number of canaries; each takes part with probability 1/2")
+    ] = 200,
+    examples: Annotated[int, typer.Option(min=1, help="maximum number of own examples per client")] = 50,
+    clients: Annotated[int, typer.Option(min=1)] = 3,
+    rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
+    seed: Annotated[int, typer.Option(min=0, help="seed for the canaries")] = 0,
+    accounted: Annotated[
+        str | None, typer.Option(help='accounted epsilon to check, or a JSON file with "epsilon" and "delta"')
+    ] = None,
+    delta: Annotated[float | None, typer.Option(min=0, max=0.5, help="delta \\[default: 1e-5, or the file's]")] = None,
+    confidence: Annotated[float, typer.Option(min=0.5, max=0.999999)] = 0.95,
+    secure: Annotated[bool, typer.Option("--secure/--plain", help="use secure aggregation")] = False,
+    option: Option = None,
+    set_: Set = None,
+    json_: Json = False,
+) -> None:
+    """Measure a lower bound for epsilon by training once with canaries. Exit code 1 if the accounted epsilon is lower.
 
-    accounted: a number, or a JSON file with "epsilon" and "delta"; the audit then uses that delta.
+    Uses the recipe's settings, including differential privacy.
     """
+    from murmur.protocol.recipe import changed, load_recipe, parse_recipe
+
+    if unit not in ("example", "client"):
+        raise typer.BadParameter("example or client", param_hint="--unit")
+    changes = parse_changes(set_)
     claim, claimed_delta = read_claim(accounted) if accounted else (None, None)
     if delta is not None and claimed_delta is not None and delta != claimed_delta:
         raise OperatorError(f"--delta {delta:g}, but the accounted epsilon is for delta = {claimed_delta:g}")
@@ -52,7 +63,7 @@ def audit_privacy(
 
     path, unnamed = Path(target) / "recipe.toml", {"name": "audit", "task": "audit"}
     recipe = load_recipe(path, **changes) if path.exists() else parse_recipe(changed(unnamed, changes))
-    with out.status("auditing: one run with canaries") if out.is_terminal and not as_json else nullcontext():
+    with out.status("auditing: one run with canaries") if out.is_terminal and not json_ else nullcontext():
         found = audit_run(
             target,
             recipe,
@@ -65,14 +76,15 @@ def audit_privacy(
             delta=next(d for d in (delta, claimed_delta, DELTA) if d is not None),
             confidence=confidence,
             secure=secure,
-            options=options,
+            options=parse_values(option),
         )
     holds = claim is None or found.finding.epsilon <= claim
-    if as_json:
+    if json_:
         print_json(_json(found, claim, holds))
     else:
         _show(found, claim)
-    return holds
+    if not holds:
+        raise typer.Exit(FAILED)
 
 
 def read_claim(given: str) -> tuple[float, float | None]:

@@ -7,8 +7,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from murmur.clients.checks.check_result import CheckResult
-from murmur.clients.checks.site_check import Report, SiteUnderCheck, check, inspect, size_text, world
+from murmur.clients.checks.check_result import CheckResult, Report
+from murmur.clients.checks.site_check import SiteUnderCheck, check, inspect, size_text, world
 from murmur.clients.settings import FILE, TaskEntry, absolute_reference, load_settings
 from murmur.output import FAILED, out, plain, print_beside, print_json, print_table
 from murmur.protocol.errors import OperatorError

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from murmur.commands.coordinator.group import Json
+from murmur.options import Json
 from murmur.output import exit_on_error, out, plain, print_json, shell_command
 
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]

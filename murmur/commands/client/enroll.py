@@ -9,9 +9,9 @@ from murmur.clients.agent.enrolment import enrol
 from murmur.clients.agent.first_start import enrol_once
 from murmur.clients.settings import TaskEntry, load_settings
 from murmur.clients.task import FLOWER
-from murmur.protocol import environment
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.folders import require_writable
+from murmur.protocol.system import environment
+from murmur.protocol.system.folders import require_writable
 
 
 def enroll_here(

@@ -11,8 +11,7 @@ import typer
 from murmur.commands.client.check import check, plan
 from murmur.commands.client.consent import approve, deny, receipt, resume, site, stop
 from murmur.commands.client.ranks import ranks
-from murmur.commands.coordinator.group import Json
-from murmur.options import parse_pairs, parse_values
+from murmur.options import Json, parse_pairs, parse_values
 from murmur.output import exit_on_error, out, plain, print_json, shell_command
 
 client = typer.Typer(help="Take part in runs as an organization.", no_args_is_help=True, suggest_commands=False)

@@ -25,7 +25,7 @@ def pull(
     from murmur.clients.settings import load_settings
     from murmur.commands.client.study import recorded_link
     from murmur.protocol.errors import PeerError
-    from murmur.protocol.files import whole_file
+    from murmur.protocol.system.files import whole_file
 
     path, digest = f"/v1/models/{quote(version, safe='')}", hashlib.sha256()
     with (

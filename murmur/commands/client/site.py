@@ -9,10 +9,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from murmur.clients.agent.resumable import current_work
-from murmur.clients.checks.check_result import CheckResult, green, red, yellow
+from murmur.clients.agent.work_folders import current_work
+from murmur.clients.checks.check_result import CheckResult, Report, green, red, yellow
 from murmur.clients.checks.connection_check import reach
-from murmur.clients.checks.site_check import Report
 from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
 from murmur.clients.site.record import FILE as RECORD

@@ -12,8 +12,8 @@ import typer
 
 from murmur.clients.settings import FILE, Settings, load_settings
 from murmur.output import out, plain, print_table, shell_command
-from murmur.protocol import toml
 from murmur.protocol.errors import MurmurError, OperatorError, Unavailable
+from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
     from murmur.clients.agent.coordinator_api import Link

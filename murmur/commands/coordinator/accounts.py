@@ -12,8 +12,8 @@ from murmur.client import find_access
 from murmur.coordinator.service.sign_in import LINK_S, People
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store
-from murmur.coordinator.store.database import Database
-from murmur.coordinator.store.migrate import current, migrate
+from murmur.coordinator.store.sql.database import Database
+from murmur.coordinator.store.sql.migrate import current, migrate
 from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from murmur.coordinator import tls
 from murmur.coordinator.settings import Settings
 from murmur.protocol.errors import NotFound, OperatorError
-from murmur.protocol.host_names import host_name
+from murmur.protocol.system.host_names import host_name
 
 
 def certificate_of(data: Path | None, *, without: str = "") -> tuple[tuple[str, ...], dt.datetime]:

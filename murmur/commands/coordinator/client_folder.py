@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.folders import require_writable
+from murmur.protocol.system import toml
+from murmur.protocol.system.folders import require_writable
 from murmur.protocol.views import InvitationView
 from murmur.task_files import copy_readable, task_files
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from murmur.options import Json
 from murmur.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
 
 if TYPE_CHECKING:
@@ -17,14 +18,13 @@ if TYPE_CHECKING:
 
     from murmur.client import Client
     from murmur.coordinator.service.sign_in import People
-    from murmur.protocol.roles import Role
+    from murmur.protocol.views.roles import Role
 
 coordinator = typer.Typer(
     help="Run a coordinator, and manage its clients and users.", no_args_is_help=True, suggest_commands=False
 )
 
 Data = Annotated[Path | None, typer.Option("--data", help="data folder of a coordinator on this machine")]
-Json = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
 
 
 @coordinator.command("init")
@@ -274,7 +274,7 @@ def token(
 
 
 def _role(text: str) -> Role:
-    from murmur.protocol.roles import ROLES
+    from murmur.protocol.views.roles import ROLES
 
     if text not in ROLES:
         raise typer.BadParameter("viewer, researcher or admin", param_hint="--role")

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from murmur.commands.recipe import explained
-from murmur.protocol import toml
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
     from murmur.coordinator.settings import Settings

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
-from murmur.commands.coordinator.group import Data, Json, connected
-from murmur.options import parse_values
+from murmur.commands.coordinator.group import Data, connected
+from murmur.options import Json, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 Metrics = dict[str, float]
@@ -176,7 +176,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     from murmur.clients.job import Job
     from murmur.clients.task import load_task
     from murmur.protocol.errors import OperatorError
-    from murmur.protocol.sections import Train
+    from murmur.protocol.recipe_sections import Train
     from murmur.protocol.tensors import read_layout
 
     own = load_task(task, options)

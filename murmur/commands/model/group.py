@@ -8,8 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, Json, connected, knowing
+from murmur.commands.coordinator.group import Data, connected, knowing
 from murmur.commands.model.export import export
+from murmur.options import Json
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 model = typer.Typer(
@@ -82,7 +83,7 @@ def pull(
     json_: Json = False,
 ) -> None:
     """Download a version as a safetensors file and check its hash."""
-    from murmur.aggregation.local import extras
+    from murmur.aggregation.control_variates import extras
     from murmur.commands.run.report import find_version
     from murmur.protocol.tensors import read_layout
 

@@ -18,7 +18,7 @@ from torch.utils import _pytree as pytree
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.data.sources import read, sizes
-from murmur.clients.engine.local_state import load_model
+from murmur.clients.engine.model.local_state import load_model
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
 

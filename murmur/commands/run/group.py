@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, Json, connected, knowing
-from murmur.options import parse_changes, parse_values
+from murmur.commands.coordinator.group import Data, connected, knowing
+from murmur.options import Json, Option, Set, parse_changes, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
@@ -23,10 +23,6 @@ RunId = Annotated[str, typer.Argument(metavar="RUN", autocompletion=completion.r
 Timeout = Annotated[
     float | None,
     typer.Option(min=0, help="stop following after this many seconds, with exit code 3; the run continues"),
-]
-Option = Annotated[list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")]
-Set = Annotated[
-    list[str] | None, typer.Option("--set", help="override a recipe setting, for example train.lr=0.1; repeatable")
 ]
 
 

@@ -16,10 +16,10 @@ from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.registry import LineageView
-from murmur.protocol.run_lists import PAGE
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
+from murmur.protocol.views.registry import LineageView
+from murmur.protocol.views.run_lists import PAGE
 from murmur.web.run.attention import failure
 from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told

@@ -16,9 +16,9 @@ from rich.table import Table
 from murmur.client import Client
 from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
-from murmur.protocol.sections import CLIPPED
+from murmur.protocol.recipe_sections import CLIPPED
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
-from murmur.web.run.attention import failure
+from murmur.web.run.attention import failure, standing
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 
@@ -57,13 +57,6 @@ def _once_there(client: Client, run_id: str) -> RunDetail:
             return client.run(run_id, rounds=1)
         except Unavailable:
             time.sleep(EVERY_S)
-
-
-def standing(run: RunView) -> str:
-    """The state of a run with its reason; if the reason names the state, only the reason."""
-    if not run.reason or run.reason.startswith(run.word):
-        return run.reason or run.word
-    return f"{run.word}: {told(run.reason)}"
 
 
 def stands(run: RunView) -> str:

@@ -20,15 +20,17 @@ os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from murmur.aggregation.flower import installed as flowers
 from murmur.aggregation.flower import probe
-from murmur.aggregation.flower import strategy as flowers
+from murmur.aggregation.flower.installed import build, names
+from murmur.aggregation.flower.replies import Reply, of_all, of_file
 from murmur.aggregation.flower.state import read_state, write_state
-from murmur.aggregation.flower.strategy import Reply, build, flower_step, names, of_all, of_file
+from murmur.aggregation.flower.strategy import flower_step
 from murmur.aggregation.server import server_step
 from murmur.aggregation.strategies import fedadam, fedavg, fedavgm, flower
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.sections import Strategy
+from murmur.protocol.recipe_sections import Strategy
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 from murmur.protocol.wire import to_bf16
 

@@ -4,8 +4,8 @@ import time
 import httpx
 import pytest
 
-from murmur.clients.agent import coordinator_api as link_module
 from murmur.clients.agent import requests as requests_module
+from murmur.clients.agent import transfers
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.agent.failure_report import describe
 from murmur.clients.identity import Identity
@@ -217,8 +217,8 @@ def blob(tmp_path):
 
 
 def test_an_upload_goes_in_pieces(blob, monkeypatch):
-    monkeypatch.setattr(link_module, "PIECE_BYTES", 4096)
-    monkeypatch.setattr(link_module, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
+    monkeypatch.setattr(transfers, "CHUNK_BYTES", 1000)
     server, seen = Uploads(), []
     assert server.link.upload(A, blob, on_bytes=seen.append) == SHA
     assert server.received == BLOB and server.log == ["POST", 0, 4096, 8192]
@@ -228,8 +228,8 @@ def test_an_upload_goes_in_pieces(blob, monkeypatch):
 @pytest.mark.parametrize(("limit", "pieces"), [(3000, [0, 0, 0, 2048, 4096, 6144, 8192]), (100, None)])
 def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch, limit, pieces):
     """BLOB has 10,240 bytes: 8192 and 4096 are refused, 2048 is taken."""
-    monkeypatch.setattr(link_module, "PIECE_BYTES", 8192)
-    monkeypatch.setattr(link_module, "LEAST_PIECE_BYTES", 1024)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 8192)
+    monkeypatch.setattr(transfers, "LEAST_PIECE_BYTES", 1024)
     monkeypatch.setattr(requests_module, "SMALL_BYTES", 0)
 
     class Behind(Uploads):
@@ -250,7 +250,7 @@ def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch
 
 
 def test_an_upload_that_broke_sends_no_byte_twice(blob, monkeypatch):
-    monkeypatch.setattr(link_module, "PIECE_BYTES", 4096)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
     server = Uploads(100, 0, 4096, 7)
     server.link.upload(A, blob)
     assert server.received == BLOB and server.taken == len(BLOB)
@@ -259,7 +259,7 @@ def test_an_upload_that_broke_sends_no_byte_twice(blob, monkeypatch):
 
 @pytest.mark.parametrize("full", [problem("storage_full", 507), ok(status=507)], ids=["problem", "bare"])
 def test_an_upload_waits_for_disk_space_and_resumes(full, blob, monkeypatch):
-    monkeypatch.setattr(link_module, "PIECE_BYTES", 4096)
+    monkeypatch.setattr(transfers, "PIECE_BYTES", 4096)
     refused = {"POST": 25, 4096: 50}  # number of refusals because of a full disk: of the offer, and of the second piece
 
     class Full(Uploads):

@@ -9,7 +9,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, sha256_hex
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
 
 OLD, NEW = bytes(range(32)), bytes(32)
 

@@ -11,8 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
+from murmur.clients.checks.check_result import Report
 from murmur.clients.checks.connection_check import LEAST_BYTES, reach
-from murmur.clients.checks.site_check import Report
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import Settings, parse_settings
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from murmur.clients.checks import site_check as checking
-from murmur.clients.checks.check_result import CheckResult
-from murmur.clients.checks.site_check import Report, SiteUnderCheck, inspect, train, world
+from murmur.clients.checks.check_result import CheckResult, Report
+from murmur.clients.checks.site_check import SiteUnderCheck, inspect, train, world
 from murmur.clients.engine.inspect.inspection import Inspection
 from murmur.clients.engine.inspect.memory_estimate import footprint
 from murmur.clients.engine.parallel.ranks import Ranks

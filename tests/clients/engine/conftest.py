@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 
-from murmur.clients.engine import checkpoint as module
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.state import initial_model, map_tensors
+from murmur.clients.engine.training import checkpoint as module
 from murmur.clients.job import Job, Result
 from murmur.clients.task import Task, load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.sections import Train
+from murmur.protocol.recipe_sections import Train
 from murmur.protocol.tensors import read_layout
 
 TASKS = Path(__file__).with_name("sample_tasks.py")

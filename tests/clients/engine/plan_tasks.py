@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
-from murmur.clients.engine.lora import load_base, lora
+from murmur.clients.engine.model.lora import load_base, lora
 
 
 class Block(nn.Module):

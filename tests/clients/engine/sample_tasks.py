@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from murmur.clients.engine.lora import lora
+from murmur.clients.engine.loss.task_weights import TaskWeights
+from murmur.clients.engine.model.lora import lora
 from murmur.clients.engine.parallel.gradient_exchange import Exchange, Gossip, LocalSgd
-from murmur.clients.engine.task_weights import TaskWeights
 
 
 def rank() -> int:

@@ -9,10 +9,10 @@ from torch.utils.data import TensorDataset
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.float32 import caller_keeps_tf32
-from murmur.clients.engine.local_algorithms import FedAvg
-from murmur.clients.engine.optimizer_step import Stepper
 from murmur.clients.engine.parallel.ranks import Ranks, out_of_memory
-from murmur.protocol.sections import Train
+from murmur.clients.engine.training.gradient_hooks import FedAvg
+from murmur.clients.engine.training.optimizer_step import Stepper
+from murmur.protocol.recipe_sections import Train
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Dp, Train
+from murmur.protocol.recipe_sections import Dp, Train
 
 APPS = Path(__file__).parents[1] / "flower_apps.py"
 APP = f"flower:{APPS}:app"

@@ -14,8 +14,9 @@ from starlette.testclient import TestClient
 from murmur.clients.agent.studies import SiteStudies
 from murmur.clients.settings import SitePolicy, parse_settings
 from murmur.clients.site import page_content
+from murmur.clients.site.page_links import is_link, signed_link
 from murmur.clients.site.page_routes import _Site, site_app
-from murmur.clients.site.page_server import SitePage, _link, is_link, new_link
+from murmur.clients.site.page_server import SitePage, new_link
 from murmur.clients.site.policy_text import in_words
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.receipt import verify_receipt
@@ -24,7 +25,7 @@ from murmur.clients.site.stop_switch import refusal
 from murmur.privacy.dp.accounting import epsilon
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Dp, Train
+from murmur.protocol.recipe_sections import Dp, Train
 from murmur.web.text.language import LANGUAGES
 
 from ...waiting import wait_until
@@ -56,7 +57,7 @@ def stranger(site):
 
 @pytest.fixture
 def somebody(stranger):
-    assert stranger.get(_link("", KEY)).status_code == 200
+    assert stranger.get(signed_link("", KEY)).status_code == 200
     return stranger
 
 
@@ -70,7 +71,7 @@ def test_nothing_is_shown_without_a_link(stranger, path):
 
 
 def test_a_link_lets_one_browser_in_once(stranger):
-    link = _link("", KEY)
+    link = signed_link("", KEY)
     first = stranger.get(link)
     cookie = first.headers["set-cookie"].lower()
     assert f"murmur-site-{PORT}=" in cookie and "samesite=strict" in cookie and "httponly" in cookie
@@ -80,7 +81,7 @@ def test_a_link_lets_one_browser_in_once(stranger):
 
 
 def test_a_link_is_of_this_agent_and_for_ten_minutes():
-    link = _link("", KEY).partition("=")[2]
+    link = signed_link("", KEY).partition("=")[2]
     assert is_link(link, KEY, time.time() + 590) and not is_link(link, KEY, time.time() + 610)
     assert not is_link(link, "another", time.time()) and not is_link("9" + link, KEY, time.time())
     assert not is_link("", KEY, 0) and not is_link("..", KEY, 0)
@@ -212,7 +213,7 @@ def furnished(party, monkeypatch):
     )
     party.policies["alpha"] = {"epsilon": 3.0, "ask": True, "colluders": 1, "trusted": {"beta": KEY_OF_BETA}}
     client = TestClient(site_app(furnish(party.site("alpha")), port=PORT, key=KEY), base_url=URL)
-    assert client.get(_link("", KEY)).status_code == 200
+    assert client.get(signed_link("", KEY)).status_code == 200
     return client
 
 
@@ -239,7 +240,7 @@ def test_its_language_is_chosen_by_a_button_and_kept(furnished, stranger):
     assert "发出的消息" in furnished.get("/").text
     assert furnished.post("/language", data={"language": "tlh"}, headers=OWN).status_code == 422
     assert furnished.post("/language", data=chosen).status_code == 403
-    assert "/language" not in stranger.get(_link("", KEY)).text  # the link would not open a second time
+    assert "/language" not in stranger.get(signed_link("", KEY)).text  # the link would not open a second time
 
 
 def test_what_changes_comes_in_the_language_of_the_page(site):
@@ -324,7 +325,7 @@ def test_a_sites_studies_show_mapping_and_check(site, tmp_path):
     site.settings = parse_settings(about, tmp_path)
     site.studies = SiteStudies(site.settings)
     somebody = TestClient(site_app(site, port=PORT, key=KEY), base_url=URL, follow_redirects=False)
-    assert somebody.get(_link("", KEY)).status_code == 200
+    assert somebody.get(signed_link("", KEY)).status_code == 200
     page = somebody.get("/studies").text
     assert "Alter" in page and "470 is outside 18 to 110" in page and "Does not fit" in page and not flaws(page, "en")
     assert 'href="/studies"' in somebody.get("/").text

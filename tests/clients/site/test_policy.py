@@ -7,8 +7,8 @@ from murmur.clients.site.policy import check_assignment
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
+from murmur.protocol.recipe_sections import Train
 from murmur.protocol.refusals import REASONS
-from murmur.protocol.sections import Train
 
 COHORT = ("a", "b", "c", "d")
 

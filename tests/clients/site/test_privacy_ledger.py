@@ -16,7 +16,7 @@ from murmur.clients.site.privacy_ledger import FILE, SiteLedger, best, spent, tr
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
-from murmur.protocol.sections import Dp, Train
+from murmur.protocol.recipe_sections import Dp, Train
 
 from ...command import murmur
 

@@ -18,7 +18,7 @@ from murmur.clients.site.receipt import make_receipt, verify_receipt
 from murmur.clients.site.record import FILE, Record, terms_of
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import Accepted
-from murmur.protocol.sections import Dp
+from murmur.protocol.recipe_sections import Dp
 
 from ...waiting import wait_until
 from ..conftest import NAMES

@@ -9,7 +9,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from murmur.coordinator.api.http import Parts
-from murmur.protocol.run_lists import cursor
+from murmur.protocol.views.run_lists import cursor
 
 from ..http_agents import BASE, PLAIN, caller
 

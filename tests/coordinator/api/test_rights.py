@@ -11,7 +11,7 @@ from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 
 from murmur.coordinator.api.http import Parts, person
-from murmur.protocol.roles import Right
+from murmur.protocol.views.roles import Right
 
 from ..http_agents import BASE
 

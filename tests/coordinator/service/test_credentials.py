@@ -8,10 +8,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 
 from murmur.coordinator.service.sign_in import People
-from murmur.coordinator.store.database import Database
-from murmur.coordinator.store.migrate import _config, migrate
-from murmur.protocol.accounts import CredentialView
+from murmur.coordinator.store.sql.database import Database
+from murmur.coordinator.store.sql.migrate import _config, migrate
 from murmur.protocol.errors import NotFound
+from murmur.protocol.views.accounts import CredentialView
 
 from ..harness import World
 

@@ -9,7 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from murmur.coordinator.service import model_registry
 from murmur.coordinator.store import tables
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.registry import VersionRef
+from murmur.protocol.views.registry import VersionRef
 
 from ...waiting import at_once
 from ..harness import Agent, World, plain_round

@@ -13,7 +13,7 @@ from murmur.coordinator.service.privacy_budgets import budgets, forecast
 from murmur.coordinator.store import Store, tables
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.run_lists import RunQuery
+from murmur.protocol.views.run_lists import RunQuery
 
 PRIVATE = """
 name = "heart"

@@ -13,10 +13,10 @@ from sqlalchemy import create_engine, event, text
 from murmur.coordinator.service.sign_in import People
 from murmur.coordinator.service.sign_in_limits import FailedSignIns
 from murmur.coordinator.store import Store
-from murmur.coordinator.store.audit import note
-from murmur.coordinator.store.migrate import _config, migrate
-from murmur.protocol.audit import verify_log
+from murmur.coordinator.store.access.audit import note
+from murmur.coordinator.store.sql.migrate import _config, migrate
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound, OperatorError, TooManyTries, Unavailable
+from murmur.protocol.views.audit import verify_log
 
 from ...waiting import at_once
 from ..harness import World

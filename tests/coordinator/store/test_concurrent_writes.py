@@ -27,8 +27,8 @@ from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import Made
 from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.registry import Retention
 from murmur.protocol.views import PrivacyView
+from murmur.protocol.views.registry import Retention
 
 from ..harness import World
 

@@ -9,7 +9,7 @@ from murmur.coordinator.api.http import Parts
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.results import add_metrics, add_version
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.registry import Retention
+from murmur.protocol.views.registry import Retention
 
 from ..harness import World, service
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from murmur.coordinator.core.heartbeats import Heartbeats
-from murmur.coordinator.core.timeouts import pace_s
+from murmur.coordinator.core.heartbeat_writer import Heartbeats
+from murmur.coordinator.core.unresponsive_clients import pace_s
 from murmur.coordinator.store.attempts import MOST_PHASES
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.protocol.errors import NotFound, TooLate

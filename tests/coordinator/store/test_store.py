@@ -9,9 +9,10 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy import NullPool, create_engine, select, text, update
 
-from murmur.coordinator.store import Store, engine, tables
-from murmur.coordinator.store.database import Database
-from murmur.coordinator.store.migrate import migrate
+from murmur.coordinator.store import Store, tables
+from murmur.coordinator.store.sql import engine
+from murmur.coordinator.store.sql.database import Database
+from murmur.coordinator.store.sql.migrate import migrate
 from murmur.protocol.errors import OperatorError, Unavailable
 
 from ...waiting import at_once

@@ -7,9 +7,9 @@ from pathlib import Path
 from sqlalchemy import create_engine, text, update
 
 from murmur.coordinator.store import tables
-from murmur.coordinator.store.migrate import migrate
-from murmur.protocol.budgets import OwnerBudget
-from murmur.protocol.run_lists import RunQuery
+from murmur.coordinator.store.sql.migrate import migrate
+from murmur.protocol.views.budgets import OwnerBudget
+from murmur.protocol.views.run_lists import RunQuery
 
 from ..harness import PLAIN, Agent, World, plain_round, service
 

@@ -16,7 +16,7 @@ import pytest
 from murmur.commands.doctor import answers, certificate, database, schema
 from murmur.coordinator import tls
 from murmur.coordinator.store import Store
-from murmur.coordinator.store.migrate import revisions
+from murmur.coordinator.store.sql.migrate import revisions
 from murmur.machine_report import Cuda, disk, gpus, memory, network_disk
 
 from ...command import murmur

@@ -47,7 +47,7 @@ def test_a_rounds_settings_replace_the_recipes(
             train = settled.train.model_copy(update=changes)
             told = Assignment(
                 id="s.1.1", fence=1, run="s", round=1, attempt=1, kind=Kind.TRAIN, model="0" * 64, secure=None,
-                model_bytes=layout.file_bytes, **settled.model_copy(update={"train": train}).told,
+                model_bytes=layout.file_bytes, **settled.model_copy(update={"train": train}).assignment_fields,
             )  # fmt: skip
             means[name].append(one.mean(CohortJob(assignment=told, cohort=clients.ids, version=version)).tensors)
         assert one.name == name

@@ -8,9 +8,9 @@ import pytest
 from starlette.testclient import TestClient
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.registry import LineageView, VersionRef
-from murmur.protocol.sections import Dp
+from murmur.protocol.recipe_sections import Dp
 from murmur.protocol.views import PrivacyView
+from murmur.protocol.views.registry import LineageView, VersionRef
 from murmur.web.run.model_card import model_card
 
 from ..fakes import FakeConsole, sha

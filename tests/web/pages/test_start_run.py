@@ -9,7 +9,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.sections import Section
+from murmur.protocol.recipe_sections import Section
 from murmur.web.pages import recipe_form
 
 from ..fakes import FakeConsole, recipe, sha

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from starlette.testclient import TestClient
 
-from murmur.protocol.audit import AuditView, verify_log
+from murmur.protocol.views.audit import AuditView, verify_log
 
 from ..fakes import FakeConsole, id_of
 from ..markup import HOSTILE, Tags, text_of

@@ -13,10 +13,10 @@ from murmur.web.text.refusals import in_words
 
 ROOT = Path(__file__).parents[3]
 CODE = [
-    (ROOT / "protocol" / "audit.py"),
-    (ROOT / "protocol" / "account_names.py"),
+    (ROOT / "protocol" / "views" / "audit.py"),
+    (ROOT / "protocol" / "views" / "account_names.py"),
     (ROOT / "protocol" / "data_contract.py"),
-    (ROOT / "protocol" / "views.py"),
+    (ROOT / "protocol" / "views" / "__init__.py"),
     (ROOT / "protocol" / "recipe.py"),
     *(ROOT / "coordinator").rglob("*.py"),
     *(ROOT / "clients").rglob("*.py"),

@@ -13,7 +13,7 @@ from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.state import read_model
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.sections import Dp, Parallel
+from murmur.protocol.recipe_sections import Dp, Parallel
 
 from ..conftest import tensors
 

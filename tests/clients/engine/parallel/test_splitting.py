@@ -10,14 +10,14 @@ from torch import nn
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 
 from murmur.clients.engine.data.batches import Alike
-from murmur.clients.engine.meta_model import unfilled
+from murmur.clients.engine.model.meta_model import unfilled
 from murmur.clients.engine.parallel.mesh import Mesh
 from murmur.clients.engine.parallel.placement import piece
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.parallel.splitting import balanced, blocks, rows, stages, tensor_plan
 from murmur.clients.engine.state import built, layout_of
 from murmur.clients.task import load_task
-from murmur.protocol.sections import Parallel
+from murmur.protocol.recipe_sections import Parallel
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
 

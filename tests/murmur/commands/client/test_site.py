@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from murmur.clients.agent.resumable import WorkStore
-from murmur.clients.checks.check_result import green, yellow
-from murmur.clients.checks.site_check import Report
+from murmur.clients.agent.work_folders import WorkStore
+from murmur.clients.checks.check_result import Report, green, yellow
 from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import load_settings
 from murmur.clients.site.record import Record

@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from murmur.aggregation.local import with_controls
+from murmur.aggregation.control_variates import with_controls
 from murmur.clients.engine.state import initial_model, map_tensors, write_tensors
 from murmur.clients.task import load_task
 from murmur.commands.model.hub_folder import write_folder

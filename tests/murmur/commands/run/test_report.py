@@ -17,7 +17,6 @@ from rich.console import Console
 from murmur import client as client_module
 from murmur.client import Client
 from murmur.protocol.errors import NotFound, Unavailable
-from murmur.protocol.registry import AliasView
 from murmur.protocol.views import (
     LATE,
     AssignmentView,
@@ -31,6 +30,7 @@ from murmur.protocol.views import (
     VersionView,
     WorldRound,
 )
+from murmur.protocol.views.registry import AliasView
 
 from ....command import murmur
 from ...views import AT, detail_of, view

@@ -1,0 +1,191 @@
+"""An agent's files for each assignment, with which it resumes plain rounds after a kill.
+
+kept/<assignment>/             of a plain round: until the coordinator has the update or no longer wants it
+updates/<assignment>.<fence>/  of a masked one, whose keys are lost with the agent: deleted at its next start
+    checkpoint/                the trainer's state during training
+    update, upload             the trained update, and the file to upload
+    own                        the client's local state of the run, if any (see `local_state`); moved after delivery
+    result.json                written after training; has the SHA-256 of the update
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import shutil
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from murmur.protocol.encoding import sha256_hex
+from murmur.protocol.messages import Assignment, Progress
+from murmur.protocol.system.files import write_json
+
+from ..job import Result
+from ..settings import Settings
+from ..task import FLOWER
+
+log = logging.getLogger(__name__)
+
+PROGRESS = "progress.json"
+SPARE = 4  # unused folders to keep: a killed agent may get its assignments again
+SPARE_S = 7 * 86_400.0
+STALE_S = 60.0  # progress is written about once a second
+
+
+class ResumableWork:
+    """The folder of one assignment. The conversation that opened it must `release` it."""
+
+    def __init__(self, store: WorkStore, folder: Path, digest: str, *, lasting: bool) -> None:
+        self.digest, self.lasting = digest, lasting
+        self.folder = folder
+        self.update, self.upload, self.checkpoint = folder / "update", folder / "upload", folder / "checkpoint"
+        self.own = folder / "own"
+        self._result = folder / "result.json"
+        self._store = store
+
+    @property
+    def has_checkpoint(self) -> bool:
+        return any(
+            (*self.checkpoint.glob("*.safetensors"), *self.checkpoint.glob("task-*/*"))
+        )  # the versions of the engine and the task
+
+    def note_progress(self, assignment: Assignment, progress: Progress) -> None:
+        """Record the current activity for `murmur client status`."""
+        with suppress(OSError):  # a full disk will stop the work itself, with a message
+            about = {"run": assignment.run, "task": assignment.task, "round": assignment.round}
+            self.folder.joinpath(PROGRESS).write_text(json.dumps(about | progress.model_dump(mode="json")))
+
+    def keep(self, result: Result) -> None:
+        """Record the result after its update is on disk. A disk error is ignored."""
+        if not self.lasting:
+            return
+        sha256 = _sha256(result.update) if result.update is not None else None
+        try:
+            write_json(self._result, {"digest": self.digest, "sha256": sha256, "result": result.to_json()})
+            shutil.rmtree(self.checkpoint, ignore_errors=True)
+        except OSError as error:
+            log.warning("result not kept", extra={"folder": self.folder.name, "why": str(error)})
+
+    def result(self) -> Result | None:
+        """The result of a training before the agent was killed. Returns None and deletes it if it does not match."""
+        try:
+            noted = json.loads(self._result.read_text())
+            found = Result.from_json({**noted["result"], "update": noted["sha256"] and str(self.update)})
+            if noted["digest"] != self.digest:
+                raise ValueError("it is of other settings or of another task")
+            if found.update is not None and _sha256(found.update) != noted["sha256"]:
+                raise ValueError("the update was damaged on disk")
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            log.warning("kept result ignored", extra={"folder": self.folder.name, "why": str(error)})
+            self._result.unlink(missing_ok=True)
+            return None
+        log.info("trained already", extra={"folder": self.folder.name, "steps": found.steps})
+        return found
+
+    def release(self, *, discard: bool) -> bool:
+        """End the use of the folder. discard: it is no longer needed, so delete it unless another conversation uses it.
+
+        Returns whether it was deleted.
+        """
+        return self._store.release(self, discard=discard or not self.lasting)
+
+
+def current_work(workdir: Path) -> list[dict[str, Any]]:
+    """The current work of this folder's agent: run, task, round and progress of each assignment."""
+    found: list[dict[str, Any]] = []
+    for path in workdir.glob(f"*/*/{PROGRESS}"):
+        with suppress(OSError, ValueError):  # the file may be written or deleted at the same time
+            if time.time() - path.stat().st_mtime < STALE_S:
+                found.append(json.loads(path.read_text()))
+    return found
+
+
+class WorkStore:
+    """The folders of all assignments of an agent; thread-safe."""
+
+    def __init__(self, workdir: Path, *, resume: bool) -> None:
+        """resume: keep files after the agent ends. Files of masked rounds are always deleted at the start."""
+        self._lasting, self._passing, self._resume = workdir / "kept", workdir / "updates", resume
+        self._in_use: Counter[Path] = Counter()
+        self._lock = threading.Lock()
+        for folder in (self._lasting, self._passing):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        for left in [*self._passing.iterdir(), *(self._lasting.iterdir() if not resume else ())]:
+            _delete(left)
+        self._prune()
+
+    def open(self, assignment: Assignment, digest: str) -> ResumableWork:
+        """The folder of an assignment, with its earlier files if the same work is assigned again."""
+        lasting = self._resume and assignment.secure is None
+        name = f"{assignment.id}.d" if lasting else f"{assignment.id}.{assignment.fence}.d"
+        folder = (self._lasting if lasting else self._passing) / name
+        with self._lock:
+            self._in_use[folder] += 1
+            with suppress(OSError):  # the conversation will get the same error and report it
+                folder.mkdir(mode=0o700, exist_ok=True)
+                os.utime(folder)
+                self._prune()
+        return ResumableWork(self, folder, digest, lasting=lasting)
+
+    def release(self, work: ResumableWork, *, discard: bool) -> bool:
+        with self._lock:
+            self._in_use[work.folder] -= 1
+            if self._in_use[work.folder] <= 0:
+                del self._in_use[work.folder]
+                if discard:
+                    _delete(work.folder)
+                    return True
+        return False
+
+    def _prune(self) -> None:
+        """Delete abandoned folders."""
+        spare = [path for path in self._lasting.iterdir() if path not in self._in_use]
+        spare.sort(key=lambda path: path.stat().st_mtime, reverse=True)
+        for place, path in enumerate(spare):
+            if place >= SPARE or time.time() - path.stat().st_mtime > SPARE_S:
+                _delete(path)
+
+
+def work_digest(assignment: Assignment, settings: Settings) -> str:
+    """Digest of everything that affects the result: the model, the run's settings, and the site's task."""
+    entry = settings.tasks.get(assignment.task)
+    what = {
+        "assignment": assignment.id,
+        "client": settings.name,
+        "kind": assignment.kind,
+        "round": assignment.round,
+        "model": assignment.model,
+        "settings": assignment.settings_sha256(),
+        "task": entry.model_dump(exclude={"dataset"}) if entry else None,
+        "file": code_digest(entry.reference) if entry else None,
+    }
+    return sha256_hex(json.dumps(what, sort_keys=True, default=str).encode())
+
+
+def code_digest(reference: str) -> str | None:
+    """SHA-256 of a task's file; None if its reference names a module."""
+    path = Path(reference.removeprefix(FLOWER).rpartition(":")[0])
+    try:
+        return _sha256(path) if path.suffix == ".py" else None
+    except OSError:
+        return None  # loading the task reports the error
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        path.unlink(missing_ok=True)

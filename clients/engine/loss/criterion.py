@@ -1,0 +1,175 @@
+"""Converts a script's criterion, the mean of a batch, to a sum and a denominator.
+
+The criterion is called once with placeholders for output and target. If it only reshapes them and calls one of torch's
+losses, torch's own sum and denominator are used, and batches can be divided. Any other criterion needs the whole batch.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from murmur.protocol.errors import OperatorError
+
+from ...task import member, optional
+
+Criterion = Callable[[Any, Any], Any]
+View = tuple[str, tuple[Any, ...], dict[str, Any]]  # a tensor method and its arguments
+
+# Methods that do not mix values of different examples.
+_RESHAPES = "squeeze", "unsqueeze", "flatten", "view", "reshape", "permute", "transpose"
+_VIEWS = frozenset(("float", "double", "long", "to", "type", "contiguous", "sigmoid", *_RESHAPES))
+_BY_CLASS = {F.cross_entropy, F.nll_loss}
+_BY_ELEMENT = {
+    F.mse_loss,
+    F.l1_loss,
+    F.smooth_l1_loss,
+    F.huber_loss,
+    F.binary_cross_entropy,
+    F.binary_cross_entropy_with_logits,
+    F.soft_margin_loss,
+    F.poisson_nll_loss,
+}
+_USUAL = {"weight": None, "ignore_index": -100, "label_smoothing": 0.0}  # options of cross_entropy
+
+
+class _StandIn:
+    """A placeholder for an output or a target that records how it is reshaped; anything else raises an exception."""
+
+    def __init__(self, name: str, views: tuple[View, ...] = ()) -> None:
+        self.name, self.views = name, views
+
+    def _seen(self, method: str, *args: Any, **options: Any) -> _StandIn:
+        if any(isinstance(value, _StandIn) for value in (*args, *options.values())):
+            raise TypeError("one stand-in depends on the other")
+        return _StandIn(self.name, (*self.views, (method, args, options)))
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in _VIEWS:
+            raise AttributeError(name)
+        return partial(self._seen, name)
+
+    def __getitem__(self, index: Any) -> _StandIn:
+        if not isinstance(index, tuple) or index[0] != slice(None):
+            raise TypeError("this may choose between examples")
+        return self._seen("__getitem__", index)
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.sigmoid:
+            return args[0].sigmoid()
+        if func not in _BY_CLASS | _BY_ELEMENT:
+            return NotImplemented
+        given = inspect.signature(func).bind(*args, **(kwargs or {}))
+        given.apply_defaults()
+        (_, output), (_, target), *options = given.arguments.items()
+        if not (isinstance(output, cls) and isinstance(target, cls) and (output.name, target.name) == _NAMES):
+            return NotImplemented
+        return KnownLoss(func, output.views, target.views, dict(options))
+
+
+_NAMES = "output", "target"
+
+
+class KnownLoss:
+    """One of torch's losses with its options, applied to reshaped outputs and targets."""
+
+    def __init__(
+        self, function: Any, output: tuple[View, ...], target: tuple[View, ...], options: dict[str, Any]
+    ) -> None:
+        self.function, self._output, self._target = function, output, target
+        self.reduction = options.pop("reduction")
+        self.options = {name: value for name, value in options.items() if name not in ("size_average", "reduce")}
+        self._weights: Tensor | None = None
+
+    @property
+    def is_cross_entropy(self) -> bool:
+        """Whether it is cross entropy without options, on unmodified output and target."""
+        return self.function is F.cross_entropy and self.options == _USUAL and not (self._output or self._target)
+
+    def total(self, output: Any, target: Any) -> Tensor:
+        """The sum over the batch."""
+        output, target = _viewed(output, self._output), _viewed(target, self._target)
+        options = {n: v.to(output.device) if isinstance(v, Tensor) else v for n, v in self.options.items()}
+        return self.function(output, target, **options, reduction="sum")
+
+    def count(self, target: Any) -> float:
+        """The denominator of torch's mean: elements, labels that are not ignored, or their class weights."""
+        target = _viewed(target, self._target)
+        if self.function in _BY_ELEMENT:
+            return target.numel()
+        if target.is_floating_point():  # probabilities for each class, (N, C, …)
+            return target.numel() / target.shape[min(1, target.ndim - 1)]
+        target = target.long()  # torch also takes bytes
+        counts = target != self.options["ignore_index"]
+        if self.options["weight"] is None:
+            return int(counts.sum())
+        if self._weights is None or self._weights.device != target.device:
+            weight = self.options["weight"].detach().double()
+            # the last one is for ignored labels
+            self._weights = torch.cat([weight, weight.new_zeros(1)]).to(target.device)
+        return float(self._weights[target.where(counts, -1)].sum())
+
+    def same_options(self, other: KnownLoss) -> bool:
+        """Whether both have the same class weights and other options."""
+        return self.function is other.function and all(_same(v, other.options[n]) for n, v in self.options.items())
+
+
+def _viewed(value: Any, views: tuple[View, ...]) -> Any:
+    for name, args, options in views:
+        value = getattr(value, name)(*args, **options)
+    return value
+
+
+def _same(one: Any, other: Any) -> bool:
+    if isinstance(one, Tensor) and isinstance(other, Tensor):
+        return torch.equal(one, other)
+    return one is other or (not isinstance(one, Tensor) and not isinstance(other, Tensor) and one == other)
+
+
+def known(criterion: Criterion) -> KnownLoss | None:
+    """The single torch loss that a criterion calls; None for any other criterion."""
+    try:
+        found = criterion(_StandIn("output"), _StandIn("target"))
+    except Exception:  # the criterion used the placeholders in another way
+        return None
+    if not isinstance(found, KnownLoss) or (found.function in _BY_ELEMENT and found.options.get("weight") is not None):
+        return None  # the weight's shape may depend on the batch
+    return found
+
+
+def criterion_of(task: Any) -> Criterion | None:
+    """The task's criterion; None if it has none, or has a `loss`, which takes precedence.
+
+    Raises OperatorError if it can't be the mean of a batch.
+    """
+    if optional(task, "loss") is not None:
+        return None
+    criterion: Any = _unbound(task)
+    if criterion is None:
+        return None
+    if not callable(criterion):
+        raise OperatorError(f"the task's criterion is a {type(criterion).__name__}: give a function or a loss module")
+    if isinstance(criterion, nn.Module) and any(p.requires_grad for p in criterion.parameters()):
+        raise OperatorError(
+            "the task's criterion has parameters that train: create it in model(), so that they are sent as well"
+        )
+    if (reduction := getattr(criterion, "reduction", "mean")) not in ("mean", "batchmean"):
+        raise OperatorError(f'the task\'s criterion has reduction="{reduction}": it must give the mean of a batch')
+    return criterion
+
+
+def _unbound(task: Any) -> Any:
+    """`task.criterion`; a function of (output, target) in the class is not treated as a method."""
+    criterion = member(task, "criterion")
+    if not inspect.ismethod(criterion):
+        return criterion
+    function: Any = criterion.__func__
+    required = [p for p in inspect.signature(function).parameters.values() if p.default is p.empty]
+    return function if len(required) == 2 else criterion

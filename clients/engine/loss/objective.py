@@ -1,0 +1,110 @@
+"""The objective of a training: the sum of a loss over a batch, divided by its denominator."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.utils import _pytree
+
+from murmur.protocol.errors import OperatorError
+
+from ...task import Task, member, optional
+from .criterion import KnownLoss, criterion_of, known
+
+
+class Objective:
+    """A task's `criterion`, or its `loss` and `count`, as a divisible sum.
+
+    whole: the loss depends on all examples of a batch together, so the outputs of all micro-batches are needed at once.
+    undecided: this can only be determined with examples; `check_loss` sets both.
+    known: the torch loss that the criterion uses. advice: warnings for the user, if any.
+    """
+
+    def __init__(self, task: Task) -> None:
+        """Raises OperatorError for a criterion that can't be the mean of a batch."""
+        self.task = task
+        self.criterion = criterion_of(task)
+        self._count = optional(task, "count")
+        call = known(self.criterion) if self.criterion is not None and self._count is None else None
+        self.known: KnownLoss | None = call if call is not None and call.reduction == "mean" else None
+        self.undecided = self.criterion is not None and self._count is not None
+        self.whole = self.criterion is not None and self.known is None and not self.undecided
+        self.advice = ""
+
+    @property
+    def total(self) -> Any:
+        """The function of (output, target) that returns the sum, without checks."""
+        if self.criterion is None:
+            return member(self.task, "loss")
+        if self.known is None:
+            return self._mean_times_count
+        return partial(F.cross_entropy, reduction="sum") if self.known.is_cross_entropy else self.known.total
+
+    def loss(self, output: Any, target: Any) -> Tensor:
+        """The sum over the batch, a scalar; raises OperatorError if the task returns anything else."""
+        try:
+            loss: Any = self.total(output, target)
+        except (AttributeError, TypeError) as error:
+            if isinstance(output, list) and not torch.is_grad_enabled():
+                error.add_note(
+                    "in evaluation, the model returned a list. If it returns losses only in training, as detection "
+                    "models do, write train(context) and evaluate(context): see docs/custom-loops.md"
+                )
+            raise
+        except IndexError as error:
+            if str(error).startswith("Target "):  # torch's words for a class without an output
+                error.add_note(
+                    "cross entropy needs one output for each class, and classes count from 0. For a model with one "
+                    "output, use nn.BCEWithLogitsLoss() as the criterion, with float targets of the output's shape"
+                )
+            raise
+        if not isinstance(loss, Tensor) or loss.ndim:
+            raise OperatorError(f"the task's loss gave {_described(loss)}; it must be the sum over the batch, a scalar")
+        return loss
+
+    def _mean_times_count(self, output: Any, target: Any) -> Tensor:
+        assert self.criterion is not None
+        count = self.count(target, examples_of(target))
+        tensors = [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
+        if not count:  # the mean over zero examples would be 0 / 0, and so would its gradient
+            return torch.stack([t.sum() * 0 for t in tensors if t.is_floating_point()]).sum()
+        if isinstance(self.criterion, nn.Module) and tensors:
+            self.criterion.to(tensors[0].device)  # class weights are on the device where they were created
+        mean: Any = self.criterion(output, target)
+        if not isinstance(mean, Tensor) or mean.ndim:
+            raise OperatorError(
+                f"the task's criterion gave {_described(mean)}; it must be the mean of the batch, a scalar"
+            )
+        return mean * count
+
+    def count(self, target: Any, examples: int) -> float:
+        """The denominator for these targets: the task's own count, torch's, or the number of examples."""
+        if self._count is not None:
+            return float(self._count(target))
+        return self.known.count(target) if self.known is not None else examples
+
+    def counts_examples(self, target: Tensor | None = None) -> bool:
+        """Whether the denominator is the number of examples in each batch. target: all targets, if known."""
+        if self._count is not None or self.known is None:
+            return self._count is None
+        if not self.known.is_cross_entropy or target is None:
+            return False
+        return target.ndim == 1 and not target.is_floating_point() and not bool((target < 0).any())
+
+    def same_options(self, other: Objective) -> bool:
+        """Whether class weights and other options are the same, if both use losses of torch."""
+        mine, theirs = (o.known or (known(o.total) if o.criterion is None else None) for o in (self, other))
+        return mine is None or theirs is None or mine.same_options(theirs)
+
+
+def examples_of(target: Any) -> int:
+    """The number of examples in a batch, derived from its target; 1 if that is impossible."""
+    return next((len(leaf) for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor) and leaf.ndim), 1)
+
+
+def _described(value: object) -> str:
+    return f"a tensor of shape {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"

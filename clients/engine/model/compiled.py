@@ -1,0 +1,64 @@
+"""Compiled versions of a model, with the normal one as a fallback."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+import torch
+from torch import nn
+
+from ..parallel.ranks import Ranks
+
+log = logging.getLogger(__name__)
+
+
+class Graphs:
+    """A model's compiled forms by backend, cached between jobs; at most one is active. Tensor names do not change."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self._own = module._compiled_call_impl  # pyright: ignore[reportPrivateUsage]: where the task has compiled it
+        self._forms: dict[str, Any] = {}  # None: compilation failed
+
+    def off(self) -> None:
+        self._use(None)
+
+    def on(self, asked: bool | str, ranks: Ranks, rehearse: Callable[[], None]) -> None:
+        """Activate a compiled form. If compiling fails on any rank, all continue without it, and the reason is logged.
+
+        asked: the value of train.compile. rehearse: one forward and backward pass as in training, without exchange.
+        """
+        backend = "inductor" if asked is True else asked
+        if not backend:
+            return
+        if backend not in self._forms:
+            self._forms[backend] = self._compiled(backend, ranks, rehearse)
+        self._use(self._forms[backend])
+
+    def _compiled(self, backend: str, ranks: Ranks, rehearse: Callable[[], None]) -> Any:
+        began, why, module = monotonic(), "", self.module
+
+        def call(*args: Any, **options: Any) -> Any:
+            # This frame must not belong to torch: module.compile() skips models with a forward of torch's own, such as
+            # nn.Sequential.
+            return module._call_impl(*args, **options)  # pyright: ignore[reportPrivateUsage]: as module.compile() does
+
+        form = torch.compile(call, backend=backend)
+        self._use(form)
+        try:
+            rehearse()
+        except Exception as error:  # an error in the model occurs again without the compiler, and is reported then
+            cause = getattr(error, "inner_exception", error)  # the error in the compiler's backend
+            why = f"{type(cause).__name__}: {cause}".partition("\n")[0]
+        if not ranks.least(float(not why)):
+            said = {"backend": backend, "why": why or "another process could not"}
+            log.warning("the model could not be compiled and trains as it is", extra=said)
+            return None
+        log.info("model compiled", extra={"backend": backend, "took_s": round(monotonic() - began, 2)})
+        return form
+
+    def _use(self, form: Any) -> None:
+        self.module._compiled_call_impl = form or self._own  # pyright: ignore[reportPrivateUsage]: nor is there another way back

@@ -1,0 +1,80 @@
+"""The engine's interface of a model, which each rank has completely (`whole_model`) or in part (`split_model`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Protocol
+
+from torch import Tensor, nn
+
+from murmur.protocol.errors import OperatorError
+
+from ...job import Job
+from ..training.optimizer_step import Precision
+
+if TYPE_CHECKING:  # these take a second to import, and are only needed for parallel plans
+    from ..parallel.pipeline import Pipeline
+    from ..parallel.placement import Placement
+
+
+class Model(Protocol):
+    """A task's model on this rank. If it is split, methods are collectives.
+
+    module: the whole model, or the first module on this rank.
+    held: this rank's tensors by name.
+    parameters: the trained ones; raises OperatorError if there are none. shared: the same by name, without those that
+    stay at the site.
+    local: the tensors that stay at the site for its next round.
+    statistics: floating-point buffers that change in training, such as BatchNorm's, and therefore differ between ranks.
+    """
+
+    @property
+    def module(self) -> nn.Module: ...
+    @property
+    def held(self) -> nn.Module | Placement: ...
+    @property
+    def parameters(self) -> list[nn.Parameter]: ...
+    @property
+    def shared(self) -> dict[str, nn.Parameter]: ...
+    @property
+    def local(self) -> dict[str, Tensor]: ...
+    @property
+    def statistics(self) -> list[Tensor]: ...
+    @property
+    def placement(self) -> Placement | None: ...
+    @property
+    def pipeline(self) -> Pipeline | None: ...
+
+    def load(self, job: Job) -> None:
+        """Load the round's version and the site's local parts, and reset everything else.
+
+        Raises like `read_model` and `read_local`.
+        """
+        ...
+
+    def train(self, mode: bool = True) -> None:
+        """Set training or evaluation mode; frozen modules keep their buffers."""
+        ...
+
+    def outputs(self, inputs: list[Any], precision: Precision) -> list[Any] | None:
+        """The model's output for each input; None on a rank without the last layers."""
+        ...
+
+    def exchange(self, wrapped: nn.Module, now: bool) -> AbstractContextManager[None]:
+        """Context for a forward and backward pass. now: it is the last of its step, so gradients are summed."""
+        ...
+
+    def trained(self, job: Job) -> Mapping[str, Tensor]:
+        """The model's tensors; read each once, in the order of the job's update.
+
+        Those of a split model are sent to rank 0 when they are read.
+        """
+        ...
+
+
+def not_empty(parameters: list[nn.Parameter]) -> list[nn.Parameter]:
+    """Return the parameters; raises OperatorError if there are none."""
+    if not parameters:
+        raise OperatorError("no parameter of the task's model has requires_grad: there is nothing to train")
+    return parameters

@@ -1,0 +1,79 @@
+"""Reads and writes a client's local state of a run (`clients/local_state.py`).
+
+Prefixes of names show the kind of tensor: `local/` for the parts of the model that stay at the site.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from murmur.protocol.errors import BadUpdate, OperatorError
+from murmur.protocol.tensors import read_layout
+
+from ...job import Job
+from ...task import Task
+from ..state import built, map_tensors, named_tensors, parts_of, read_model, write_tensors
+from .tensor_roles import TensorRoles, local_of
+
+LOCAL = "local/"
+
+
+def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
+    """Copy the parts that stay at the site from the client's local state to the model, if there are any.
+
+    Raises OperatorError if they belong to another model; nothing is filled in.
+    """
+    stored, tensors = read_own(path, LOCAL), named_tensors(module)
+    wanted = {name: (tensors[name].dtype, tensors[name].shape) for name in parts.local}
+    if not stored or not wanted:
+        return
+    if {name: (t.dtype, t.shape) for name, t in stored.items()} != wanted:
+        raise OperatorError(
+            "the site's stored parts of the model do not match the task: use the model and `local` that the run "
+            f"started with (stored: {', '.join(stored)}; the task's: {', '.join(wanted)})"
+        )
+    with torch.no_grad():
+        for name, tensor in stored.items():
+            tensors[name].copy_(tensor)
+
+
+def read_own(path: Path, prefix: str) -> dict[str, Tensor]:
+    """The tensors of a client's local state (`clients/local_state.py`) with this prefix, without it; memory-mapped."""
+    try:
+        stored = map_tensors(path, read_layout(path))
+    except (BadUpdate, OSError) as error:
+        raise OperatorError(f"the site's stored parts of the model cannot be read: {error}") from None
+    return {name.removeprefix(prefix): tensor for name, tensor in stored.items() if name.startswith(prefix)}
+
+
+def write_own(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
+    """Write tensors with a prefix to the client's local state; tensors with other prefixes are kept.
+
+    Raises OperatorError for values that are not finite, because they would break the next round.
+    """
+    source = job.own_after if job.own_after.exists() else job.own
+    others = read_own(source, "") if source is not None else {}
+    whole = {name: t for name, t in others.items() if not name.startswith(prefix)}
+    for name, tensor in tensors.items():
+        if tensor.is_floating_point() and not tensor.isfinite().all():
+            raise OperatorError(f"training ended in NaN or infinity ({name!r}), in a part that stays at the site")
+        whole[prefix + name] = tensor
+    write_tensors(whole, job.own_after)
+
+
+def load_model(task: Task, version: Path | str, own: Path | str | None = None) -> nn.Module:
+    """Load a version into the task's model, in evaluation mode.
+
+    own: the site's local parts, a file from its agent's folder own/; by default, those created by `model()`. Raises
+    BadUpdate for an invalid file and OperatorError for a version of another model.
+    """
+    module = built(task)
+    parts = parts_of(module, local_of(task))
+    read_model(module, Path(version), parts)
+    if own is not None:
+        read_local(module, Path(own), parts)
+    return module.eval()

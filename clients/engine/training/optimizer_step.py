@@ -1,0 +1,134 @@
+"""One optimizer step: the optimizer, its precision, and the hook of a local algorithm."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Literal, Protocol
+
+import torch
+from torch import Tensor, nn
+
+from murmur.aggregation.optimizers import build
+from murmur.protocol.recipe_sections import Train
+
+from .gradient_hooks import FedAvg
+
+Precision = Literal["fp32", "bf16", "fp16"]
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+SCALER = "scaler/"  # prefix of the loss scale in a client's local state
+SMALLEST_SCALE = 2.0**-24  # the smallest fp16 number; at 0, the scale could never grow again
+
+
+def resolve_precision(asked: str, device: torch.device) -> Precision:
+    """The precision for training. "auto" is bf16 if the hardware supports it, fp16 on older GPUs, otherwise fp32.
+
+    On a CPU without bf16 instructions, autocast works but was 16 times slower than fp32.
+    """
+    if asked != "auto":
+        return asked  # pyright: ignore[reportReturnType]: the recipe allows these three besides "auto"
+    if device.type == "cuda":
+        return "bf16" if torch.cuda.is_bf16_supported(including_emulation=False) else "fp16"
+    return "bf16" if _cpu_has_bf16() else "fp32"
+
+
+def _cpu_has_bf16() -> bool:
+    try:
+        flags = Path("/proc/cpuinfo").read_text().partition("flags")[2].partition("\n")[0].split()
+    except OSError:
+        return False
+    return bool({"avx512_bf16", "amx_bf16"} & set(flags))
+
+
+def autocast(precision: Precision, device: torch.device) -> torch.autocast:
+    return torch.autocast(device.type, dtype=DTYPES[precision], enabled=precision != "fp32")
+
+
+class SplitParameters(Protocol):
+    """Parameters that are parts of larger ones on other ranks: see `placement.Placement`."""
+
+    def collect(self) -> None: ...
+    def spread_overflow(self) -> None: ...
+    def clip(self, limit: float) -> None: ...
+    def zero_grad(self) -> None: ...
+
+
+class Stepper:
+    """Applies gradients to weights: unscale, local algorithm, clip, step, reset. `taken` counts the actual steps.
+
+    kept: this rank's additional state by name, for checkpoints, which restore it in place.
+    parts: the owner of the parameters, if each rank has a part of the model.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[nn.Parameter],
+        train: Train,
+        local: FedAvg,
+        device: torch.device,
+        parts: SplitParameters | None = None,
+    ) -> None:
+        self.precision: Precision = resolve_precision(train.precision, device)
+        self.parameters, self.clip_norm, self.taken = parameters, train.clip_norm, 0
+        self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
+        self.optimizer.register_step_post_hook(self._count)
+        self.local = local
+        # Use the gradients' device, which is the CPU with parallel.offload. A scale on the GPU would be copied
+        # asynchronously, and gradients divided by an undefined value.
+        home = parameters[0].device if parameters else device
+        self.scaler = torch.amp.GradScaler(home.type, enabled=self.precision == "fp16")
+        self.kept: dict[str, Tensor] = {}
+        self.scaler.scale(torch.zeros((), device=home))  # initializes the scaler even if no loss is scaled
+        self._parts = parts
+        self._forget()  # a cancelled job may have left gradients
+
+    def _count(self, *_: object) -> None:
+        self.taken += 1
+
+    def restore_scale(self, kept: Mapping[str, Tensor]) -> None:
+        """Start with the loss scale of the client's last round, if there is one."""
+        if kept and self.scaler.is_enabled():
+            scale, growth = float(kept["scale"]), int(kept["growth"])
+            self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale, "_growth_tracker": growth})
+
+    def scale(self) -> dict[str, Tensor]:
+        """The loss scale, and the steps since its last change, as tensors to store; empty unless training in fp16."""
+        if not self.scaler.is_enabled():
+            return {}
+        state = self.scaler.state_dict()
+        scale = torch.tensor(max(state["scale"], SMALLEST_SCALE), dtype=torch.float32)
+        return {f"{SCALER}scale": scale, f"{SCALER}growth": torch.tensor(state["_growth_tracker"])}
+
+    @property
+    def repeats(self) -> bool:
+        """Whether to repeat a step that fp16 left out: none was taken yet, and the loss scale can still shrink."""
+        return not self.taken and self.scaler.is_enabled() and self.scaler.get_scale() > SMALLEST_SCALE
+
+    def scaled(self, loss: Tensor, scale: float) -> Tensor:
+        """The loss times the given scale and the loss scale for fp16."""
+        return self.scaler.scale(loss * scale)
+
+    def backward(self, loss: Tensor, scale: float) -> None:
+        """Add the gradients of loss * scale to the step's gradients."""
+        self.scaled(loss, scale).backward()
+
+    def step(self) -> None:
+        if self._parts:
+            self._parts.collect()
+            if self.scaler.is_enabled():
+                self._parts.spread_overflow()
+        self.scaler.unscale_(self.optimizer)
+        self.local.before_step()
+        if self.clip_norm:
+            if self._parts:
+                self._parts.clip(self.clip_norm)
+            else:
+                nn.utils.clip_grad_norm_(self.parameters, self.clip_norm)
+        self.scaler.step(self.optimizer)  # skips the step on all ranks if fp16 overflowed
+        self.scaler.update()
+        self._forget()
+
+    def _forget(self) -> None:
+        self.optimizer.zero_grad()
+        if self._parts:
+            self._parts.zero_grad()

@@ -1,0 +1,1 @@
+"""Who may sign in and what they did: accounts, credentials and the audit log."""

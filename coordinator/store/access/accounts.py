@@ -1,0 +1,104 @@
+"""Accounts of users: names, roles and password hashes."""
+
+from __future__ import annotations
+
+import secrets
+
+from sqlalchemy import delete, func, insert, select, update
+
+from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.views.accounts import UserView
+from murmur.protocol.views.roles import Role
+
+from ..sql.database import Database, Transaction
+from ..sql.times import utc
+from ..tables import account, client, credential, invitation
+from .audit import note
+from .credentials import Credentials, end, named
+
+
+class Accounts:
+    def __init__(self, db: Database, credentials: Credentials) -> None:
+        self._db, self._credentials = db, credentials
+
+    def all(self) -> list[UserView]:
+        with self._db.read() as c:
+            rows = c.execute(select(account).order_by(account.c.name)).mappings().all()
+        return [
+            UserView(name=r["name"], role=r["role"], password=bool(r["password"]), created_at=utc(r["created_at"]))
+            for r in rows
+        ]
+
+    def add(self, name: str, role: Role, password_phc: str | None, *, by: str) -> None:
+        """Add an account. Raises Conflict if an account or a client has the name."""
+        with self._db.write() as t:
+            if t.scalar(select(account.c.name).where(account.c.name == name)) is not None:
+                raise Conflict(f"there is a user named {name!r} already")
+            if _is_clients(t, name.casefold()):
+                raise Conflict(f"there is a client named {name!r}: the audit log could not tell them apart")
+            values = {"name": name, "id": secrets.token_hex(8), "role": role, "password": password_phc}
+            t.execute(insert(account).values(**values, created_at=t.now))
+            t.append("audit", action="account added", account=name, role=role)
+            note(t, "user added", name, by=by, role=role)
+
+    def set_role(self, name: str, role: Role, *, by: str) -> None:
+        """Change an account's role, effective from its next request.
+
+        Raises NotFound; Conflict if no admin would be left.
+        """
+        with self._db.write() as t:
+            _change(t, name, role=role)
+            _keep_an_admin(t)
+            t.append("audit", action="account changed", account=name, role=role)
+            note(t, "user changed", name, by=by, role=role)
+
+    def set_password(self, name: str, password_phc: str, *, by: str, session: str = "") -> None:
+        """Replace a password and end the account's sessions and one-time links. Raises NotFound.
+
+        session: `CredentialView.id` of the session to keep. API tokens also remain.
+        """
+        with self._db.write() as t:
+            _change(t, name, password=password_phc)
+            ended = end(t, credential.c.account == name, credential.c.kind != "api", ~named(session))
+            note(t, "password changed", name, by=by)
+        self._credentials.report_ended(ended)
+
+    def remove(self, name: str, *, by: str) -> None:
+        """Remove an account with all of its sessions and tokens. Raises NotFound; Conflict for the last admin."""
+        with self._db.write() as t:
+            ended = end(t, credential.c.account == name)
+            if not t.execute(delete(account).where(account.c.name == name)).rowcount:
+                raise NotFound(f"no user named {name!r}")
+            _keep_an_admin(t)
+            t.append("audit", action="account removed", account=name)
+            note(t, "user removed", name, by=by)
+        self._credentials.report_ended(ended)
+
+    def password(self, name: str) -> str | None:
+        """The Argon2id PHC string to check a password against; None if there is no such account or password."""
+        with self._db.read() as c:
+            return c.scalar(select(account.c.password).where(account.c.name == name))
+
+    def role(self, name: str) -> Role | None:
+        with self._db.read() as c:
+            return c.scalar(select(account.c.role).where(account.c.name == name))
+
+    def has_admin(self) -> bool:
+        with self._db.read() as c:
+            return c.scalar(select(account.c.name).where(account.c.role == "admin").limit(1)) is not None
+
+
+def _change(t: Transaction, name: str, **values: str) -> None:
+    if not t.execute(update(account).where(account.c.name == name).values(**values)).rowcount:
+        raise NotFound(f"no user named {name!r}")
+
+
+def _is_clients(t: Transaction, name: str) -> bool:
+    """Whether a client has this name, or may enroll with it."""
+    invited = select(invitation.c.name).where(invitation.c.name == name, invitation.c.expires_at > t.now)
+    return bool(t.scalar(select(client.c.id).where(client.c.id == name)) or t.scalar(invited))
+
+
+def _keep_an_admin(t: Transaction) -> None:
+    if t.scalar(select(func.count()).select_from(account).where(account.c.role == "admin")) == 0:
+        raise Conflict("this is the last admin: make another user an admin first")

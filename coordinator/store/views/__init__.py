@@ -1,0 +1,1 @@
+"""Queries that turn the rows of runs and rounds into views."""

@@ -1,0 +1,1 @@
+"""The machine and its libraries: files, folders, variables, proxies, threads and TOML."""

@@ -1,0 +1,36 @@
+"""Preparations before using flwr. Importing this file does not import flwr."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Generator
+from contextlib import contextmanager
+
+HUB = 1  # node id of the sender of the messages, as in Flower's SuperLink
+
+
+def telemetry_off() -> None:
+    """Turn telemetry off. Must run before any import of flwr, which reads the setting once."""
+    os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
+
+
+def set_task_identity() -> None:
+    """Set the process identity that flwr 1.37 and later need to create a message."""
+    try:
+        from flwr.supercore.task_identity import TaskIdentity
+    except ImportError:
+        return
+    TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = HUB, HUB, HUB
+
+
+@contextmanager
+def quiet() -> Generator[None]:
+    """Without what Flower logs of each round: Murmur reports its rounds itself."""
+    log = logging.getLogger("flwr")
+    level = log.level
+    log.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        log.setLevel(level)

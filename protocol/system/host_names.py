@@ -1,0 +1,63 @@
+"""Names by which a machine is reached, as they go into invitations and certificates."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterable
+
+from ..errors import OperatorError
+
+_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+MOST = 253  # characters, by RFC 1035
+
+
+def host_name(text: str) -> str:
+    """A host name or IP address in the form that certificates have: lowercase, letters beyond ASCII encoded (IDNA).
+
+    Raises OperatorError for what is no such name, and says what is wrong with it.
+    """
+    name = text.strip()
+    if "://" in name or "/" in name:
+        raise OperatorError(f"{text!r} is a URL: give only the host name, for example coordinator.example")
+    bare = name[1:-1] if name.startswith("[") and name.endswith("]") else name
+    try:
+        address = ipaddress.ip_address(bare)
+    except ValueError:
+        pass
+    else:
+        if address.is_unspecified:
+            raise OperatorError(f"{text} means every address of a machine: name one that others can reach")
+        if "%" in bare:
+            raise OperatorError(f"{text} has a zone, which means something on this machine only")
+        return str(address)
+    if ":" in name:
+        raise OperatorError(f"{text!r} has a port: give it with --port, and here only the host name")
+    if "_" in name:
+        raise OperatorError(f"{text!r} has an underscore, which certificates and browsers don't accept in host names")
+    encoded = _encoded(name.removesuffix("."))
+    if len(encoded) > MOST or not all(map(_LABEL.fullmatch, encoded.split("."))):
+        raise OperatorError(f"{text!r} is not a host name")
+    return encoded
+
+
+def valid(names: Iterable[str]) -> tuple[str, ...]:
+    """Those of these names that are valid, each once and in the form that certificates have."""
+    found: dict[str, None] = {}
+    for name in names:
+        try:
+            found[host_name(name)] = None
+        except OperatorError:
+            continue
+    return tuple(found)
+
+
+def _encoded(name: str) -> str:
+    if name.isascii():
+        return name.lower()
+    import idna  # of httpx, which encodes the addresses of agents with it
+
+    try:
+        return idna.encode(name, uts46=True).decode()
+    except idna.IDNAError as error:
+        raise OperatorError(f"{name!r} is not a host name: {error}") from None

@@ -1,0 +1,29 @@
+"""Names of accounts: one rule for the dashboard, the API and the command line."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+
+from ..errors import BadRequest
+
+OPERATOR = "operator"  # whoever runs commands on the coordinator's machine; has no account
+# The audit log uses these names next to those of accounts and clients, so no account may have them.
+RESERVED = frozenset((OPERATOR, "coordinator", "simulation", "simulator", "nobody"))
+MOST_CHARS = 64
+_SHAPE = re.compile(rf"[^/\\]{{1,{MOST_CHARS}}}")
+
+
+def normalized(name: str) -> str:
+    """The name as it is stored: NFKC, single spaces, none at the ends. So each name has one spelling."""
+    return " ".join(unicodedata.normalize("NFKC", name).split())
+
+
+def account_name(text: str) -> str:
+    """The normalized name of a new account; raises BadRequest if no account may have it."""
+    name = normalized(text)
+    if not _SHAPE.fullmatch(name) or not name.isprintable() or not name.strip("."):
+        raise BadRequest(f"a name has 1 to {MOST_CHARS} printable characters and no slashes")
+    if name.casefold() in RESERVED:
+        raise BadRequest(f"the name {name} is reserved: the audit log uses it for Murmur itself")
+    return name

@@ -1,0 +1,109 @@
+"""Views of the model registry: names that point to versions, and the origin of a version.
+
+A model has the name of its runs' recipe: all runs with one name create versions of one model. An alias such as
+`production` points to one version.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, ConfigDict, Field, WithJsonSchema
+
+from ..recipe_sections import Name
+from . import MetricPoint, PrivacyView, RunView, VersionView, View
+
+Action = Literal["promoted", "rolled_back", "removed"]
+
+ALIAS = r"^[a-z][a-z0-9_.-]{0,63}$"
+ALIAS_RULE = "an alias has up to 64 lowercase letters, digits, dots, dashes and underscores, and starts with a letter"
+
+
+def _alias(name: str) -> str:
+    if not re.fullmatch(ALIAS, name):  # a letter first, because NAME@37 is a version
+        raise ValueError(ALIAS_RULE)
+    return name
+
+
+Alias = Annotated[str, AfterValidator(_alias), WithJsonSchema({"type": "string", "pattern": ALIAS})]
+
+
+class VersionRef(View):
+    """A version by its run and number."""
+
+    run: str
+    n: int
+
+    def __str__(self) -> str:
+        return f"{self.run}@{self.n}"
+
+
+class AliasView(View):
+    """One change of an alias: its new target, and who changed it. For a removal, its last target.
+
+    n: number of the change, from 1. before: the previous target, to which a rollback returns; None: none. A rollback
+    undoes a promotion, so its `before` is the one of the promotion that it returned to.
+    """
+
+    model: str
+    alias: str
+    n: int
+    action: Action
+    version: VersionRef
+    sha256: str
+    before: VersionRef | None
+    at: datetime
+    by: str
+
+
+class BestVersion(VersionRef):
+    """The version with the best value of a metric."""
+
+    metric: str
+    value: float
+
+
+class ModelView(View):
+    """A model: the runs with its name, the newest of them, and the best version of all."""
+
+    name: str
+    runs: int
+    newest: RunView
+    best: BestVersion | None = None
+
+
+class Retention(View):
+    """A rule that deletes model files. The first, the three newest, the best and all aliased versions of a run stay."""
+
+    model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+    model: Name | None = Field(default=None, description="a name of runs; none: all models without their own rule")
+    every: int = Field(default=10, ge=0, le=1_000_000, description="also keep multiples of this number; 0: none")
+    days: float = Field(default=30, ge=0, le=36_500, description="also keep versions that are younger than this")
+
+
+class LineageView(View):
+    """The origin of a version.
+
+    aliases: the names that point to it.
+    contributors: clients that are in it, through any round of its run.
+    code: SHA-256 of the task's file when the run was started, empty if unknown.
+    recipe: SHA-256 of the run's recipe. manifest: SHA-256 of the round's manifest, empty if there is none.
+    origin: the version of another run from which its run started.
+    creator: the client that created the run's first model; empty if it was uploaded.
+    metrics: measured by clients on this version.
+    privacy: what the run had spent when this version was created; None if no epsilon is accounted for.
+    """
+
+    version: VersionView
+    run: RunView
+    aliases: tuple[str, ...] = ()
+    contributors: int
+    code: str = ""
+    recipe: str
+    manifest: str = ""
+    origin: VersionRef | None = None
+    creator: str = ""
+    metrics: tuple[MetricPoint, ...] = ()
+    privacy: PrivacyView | None = None

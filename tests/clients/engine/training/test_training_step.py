@@ -1,0 +1,54 @@
+"""The training step, and jobs without files."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from murmur.clients.engine.session import Session
+from murmur.clients.engine.training.gradient_hooks import FedAvg
+from murmur.clients.engine.training.optimizer_step import Stepper
+from murmur.clients.engine.training.rank_training import train_model, training_data
+from murmur.clients.engine.training.training_step import Piece, TrainingStep
+from murmur.protocol.recipe_sections import Train
+
+
+def test_a_batch_in_two_pieces_is_one_step_of_its_mean() -> None:
+    model = nn.Linear(2, 1, bias=False)
+    nn.init.ones_(model.weight)
+    inputs, target = torch.tensor([[1.0, 0.0], [0.0, 1.0], [1.0, 1.0]]), torch.zeros(3, 1)
+    stepper = Stepper([*model.parameters()], Train(lr=0.5, precision="fp32"), FedAvg({}), torch.device("cpu"))
+    step = TrainingStep(model, nn.MSELoss(reduction="sum"), stepper, torch.device("cpu"))
+    losses = step([Piece(inputs[:2], target[:2], 1 / 3), Piece(inputs[2:], target[2:], 1 / 3)])
+    assert [float(loss) for loss in losses] == [2.0, 4.0]
+    # The gradient of each weight is 2 / 3 * (1 + 2): from its own example, and from the shared one.
+    assert torch.allclose(model.weight, torch.tensor([[0.0, 0.0]]), atol=1e-6)
+
+
+class Halved(FedAvg):
+    """A local algorithm that halves every gradient."""
+
+    def before_step(self) -> None:
+        for parameter in self.named.values():
+            if parameter.grad is not None:
+                parameter.grad /= 2
+
+
+def test_a_model_is_trained_without_an_update_or_a_checkpoint(task, make_job) -> None:
+    job, session = make_job(lr=0.2, batch_size=16, precision="fp32"), Session()
+    session.load(task(), job)
+    dataset, examples = training_data(session, job)
+    first = {name: t.clone() for name, t in session.module.state_dict().items()}
+
+    def moved(lr: float, local: type[FedAvg]) -> dict[str, torch.Tensor]:
+        session.module.load_state_dict(first)
+        told = make_job(lr=lr, batch_size=16, precision="fp32")
+        schedule = session.schedule(told, dataset, examples)
+        trained = train_model(session, told, dataset, schedule, local=local(session.model.shared))
+        assert (trained.steps, trained.loss[1]) == (4, 63)
+        return {name: t - first[name] for name, t in session.module.state_dict().items()}
+
+    halved, half_rate = moved(0.2, Halved), moved(0.1, FedAvg)
+    assert max(float((halved[n] - t).abs().max()) for n, t in half_rate.items()) < 1e-6
+    assert max(float(t.abs().max()) for t in halved.values()) > 1e-3
+    assert not job.update.exists()
