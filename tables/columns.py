@@ -7,6 +7,11 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 Kind = Literal["number", "whole", "category", "yes/no", "date", "text"]
+YES_NO = {"0": "no", "1": "yes", "n": "no", "y": "yes", "false": "no", "true": "yes", "nein": "no", "ja": "yes",
+          "non": "no", "oui": "yes", "sí": "yes", "si": "yes", "unchecked": "no", "checked": "yes", "no": "no",
+          "yes": "yes"}  # fmt: skip
+_EVENTS = {"dead", "died", "death", "deceased", "event", "positive", "present", "ill", "sick", "case", "relapse"}
+_NO_EVENTS = {"alive", "living", "survived", "censored", "negative", "absent", "healthy", "well", "control", "none"}
 
 
 def _code(value: Any) -> Any:
@@ -30,6 +35,7 @@ class Column(BaseModel):
     labels: dict[str, str] = Field(default={}, description="Names of the categories in results")
     missing: tuple[Code, ...] = Field(default=(), description="Codes that mean `not known`, for example -9")
     label: str = Field(default="", description="Name in results")
+    event: Code = Field(default="", description="Which of two categories is the event, if the column is an outcome")
 
     @model_validator(mode="before")
     @classmethod
@@ -53,7 +59,27 @@ class Column(BaseModel):
         for name, pair in (("range", self.range), ("usual", self.usual)):
             if pair and not pair[0] < pair[1]:
                 raise ValueError(f"{name} is [{pair[0]:g}, {pair[1]:g}]: put the smaller number first")
+        if self.event and (len(self.categories) != 2 or self.event not in self.categories):
+            raise ValueError(f"event is {self.event!r}: it must be one of exactly two categories")
         return self
+
+
+def event_of(column: Column) -> str | None:
+    """The category that counts as the event; None if that is in doubt, or if the column has not two categories.
+
+    The `event` key decides. Without it, yes beats no and 1 beats 0, in any order, and labels beat codes. Words such as
+    alive and dead decide only if the event is listed second and the codes don't contradict them.
+    """
+    if column.event or len(column.categories) != 2:
+        return column.event or None
+    first, second = column.categories
+    names = [(column.labels.get(code) or code).strip().casefold() for code in column.categories]
+    for words in (names, [first.casefold(), second.casefold()]):
+        answers = [YES_NO.get(word) for word in words]
+        if answers in (["no", "yes"], ["yes", "no"]):
+            yes = answers.index("yes")
+            return None if names[yes] in _NO_EVENTS or names[1 - yes] in _EVENTS else column.categories[yes]
+    return second if names[0] in _NO_EVENTS and names[1] in _EVENTS else None
 
 
 class Source(BaseModel):

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 
-from .columns import Column
+from .columns import Column, event_of
 from .grid import Written, find
 from .read import read_table
 from .units import stated
@@ -41,9 +41,14 @@ class Imported:
     def add(self, name: str, values: dict[str, Any]) -> None:
         """Add a column, or say why it can't be one."""
         try:
-            self.columns[name] = Column.model_validate(values)
+            column = Column.model_validate(values)
         except ValidationError as error:
             self.left_out[name] = error.errors()[0]["msg"].removeprefix("Value error, ")
+            return
+        if column.type == "category" and (event := event_of(column)):  # the other category becomes the reference
+            ordered = tuple(sorted(column.categories, key=lambda code: code == event))
+            column = column.model_copy(update={"event": event, "categories": ordered})
+        self.columns[name] = column
 
 
 def import_dictionary(path: Path) -> Imported:

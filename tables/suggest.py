@@ -12,13 +12,13 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 
 from .check import CLEAR_UNITS, OtherUnit, other_unit
-from .columns import Column, Source
+from .columns import YES_NO, Column, Source
 from .database import is_database
 from .grid import clean, loose
 from .read import Table, read_table, sheet_names
 from .study import Mapping, Study
 from .units import factor, in_name
-from .values import MISSING, YES_NO, convert
+from .values import MISSING, convert
 
 _WORDS = (  # one set for each meaning: English, German, French, Spanish, Italian
     "age alter âge edad età years",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from murmur.protocol.errors import OperatorError
 
-from .columns import Column, Source
+from .columns import YES_NO, Column, Source
 from .dates import read_dates
 from .grid import Written, clean
 from .units import factor
@@ -33,8 +33,6 @@ MISSING = {
     "?",
     "–",
 }
-YES_NO = {"0": "no", "1": "yes", "n": "no", "y": "yes", "false": "no", "true": "yes", "nein": "no", "ja": "yes",
-          "non": "no", "oui": "yes", "sí": "yes", "si": "yes"}  # fmt: skip
 _GROUPS = {
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(,\d{3})+(\.\d*)?"),
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d*)?"),

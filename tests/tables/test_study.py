@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.tables.columns import Column, Source
+from murmur.tables.columns import Column, Source, event_of
 from murmur.tables.dictionaries import import_dictionary
 from murmur.tables.study import check_units, load_study
 
@@ -136,3 +136,29 @@ def test_a_unit_in_a_name_is_not_ignored_if_it_cannot_be_converted():
     with pytest.raises(OperatorError, match="the table states mg/g, not mg/mmol"):
         check_units({}, "acr", column, source)
     check_units({}, "acr", column, source.model_copy(update={"times": 0.113}))
+
+
+@pytest.mark.parametrize(
+    ("column", "event"),
+    [
+        ({"type": "yes/no"}, "yes"),
+        ({"categories": ["Yes", "No"]}, "Yes"),
+        ({"categories": [1, 0]}, "1"),
+        ({"categories": [1, 2], "labels": {"1": "Yes", "2": "No"}}, "1"),
+        ({"categories": [0, 1], "labels": {"0": "Yes", "1": "No"}}, "0"),
+        ({"categories": [0, 1], "labels": {"0": "Dead", "1": "Alive"}}, None),
+        ({"categories": ["alive", "dead"]}, "dead"),
+        ({"categories": ["dead", "alive"]}, None),
+        ({"categories": ["dead", "alive"], "event": "dead"}, "dead"),
+        ({"categories": [1, 2]}, None),
+        ({"categories": [0, 1, 2]}, None),
+    ],
+)
+def test_the_event_never_follows_from_the_order_alone(column: dict[str, object], event: str | None):
+    assert event_of(Column.model_validate(column)) == event
+
+
+def test_yes_is_the_event_of_an_imported_column_that_lists_it_first(tmp_path: Path):
+    (tmp_path / "d.csv").write_text(REDCAP + 'died,radio,Died,"1, Yes | 0, No",,,,,\n')
+    died = import_dictionary(tmp_path / "d.csv").columns["died"]
+    assert (died.event, died.categories) == ("1", ("0", "1"))
