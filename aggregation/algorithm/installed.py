@@ -1,7 +1,7 @@
-"""Algorithms installed on this machine as files, found by name and verified by their hash.
+"""Algorithms installed on this machine as files, found by name and verified by their identity.
 
-A file may only import installed packages, so its SHA-256 and Murmur's version identify its code. The file is read only
-once, so that the code that runs is the code that was hashed.
+A user's file may only import installed packages, so its SHA-256 and Murmur's version identify its code. The file is
+read only once, so that the code that runs is the code that was hashed. Included files are identified by their revision.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import OperatorError
 
+from .revisions import REVISIONS, identity
+
 if TYPE_CHECKING:  # imports torch
     from .base import Algorithm
 
 PAGES = Path(__file__).parents[2] / "algorithms"  # included in Murmur
 STUDIES = Path(__file__).parents[2] / "studies"
-OF_STUDIES = ("regression", "statistics", "curves", "trees", "network")  # files there; in recipes study.trees etc.
 
 
 def installed(files: Mapping[str, str]) -> dict[str, str]:
@@ -29,14 +30,37 @@ def installed(files: Mapping[str, str]) -> dict[str, str]:
 
     files: by name, "path/to/file.py" or "path/to/file.py:Class".
     """
-    own = {path.stem: str(path) for path in sorted(PAGES.glob("*.py")) if not path.stem.startswith("_")}
-    own |= {f"study.{name}": str(STUDIES / f"{name}.py") for name in OF_STUDIES}
-    return own | dict(files)
+    return {name: str(_included_file(name)) for name in REVISIONS} | dict(files)
+
+
+def included_name(reference: str) -> str | None:
+    """The recipe name of a file that is included in Murmur; None for any other file, also for a copy."""
+    path = _path(reference)
+    names = (name for name in (path.stem, f"study.{path.stem}") if name in REVISIONS)
+    return next((name for name in names if _included_file(name).resolve() == path.resolve()), None)
 
 
 def digest(reference: str) -> str:
-    """SHA-256 of an algorithm's file, without importing torch. Raises OperatorError if it can't be read."""
-    return sha256_hex(_read(reference))
+    """An algorithm's identity: the SHA-256 of a user's file, or the value for an included one's revision.
+
+    Doesn't import torch. Raises OperatorError if the file can't be read.
+    """
+    name = included_name(reference)
+    return identity(name) if name else sha256_hex(_read(reference))
+
+
+def mismatch(reference: str, sha256: str) -> str:
+    """Why the file can't serve a run whose algorithm has another identity, and what helps."""
+    if name := included_name(reference):
+        return (
+            f"this release of Murmur has revision {REVISIONS[name]} of {name} ({identity(name)[:12]}…), the run has "
+            f"another revision or file ({sha256[:12]}…): install the release or file that started the run, or start a "
+            "new run"
+        )
+    return (
+        f"{_path(reference).name} has the SHA-256 {digest(reference)[:12]}… here, the run's has {sha256[:12]}…: "
+        "install the same file, once you have read it"
+    )
 
 
 def load(reference: str, wanted: CustomAlgorithm) -> Algorithm:
@@ -45,18 +69,15 @@ def load(reference: str, wanted: CustomAlgorithm) -> Algorithm:
 
 
 def make(reference: str, options: Mapping[str, Any], *, sha256: str = "") -> Algorithm:
-    """The algorithm of a file. sha256: the expected hash, if not empty.
+    """The algorithm of a file. sha256: the expected identity, if not empty.
 
-    Raises OperatorError for another hash, a file that can't be imported or has no algorithm, and invalid options.
+    Raises OperatorError for another identity, a file that can't be imported or has no algorithm, or invalid options.
     """
     text = _read(reference)
-    found = sha256_hex(text)
-    if sha256 and found != sha256:
-        raise OperatorError(
-            f"{_path(reference).name} has the SHA-256 {found[:12]}… here, the run's has {sha256[:12]}…: install the "
-            "same file"
-        )
-    kind = _class(reference, _module(reference, text, found))
+    name, file_hash = included_name(reference), sha256_hex(text)
+    if sha256 and sha256 != (identity(name) if name else file_hash):
+        raise OperatorError(mismatch(reference, sha256))
+    kind = _class(reference, _module(reference, text, file_hash))
     return with_options(kind, options)
 
 
@@ -80,6 +101,10 @@ def _type(kind: type[Any], name: str) -> Any:
     from typing import get_type_hints
 
     return get_type_hints(kind)[name]
+
+
+def _included_file(name: str) -> Path:
+    return STUDIES / f"{name.removeprefix('study.')}.py" if name.startswith("study.") else PAGES / f"{name}.py"
 
 
 def _path(reference: str) -> Path:
@@ -127,6 +152,6 @@ def _class(reference: str, module: ModuleType) -> type[Algorithm]:
             raise OperatorError(f"{path.name} has no algorithm {wanted!r}; it has: {', '.join(kinds) or 'none'}")
         return kinds[wanted]
     if len(kinds) != 1:
-        said = f"several: {', '.join(kinds)}. Name one, as in {path.name}:{next(iter(kinds))}" if kinds else "none"
-        raise OperatorError(f"{path.name} should have one subclass of murmur.Algorithm, and has {said}")
+        has = f"several: {', '.join(kinds)}. Name one, as in {path.name}:{next(iter(kinds))}" if kinds else "none"
+        raise OperatorError(f"{path.name} should have one subclass of murmur.Algorithm, and has {has}")
     return next(iter(kinds.values()))

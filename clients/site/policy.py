@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from fnmatch import fnmatchcase
 
-from murmur.aggregation.algorithm.installed import digest, installed
+from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.thresholds import holders
@@ -60,11 +60,8 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
         return
     if name not in files:
         raise NotAllowed(f"the algorithm {name!r} is not installed at this site").without_data()
-    if (here := digest(files[name])) != custom.sha256:
-        raise NotAllowed(
-            f"this site's file of the algorithm {name!r} has the SHA-256 {here[:12]}…, the run's has "
-            f"{custom.sha256[:12]}…: install the same file, once you have read it"
-        ).without_data()
+    if digest(files[name]) != custom.sha256:
+        raise NotAllowed(mismatch(files[name], custom.sha256)).without_data()
 
 
 def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:

@@ -77,7 +77,7 @@ def with_algorithm(name="feddyn", sha256="", **fields):
 
 def test_an_installed_algorithm_runs_if_its_file_is_the_runs():
     check(with_algorithm())
-    with pytest.raises(NotAllowed, match=r"SHA-256 \w{12}…, the run's has 000000000000….*once you have read it"):
+    with pytest.raises(NotAllowed, match=r"has revision 1 of feddyn .* \(000000000000…\): install the release"):
         check(with_algorithm(sha256="0" * 64))
     with pytest.raises(NotAllowed, match="the algorithm 'mine' is not installed at this site"):
         check(with_algorithm("mine"))

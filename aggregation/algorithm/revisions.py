@@ -1,0 +1,63 @@
+"""The identity of the algorithms and analyses that are included in Murmur: a name and a revision.
+
+Raise a revision if the same data and options give another result, or if what sites send or the server stores changes,
+whichever file the change is in. Sites with another revision then stay out of a run, and unfinished runs of the old one
+can't continue. Any other edit needs nothing. tests/algorithms/test_revisions.py compares the results.
+"""
+
+from __future__ import annotations
+
+from murmur.protocol.encoding import sha256_hex
+
+REVISIONS = {
+    "decaying_rate": 1,
+    "ditto": 1,
+    "fedadagrad": 1,
+    "fedadam": 1,
+    "fedavg": 1,
+    "fedavgm": 1,
+    "feddyn": 1,
+    "fednova": 1,
+    "fedprox": 1,
+    "fedrep": 1,
+    "fedxgb": 1,
+    "power_of_choice": 1,
+    "scaffold": 1,
+    "server_validation": 1,
+    "study.curves": 1,
+    "study.network": 1,
+    "study.regression": 1,
+    "study.statistics": 1,
+    "study.trees": 1,
+}
+
+# Earlier releases identify an algorithm by its file's SHA-256. Revision 1 keeps that value, so their stored runs,
+# agents and coordinators recognize it. Never change these.
+_FILE_HASHES = {
+    "decaying_rate": "1bb911c5d0c5c8560fdb5ed30fd9a8daa5d0d342776c743aed50be8f7e0be06b",
+    "ditto": "a3194db811d97d98cf442d034c7f99ad5a174c34b36a9776009324df84c79468",
+    "fedadagrad": "ae01e57475da58ee2479e0b529f747b790bd8af9fd0a1e5898ebcccdda60dc06",
+    "fedadam": "a15b91dd9b652c7231a557f584959c1dd2f45084a79c97157c0cb60b2a249b9b",
+    "fedavg": "ce10a7a0d06ad0365a878936d316f3086159e2d3cf27a8db58e7d11e9c0ba144",
+    "fedavgm": "07d60f6a3358936e6807f957f63eb4b27330a24db4c8198f0ae0267f9e9e8a1d",
+    "feddyn": "2050d5ea57ac579ae4918f1e1a37d2463ba992bd1e85a13f6a7079aa1b7c7f0d",
+    "fednova": "3139369f6de3a49a964a44328ddbe79f0d3059c8b1f873178e4c8c61e942c25c",
+    "fedprox": "2ae8b7bc064c53bde7b4f0319b2af9728fef1e28ac74b09291e298729394ae0c",
+    "fedrep": "50c60032c5fa63c0e69f8250eb38275ecf57472a6746a1641730f521fd1ba8a0",
+    "fedxgb": "9355d3c63c52b0ce2a12e8e30c1f7b880647be656b654c480b736745f2e8a68f",
+    "power_of_choice": "29aecc85a2b800933e302605bf98e8da138f1ac7460505b96730ca8d9e366823",
+    "scaffold": "5f34432d3ccefeb481e35db95729fe90c391b0c2d1d54df5b320573f54b7538a",
+    "server_validation": "8bca8b6127a0fb2be37aa3e163327d8a6f8ff495d13888f2968031b76ec9be9b",
+    "study.curves": "70f8847cd360feb8f8b2b3230707c20039d749e39d4d7cc7721252a92f3c42dd",
+    "study.network": "f6741d09ec5cdb6eef8f395b3ee093bcb3817fcc93f1ce8dfb8ae8ab4fd2b4a1",
+    "study.regression": "3d2614e097142ec02778f15aac8f477070ec919a109801cf7ff5b2e2ce2268ba",
+    "study.statistics": "42e4a4865a3c0405ad903c6a3fa3643dcb9a13f5a9ebc7e26bc3cef862fe54c7",
+    "study.trees": "900c47fa7ee4b5dc201ad54c29b52681d0b6ff7a9c28b29fbb12b54bcdb333c4",
+}
+
+
+def identity(name: str) -> str:
+    """The 64 hex digits that stand for an included algorithm's revision wherever a user's file has its SHA-256."""
+    if REVISIONS[name] == 1 and name in _FILE_HASHES:
+        return _FILE_HASHES[name]
+    return sha256_hex(f"murmur algorithm {name}, revision {REVISIONS[name]}".encode())
