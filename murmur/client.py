@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import secrets
@@ -10,7 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import httpx
@@ -51,7 +52,7 @@ from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.budgets import RunBudget
 from murmur.protocol.views.registry import AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Role
-from murmur.protocol.views.run_lists import MOST, PAGE, RunPage, RunQuery
+from murmur.protocol.views.run_lists import MOST, PAGE, RunPage, RunQuery, State
 
 V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0
@@ -107,18 +108,66 @@ def find_access(data: Path | None = None) -> Access:
         ) from None
 
 
+def _choose_access(where: str | Access | None, token: str | None, ca: str | Path | None) -> Access:
+    if not isinstance(where, str):
+        if token or ca:
+            raise OperatorError("token and ca need the coordinator's address: Client(url, token)")
+        return where or find_access()
+    if not where.startswith(("https://", "http://")):
+        raise OperatorError("a coordinator's address starts with https://, as in https://coordinator.example:8443")
+    token = token or environment.variable("MURMUR_TOKEN")
+    if not token:
+        raise OperatorError(
+            "an address needs a token: create one with `murmur coordinator token`, and pass it or set MURMUR_TOKEN"
+        )
+    return Access(url=where, token=token, ca=str(ca or os.environ.get("MURMUR_CA", "")))
+
+
 def _read_access(file: Path) -> Access:
     return Access(**json.loads(file.read_text()), file=file)
 
 
+class Pruned(NamedTuple):
+    """Model files that were deleted, or are due to be: their number and their size."""
+
+    versions: int
+    bytes: int
+
+
 class Client:
-    """A coordinator's HTTP API for Python. Methods raise the errors of `murmur.protocol.errors`."""
+    """A connection to a coordinator, for everything that the dashboard and the commands do.
+
+    Methods raise subclasses of `MurmurError`, such as `NotFound`, `NotAllowed` and `Unavailable`.
+
+    Example:
+        ```python
+        with Client("https://coordinator.example:8443", token) as client:
+            run = client.start_run(load_recipe(Path("recipe.toml")))
+            for event in client.watch(run):
+                print(event.kind, event.data)
+            client.pull(client.versions(run)[0].sha256, Path("model.safetensors"))
+        ```
+
+    Args:
+        url: The coordinator's address. By default `MURMUR_URL`, or else the coordinator on this machine.
+        token: An API token from `murmur coordinator token`. By default `MURMUR_TOKEN`.
+        ca: A PEM file with the certificate authority to trust. By default `MURMUR_CA`, or else the system's.
+        answer_s: The timeout for responses, in seconds. By default 60.
+        access: Address, token and CA in one object, from `find_access`. It can also be the first argument.
+    """
 
     _access = Access(url="", token="")
 
-    def __init__(self, access: Access | None = None, *, answer_s: float | None = None) -> None:
-        """access: `find_access()` by default. answer_s: timeout for responses; by default 30 s."""
-        access = access or find_access()
+    def __init__(
+        self,
+        url: str | Access | None = None,
+        token: str | None = None,
+        *,
+        ca: str | Path | None = None,
+        answer_s: float | None = None,
+        access: Access | None = None,
+    ) -> None:
+        access = _choose_access(url or access, token, ca)
         try:
             verify: Any = ssl.create_default_context(cafile=access.ca) if access.ca else True
         except OSError as error:  # an SSLError is one
@@ -135,6 +184,7 @@ class Client:
         )
 
     def close(self) -> None:
+        """Close the connections. A `with` block does this at its end."""
         self._http.close()
 
     def _sign(self, request: httpx.Request) -> None:
@@ -145,16 +195,16 @@ class Client:
             request.headers["Host"] = url.netloc.decode()
             request.extensions = {**request.extensions, "sni_hostname": url.host}
 
-    def _found_again(self) -> bool:
+    def _reload_access(self) -> bool:
         """Read address and token again, which a restart of the coordinator on this machine changes; whether it did."""
         if self._access.file is None:
             return False
         try:
-            found = _read_access(self._access.file)
+            access = _read_access(self._access.file)
         except (OSError, ValueError):  # it is being written
             return False
-        changed, self._access = found != self._access, found
-        self.url, self._http.base_url = found.url, found.local or found.url
+        changed, self._access = access != self._access, access
+        self.url, self._http.base_url = access.url, access.local or access.url
         return changed
 
     def __enter__(self) -> Client:
@@ -166,27 +216,70 @@ class Client:
     def _repr_html_(self) -> str:
         return overview(self.url, self.run_page(limit=20))
 
-    def runs(self, **query: Any) -> list[RunView]:
-        """All runs, newest first, or those that `query` finds: see `run_page`."""
-        found: list[RunView] = []
-        while True:
-            page = self.run_page(**{"limit": MOST} | query)
-            found += page.runs
-            if not page.after or "limit" in query:
-                return found
-            query["after"] = page.after
+    def runs(
+        self,
+        *,
+        search: str = "",
+        name: str = "",
+        state: State = "",
+        task: str = "",
+        dp: bool = False,
+        sort: str = "-created",
+        after: str = "",
+        before: str = "",
+        limit: int | None = None,
+    ) -> list[RunView]:
+        """List runs, newest first.
 
-    def run_page(self, **query: Any) -> RunPage:
-        """Some runs, newest first.
-
-        query: the fields of `murmur.protocol.views.run_lists.RunQuery`: search, name, state, task, sort, limit, and
-        `after` with the cursor of the page before.
+        Args:
+            search: Text in the name or the id.
+            name: The exact name.
+            state: One state, or `going` or `over` for several.
+            task: The task's name.
+            dp: Only runs with differential privacy.
+            sort: `created`, `name`, `task`, `state`, `metric.NAME` or `best.NAME`. A minus sign reverses the order.
+            after: Start after this cursor of a `RunPage`.
+            before: End before this cursor.
+            limit: The maximum number of runs, up to 500. By default, all.
         """
+        query: dict[str, Any] = dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
+        runs: list[RunView] = []
+        while True:
+            page = self.run_page(**query, after=after, limit=MOST if limit is None else limit)
+            runs += page.runs
+            if not page.after or limit is not None:
+                return runs
+            after = page.after
+
+    def run_page(
+        self,
+        *,
+        search: str = "",
+        name: str = "",
+        state: State = "",
+        task: str = "",
+        dp: bool = False,
+        sort: str = "-created",
+        after: str = "",
+        before: str = "",
+        limit: int = PAGE,
+    ) -> RunPage:
+        """Get one page of runs, with their total and the cursors of its neighbours. Arguments are as for `runs`."""
         try:
-            params = RunQuery(**query).model_dump(exclude_defaults=True) | {"limit": query.get("limit", PAGE)}
+            query = RunQuery(
+                search=search,
+                name=name,
+                state=state,
+                task=task,
+                dp=dp,
+                sort=sort,
+                after=after,
+                before=before,
+                limit=limit,
+            )
         except ValidationError as error:
             raise BadRequest(in_one_line(error.errors())) from None
-        answer = self._answer("GET", "/runs", params=params)
+        answer = self._answer("GET", "/runs", params=query.model_dump(exclude_defaults=True) | {"limit": limit})
         runs = [RunView.model_validate(row) for row in _json_of(answer)]
         cursors = {
             name: httpx.URL(answer.links[rel]["url"]).params[name]
@@ -196,10 +289,13 @@ class Client:
         return RunPage(runs=tuple(runs), total=int(answer.headers.get("x-total-count", len(runs))), **cursors)
 
     def run(self, run: str, *, rounds: int | None = None, before: int | None = None) -> Run:
-        """A run with its rounds and metrics.
+        """Get a run with its rounds and metrics.
 
-        rounds: only this many newest rounds, or the last ones before round `before`; older versions then have only an
-        outline of their metrics. Use it for frequent calls.
+        Args:
+            run: The run's id.
+            rounds: Only this many of the newest rounds; older versions then have only an outline of their metrics.
+                Use it for frequent calls.
+            before: Only rounds before this one.
         """
         params = {name: n for name, n in (("rounds", rounds), ("before", before)) if n is not None}
         return Run.model_validate(self._json("GET", f"/runs/{run}", params=params))
@@ -207,24 +303,31 @@ class Client:
     def estimate(self, recipe: Recipe, model: Path | None = None) -> RunEstimate:
         """Estimate a run without starting it: bytes per client, clients needed, epsilon.
 
-        model: safetensors file of the first model, which is uploaded. Without it, the bytes are unknown.
+        Args:
+            recipe: The run's settings.
+            model: A safetensors file of the first model, which is uploaded. Without it, the bytes are unknown.
         """
         wanted = {"recipe": recipe.model_dump(mode="json"), "model": model and send_model(self._answer, model)}
         return RunEstimate.model_validate(self._json("POST", "/runs/estimate", json=wanted))
 
     def start_run(self, recipe: Recipe, model: Path | None = None, *, code: str = "") -> str:
-        """Upload the model that the run starts from, a canonical safetensors file, and start; returns the run's id.
+        """Start a run and return its id.
 
-        Without a model, one client creates it from its installed task and the recipe's seed.
-        code: SHA-256 of the task's file that made the model, which its versions' lineage will name.
-        If the recipe doesn't set a seed, the coordinator chooses a new one for a repeated masked run.
+        Args:
+            recipe: The run's settings. If it sets no seed, a repeated masked run gets a new one.
+            model: The first model, a canonical safetensors file. Without it, one client creates the model from its
+                installed task and the recipe's seed.
+            code: The SHA-256 of the task's file that made the model, for the lineage of its versions.
         """
         return self._start(recipe, model and send_model(self._answer, model), code)
 
     def clone_run(self, run: str, **changes: Any) -> str:
-        """Start a run with the recipe and the first model of another; returns its id.
+        """Start a run with the recipe and the first model of another, and return its id.
 
-        changes: other settings; their keys have the form `train__lr`. A masked run gets a new seed if none is given.
+        Args:
+            run: The other run's id.
+            **changes: Recipe settings, with `__` for the dot: `rounds=50, train__lr=0.1`. A masked run gets a new seed
+                unless you give one.
         """
         before = self.run(run, rounds=0).run.recipe
         values = before.model_dump(mode="json", exclude={"seed"} if before.secure.on else set())
@@ -246,6 +349,7 @@ class Client:
             return self._json("POST", "/runs", json=wanted, params=params)["id"]
 
     def stop_run(self, run: str) -> RunDetail:
+        """End a run. Its versions stay."""
         return RunDetail.model_validate(self._json("POST", f"/runs/{run}/stop"))
 
     def pause_run(self, run: str) -> RunDetail:
@@ -253,15 +357,18 @@ class Client:
         return RunDetail.model_validate(self._json("POST", f"/runs/{run}/pause"))
 
     def resume_run(self, run: str) -> RunDetail:
+        """Continue a paused run."""
         return RunDetail.model_validate(self._json("POST", f"/runs/{run}/resume"))
 
-    def prune_run(self, run: str, *, every: int = 10) -> tuple[int, int]:
-        """Delete model files of a run; returns their number and bytes.
+    def prune_run(self, run: str, *, every: int = 10) -> Pruned:
+        """Delete model files of a run. The first, newest, best and aliased versions keep theirs.
 
-        The first, newest, best and aliased versions keep theirs, and every `every`th one (0: none of them).
+        Args:
+            run: The run's id.
+            every: Also keep the versions whose number is a multiple of this; 0 keeps none of them.
         """
-        found = self._json("POST", f"/runs/{run}/prune", json={"every": every})
-        return found["versions"], found["bytes"]
+        counts = self._json("POST", f"/runs/{run}/prune", json={"every": every})
+        return Pruned(counts["versions"], counts["bytes"])
 
     def delete_run(self, run: str) -> None:
         """Delete an ended run with its model files. Its privacy budget and audit log stay."""
@@ -277,14 +384,18 @@ class Client:
 
     def set_retention(
         self, model: str | None = None, *, every: int = 10, days: float = 30, dry_run: bool = False
-    ) -> tuple[int, int]:
-        """Prune versions once they are `days` old, like `prune_run`; returns number and bytes of the files now due.
+    ) -> Pruned:
+        """Set a rule that prunes old versions like `prune_run`, and return what is due now.
 
-        model: by default all that have no rule. dry_run: only count.
+        Args:
+            model: The model's name. By default, all models without their own rule.
+            every: As for `prune_run`.
+            days: The age at which a version is pruned.
+            dry_run: Only count; don't set the rule.
         """
         rule = {"model": model, "every": every, "days": days}
-        found = self._json("PUT", "/retention", json=rule, params={"dry_run": dry_run})
-        return found["versions"], found["bytes"]
+        counts = self._json("PUT", "/retention", json=rule, params={"dry_run": dry_run})
+        return Pruned(counts["versions"], counts["bytes"])
 
     def remove_retention(self, model: str | None = None) -> None:
         """Remove a model's rule, or the one for all models."""
@@ -299,6 +410,7 @@ class Client:
         return self._answer("GET", f"/runs/{run}/manifests/{round}").text
 
     def clients(self) -> list[ClientView]:
+        """List the enrolled organizations, with their state and key fingerprint."""
         return self._many(ClientView, "/clients")
 
     def invite(self, name: str) -> InvitationView:
@@ -318,10 +430,11 @@ class Client:
         return self._many(StudyView, "/studies")
 
     def study(self, name: str) -> StudyView:
+        """Get the current dictionary and the releases of a study."""
         return StudyView.model_validate(self._json("GET", f"/studies/{quote(name, safe='')}"))
 
     def publish_study(self, name: str, values: dict[str, Any]) -> StudyView:
-        """Publish a study's dictionary. values: of study.toml."""
+        """Publish a study's dictionary. `values` has the contents of `study.toml`."""
         return StudyView.model_validate(self._json("PUT", f"/studies/{quote(name, safe='')}", json=values))
 
     def release_study(self, name: str, sites: list[str]) -> StudyView:
@@ -329,6 +442,7 @@ class Client:
         return StudyView.model_validate(self._json("POST", f"/studies/{quote(name, safe='')}/releases", json=sites))
 
     def users(self) -> list[UserView]:
+        """List the accounts with their roles."""
         return self._many(UserView, "/users")
 
     def add_user(self, name: str, role: Role) -> str:
@@ -337,9 +451,11 @@ class Client:
         return f"{self.url}/login?link={made['link']}"
 
     def set_role(self, name: str, role: Role) -> None:
+        """Change a user's role: viewer, researcher or admin."""
         self._json("PUT", f"/users/{quote(name, safe='')}/role", json={"role": role})
 
     def remove_user(self, name: str) -> None:
+        """Remove an account."""
         self._answer("DELETE", f"/users/{quote(name, safe='')}")
 
     def credentials(self) -> list[CredentialView]:
@@ -347,9 +463,12 @@ class Client:
         return self._many(CredentialView, "/credentials")
 
     def make_token(self, name: str, *, role: Role = "viewer", days: float = 90) -> CredentialView:
-        """Create an API token for your own account; the result includes `token`. name: its purpose.
+        """Create an API token for your own account. Only this result contains the secret, in `token`.
 
-        It expires at the latest with the token that this client uses.
+        Args:
+            name: The token's purpose.
+            role: What the token may do.
+            days: Its lifetime. It expires at the latest with the token that this client uses.
         """
         wanted = {"name": name, "role": role, "days": days}
         return CredentialView.model_validate(self._json("POST", "/tokens", json=wanted))
@@ -359,11 +478,17 @@ class Client:
         self._answer("DELETE", f"/credentials/{credential}")
 
     def audit(self, *, by: str = "", what: str = "", limit: int = 50) -> list[AuditView]:
-        """Entries of the audit log, newest first. what: text in the action or its subject."""
+        """List entries of the audit log, newest first.
+
+        Args:
+            by: The user who acted.
+            what: Text in the action or its subject.
+            limit: The maximum number of entries.
+        """
         return self._many(AuditView, "/audit", params={"by": by, "what": what, "limit": limit})
 
     def audit_log(self) -> str:
-        """The whole audit log as JSON Lines, for `protocol.audit.verify_log`."""
+        """Get the whole audit log as JSON Lines, which `murmur audit verify-log` checks offline."""
         return self._answer("GET", "/audit/log").text
 
     def check_audit(self) -> LogReport:
@@ -375,17 +500,23 @@ class Client:
         return self._many(RunBudget, "/privacy")
 
     def approve(self, client: str) -> None:
+        """Let an enrolled client take part. Compare its key fingerprint with the organization first."""
         self._json("POST", f"/clients/{client}/approve")
 
     def revoke(self, client: str) -> None:
+        """Exclude a client permanently. To join again, it needs a new invitation and a new key."""
         self._json("POST", f"/clients/{client}/revoke")
 
     def versions(
         self, run: str | None = None, *, limit: int | None = None, n: int | None = None, sha256: str | None = None
     ) -> list[VersionView]:
-        """Versions, newest first, at most `limit`. Participants are listed only for a single run.
+        """List model versions, newest first.
 
-        n, sha256: only the version of `run` with this number, or the one whose hash starts with these digits.
+        Args:
+            run: Only versions of this run. Only then do they list their participants.
+            limit: The maximum number of versions.
+            n: Only the version of `run` with this number.
+            sha256: Only the version whose hash starts with these digits.
         """
         asked = {"run": run, "limit": limit, "n": n, "sha256": sha256}
         params = {name: value for name, value in asked.items() if value is not None}
@@ -406,13 +537,19 @@ class Client:
     def rollback(self, model: str, alias: str, *, seen: int | None = None) -> AliasView:
         """Return an alias to its previous version.
 
-        seen: `AliasView.n` of the state you looked at; raises Conflict if it has changed since.
+        Args:
+            model: The model's name.
+            alias: For example, `production`.
+            seen: `AliasView.n` of the state that you looked at.
+
+        Raises:
+            Conflict: If the alias has changed since `seen`.
         """
         wanted = {} if seen is None else {"seen": seen}
         return AliasView.model_validate(self._json("POST", f"/aliases/{model}/{alias}/rollback", json=wanted))
 
     def remove_alias(self, model: str, alias: str, *, seen: int | None = None) -> None:
-        """Remove an alias; its history stays. seen: as for `rollback`."""
+        """Remove an alias; its history stays. `seen` is as for `rollback`."""
         self._answer("DELETE", f"/aliases/{model}/{alias}", params={} if seen is None else {"seen": seen})
 
     def lineage(self, run: str, n: int) -> LineageView:
@@ -426,8 +563,6 @@ class Client:
 
     def pull(self, sha256: str, path: Path) -> None:
         """Download a version to a file and check its hash."""
-        import hashlib
-
         digest = hashlib.sha256()
         with self._http.stream("GET", f"/v1/admin/models/{sha256}") as response:
             self._check(response)
@@ -439,20 +574,27 @@ class Client:
                     raise Unavailable("the download is damaged: try again")
 
     def events(self, after: int = 0, run: str | None = None) -> list[EventView]:
+        """List the next events after the id `after`, oldest first, of one run or of all."""
         params = {"after": after} | ({"run": run} if run else {})
         return self._many(EventView, "/events", params=params)
 
     def history(self, run: str) -> Iterator[EventView]:
         """The run's events up to now, oldest first."""
         after = 0
-        while found := self.events(after, run):
-            yield from found
-            after = found[-1].id
+        while events := self.events(after, run):
+            yield from events
+            after = events[-1].id
 
     def watch(self, run: str, after: int = 0, *, timeout_s: float | None = None) -> Iterator[EventView]:
-        """Yield the run's events as they happen, until it ends. Lost connections are restored.
+        """Yield a run's events as they happen, until it ends. Reconnects, and waits while the run is paused.
 
-        Waits while the run is paused. Raises TimeoutError if it has not ended after `timeout_s` seconds.
+        Args:
+            run: The run's id.
+            after: Skip events up to this id.
+            timeout_s: The longest wait, in seconds. By default, unlimited.
+
+        Raises:
+            TimeoutError: If the run has not ended in time. The run continues.
         """
         until = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
@@ -466,9 +608,9 @@ class Client:
                     if until is not None and time.monotonic() >= until:
                         break
             except (httpx.TransportError, Unavailable):
-                self._found_again()
+                self._reload_access()
             except NotAuthenticated:
-                if not self._found_again():
+                if not self._reload_access():
                     raise
             if until is not None and time.monotonic() >= until:
                 raise TimeoutError(f"the run has not ended after {timeout_s:g} s and continues")
@@ -492,11 +634,11 @@ class Client:
     def _answer(self, method: str, path: str, **options: Any) -> httpx.Response:
         try:
             response = self._http.request(method, f"/v1/admin{path}", **options)
-            if response.status_code == 401 and self._found_again() and not hasattr(options.get("content"), "read"):
+            if response.status_code == 401 and self._reload_access() and not hasattr(options.get("content"), "read"):
                 response = self._http.request(method, f"/v1/admin{path}", **options)
         except httpx.TransportError as error:
             where = without_credentials(self.url)
-            self._found_again()  # for the next try
+            self._reload_access()  # for the next try
             raise Unavailable(f"the coordinator at {where} cannot be reached: {error}{tls_hint(error)}") from None
         self._check(response)
         return response
@@ -537,5 +679,5 @@ def _not_a_coordinators(response: httpx.Response) -> MurmurError:
             gateway=status,
         )
     kind = NotAllowed if 400 <= status < 500 else Unavailable
-    said = f"the answer {status} is not a coordinator's: check the address, and any proxy on the way"
-    return kind(said, gateway=status)
+    message = f"the answer {status} is not a coordinator's: check the address, and any proxy on the way"
+    return kind(message, gateway=status)

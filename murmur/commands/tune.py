@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,10 +14,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from murmur.options import Json, Option, parse_values
 from murmur.output import FAILED, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system import environment, toml
+from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
-    from murmur.client import Access
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
 
@@ -63,7 +61,7 @@ def tune(
 ) -> None:
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
-    from murmur.client import Client
+    from murmur.client import Client, find_access
     from murmur.commands.run.report import first_model
 
     if pruner not in (None, "median", "halving", "none"):
@@ -81,7 +79,7 @@ def tune(
     with ExitStack() as stack:
         on: dict[str, Any] = {"federation": target or None, "options": options or None}
         if federation:
-            client = stack.enter_context(Client(_access(federation)))
+            client = stack.enter_context(Client(federation if "://" in federation else find_access(Path(federation))))
             on = {"coordinator": client, "first_model": lambda r: first_model(task, options, r, init)}
         elif task or init:
             raise OperatorError("--task and --init need --federation")
@@ -114,20 +112,6 @@ def tune(
     else:
         _show(found, folder)
     raise typer.Exit(0 if found.best else FAILED)
-
-
-def _access(federation: str) -> Access:
-    """A coordinator by its data folder, or by its address with MURMUR_TOKEN (and MURMUR_CA)."""
-    from murmur.client import Access, find_access
-
-    if "://" not in federation:
-        return find_access(Path(federation))
-    token = environment.variable("MURMUR_TOKEN")
-    if not token:
-        raise OperatorError(
-            "--federation with an address needs MURMUR_TOKEN: create a token with `murmur coordinator token`"
-        )
-    return Access(url=federation, token=token, ca=os.environ.get("MURMUR_CA", ""))
 
 
 def _show(found: Search, folder: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from murmur import client as clients
 from murmur.client import Client, find_access
-from murmur.protocol.errors import NotAuthenticated, Unavailable
+from murmur.protocol.errors import NotAuthenticated, OperatorError, Unavailable
 
 EVENT = {"id": 5, "at": "2026-12-01T00:00:00Z", "run": "r", "kind": "run", "data": {"state": "finished"}}
 
@@ -83,3 +83,29 @@ def test_a_token_that_was_revoked_is_refused_at_once(client: Client, coordinator
     coordinator.starts += 1  # and the file is as it was
     with pytest.raises(NotAuthenticated, match="murmur coordinator token"):
         list(client.watch("r"))
+
+
+def test_an_address_and_a_token_override_the_variables(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("MURMUR_URL", "https://other.example")
+    monkeypatch.setenv("MURMUR_TOKEN", "from-the-variable")
+    for given, sent in (("given", "given"), (None, "from-the-variable")):
+        with Client("https://coordinator.example:8443", given) as client:
+            request = client._http.build_request("GET", "/")
+            client._sign(request)
+        assert (request.url.host, request.headers["authorization"]) == ("coordinator.example", f"Bearer {sent}")
+
+
+@pytest.mark.parametrize(
+    ("url", "token", "message"),
+    [
+        ("https://coordinator.example", None, "needs a token"),
+        ("coordinator.example:8443", "t", "starts with https://"),
+        (None, "t", "need the coordinator's address"),
+    ],
+)
+def test_incomplete_access_is_refused(
+    url: str | None, token: str | None, message: str, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.delenv("MURMUR_TOKEN", raising=False)
+    with pytest.raises(OperatorError, match=message):
+        Client(url, token)
