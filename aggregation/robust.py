@@ -39,7 +39,7 @@ def combined(updates: Iterable[Contribution], layout: Layout, strategy: Strategy
         return weighted_mean(updates, layout)
     given = sorted((u for u in updates if u.weight), key=lambda u: u.client)
     if not given:
-        raise ValueError("the weights sum to nothing: there is nothing to combine")
+        raise ValueError("the weights sum to zero: there is nothing to combine")
     if strategy.combine == "krum":
         chosen = krum(given, layout, byzantine=strategy.byzantine, selected=strategy.selected)
         return weighted_mean([replace(u, weight=1.0) for u in chosen], layout)
@@ -97,7 +97,9 @@ def krum(given: Sequence[Contribution], layout: Layout, *, byzantine: int, selec
     """
     n = len(given)
     if n < 2 * byzantine + 3:
-        raise BadUpdate(f"{n} updates are there, Krum needs {2 * byzantine + 3} where {byzantine} may be poisoned")
+        raise BadUpdate(
+            f"there are {n} updates, and Krum needs {2 * byzantine + 3} to tolerate {byzantine} poisoned ones"
+        )
     squares_KK = np.zeros((n, n))
     for _, _, rows_KP in _side_by_side(given, layout):
         if rows_KP.dtype.kind == "f":

@@ -35,7 +35,7 @@ class Contract:
     def __post_init__(self) -> None:
         for name, bounds in self.ranges.items():
             if name not in (*self.columns, "input", "target"):
-                raise OperatorError(f"the contract has a range for {name!r}, which is no column of it")
+                raise OperatorError(f"the contract has a range for {name!r}, which is not one of its columns")
             if len(bounds) != 2:
                 raise OperatorError(f"the contract's range of {name!r} is {bounds!r}: a pair (low, high) is needed")
 

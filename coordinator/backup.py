@@ -118,7 +118,9 @@ def _complete_or_deleted(folder: Path) -> Generator[Path]:
     try:
         folder.mkdir(mode=0o700, parents=True)
     except FileExistsError:
-        raise OperatorError(f"{folder} exists: it is being written, or was left by a kill. Then delete it") from None
+        raise OperatorError(
+            f"{folder} exists: a backup is running or was interrupted. If none is running, delete it"
+        ) from None
     try:
         yield folder
     except Exception as error:

@@ -151,8 +151,8 @@ def _bind(settings: Settings) -> socket.socket:
         bound.close()
         where = f"{settings.host}:{settings.port}"
         raise OperatorError(
-            f"cannot listen on {where}: {error.strerror}; choose another --port, or see "
-            f"who has it with `ss -ltnp 'sport = :{settings.port}'`"
+            f"cannot listen on {where}: {error.strerror}; choose another --port, or find the process that uses it "
+            f"with `ss -ltnp 'sport = :{settings.port}'`"
         ) from None
     return bound
 

@@ -120,7 +120,7 @@ def _table(said: Any) -> Mapping[str, Any]:
         raise OperatorError(f"[tune] has no {min(unknown)!r}; it has {', '.join(TABLE)}")
     for name, kind in (kinds | {"space": Mapping}).items():
         if name in said and (not isinstance(said[name], kind) or isinstance(said[name], bool)):
-            raise OperatorError(f"[tune] {name} = {said[name]!r} is of the wrong kind")
+            raise OperatorError(f"[tune] {name} = {said[name]!r} has the wrong type")
     if said.get("pruner", "none") not in get_args(Pruner):
         raise OperatorError(f"[tune] pruner = {said['pruner']!r}: {', '.join(get_args(Pruner))}")
     return said

@@ -51,7 +51,7 @@ def audit(
     tested with its share of 1 - confidence (the union bound), so selecting the best one is valid.
     """
     if scores_M.shape != included_M.shape or scores_M.ndim != 1 or not np.isfinite(scores_M).all():
-        raise ValueError(f"one finite score for each coin was asked for, got {scores_M.shape} and {included_M.shape}")
+        raise ValueError(f"expected one finite score per canary, got {scores_M.shape} and {included_M.shape}")
     m = len(scores_M)
     numbers = sorted({*guesses} or _eighths(m), reverse=True)
     beta = (1.0 - confidence) / len(numbers)
@@ -79,7 +79,7 @@ def lower_bound(m: int, guesses: int, correct: int, *, delta: float, beta: float
     With delta = 0 and all r guesses right it is ln(q / (1 - q)) for q = beta^(1/r).
     """
     if not (0 < beta < 1 and 0 <= delta < 1):
-        raise ValueError(f"beta = {beta}, delta = {delta}: between 0 and 1 both")
+        raise ValueError(f"beta = {beta}, delta = {delta}: both must be between 0 and 1")
     if p_value(m, guesses, correct, epsilon=0.0, delta=delta) >= beta:
         return 0.0
     low, high = 0.0, 1.0

@@ -77,7 +77,7 @@ class Block:
         if integers is None:
             integers = np.zeros(0, np.int64)
         if integers.shape != (self.integers,) or integers.dtype != np.int64:
-            raise ValueError(f"({self.integers},) int64 was asked for, got {integers.shape} {integers.dtype}")
+            raise ValueError(f"expected ({self.integers},) int64, got {integers.shape} {integers.dtype}")
         if self.integers:
             beyond = (integers > limit) | (integers < -limit)
             if beyond.any():
@@ -89,7 +89,7 @@ class Block:
     def decode(self, sum_A: Array) -> Totals:
         """The totals in an unmasked sum of blocks, (A,) uint64. The caller checks `clients`."""
         if sum_A.shape != (self.size,) or sum_A.dtype != AUX:
-            raise ValueError(f"({self.size},) uint64 was asked for, got {sum_A.shape} {sum_A.dtype}")
+            raise ValueError(f"expected ({self.size},) uint64, got {sum_A.shape} {sum_A.dtype}")
         block = sum_A.view(np.int64)
         pairs = block[_HEAD : self.size - self.integers].reshape(-1, 2) / METRIC_SCALE
         return Totals(

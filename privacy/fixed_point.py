@@ -101,7 +101,7 @@ class Quantizer:
         rounding: bytes = b"",
     ) -> None:
         if not 0 <= weight <= max_weight:
-            raise BadUpdate(f"the update weighs {weight}, from 0 to {max_weight} is allowed", weight=weight)
+            raise BadUpdate(f"the update's weight is {weight}, and must be from 0 to {max_weight}", weight=weight)
         self._factor = weight * scale(clip_value, max_weight, n, ring_bits, total_weight)
         # An update that alone exceeds the sum's bound must not wrap; the server detects it in the total weight.
         self._clip = clip_value * min(1.0, total_weight / weight) if total_weight and weight else clip_value

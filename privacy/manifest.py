@@ -110,7 +110,7 @@ def read(text: str) -> Manifest:
     try:
         found = Manifest.model_validate(value)
         if canonical_json(value).decode() != text:
-            raise BadRequest("it is not canonical JSON, which is the one spelling that its hash stands for")
+            raise BadRequest("it is not canonical JSON, which its hash requires")
     except RecursionError:
         raise BadRequest("it is nested too deep") from None
     except ValidationError as error:

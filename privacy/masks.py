@@ -65,7 +65,7 @@ class Masks:
     def apply(self, values: Array) -> None:
         """Add the masks' next `len(values)` elements to a vector in place, modulo 2^32 or 2^64."""
         if values.dtype != self._dtype or values.ndim != 1:
-            raise ValueError(f"masks of {self._dtype} were asked for {values.ndim} dimensions of {values.dtype}")
+            raise ValueError(f"masks of {self._dtype} can't be added to {values.ndim} dimensions of {values.dtype}")
         step = _PIECE_BYTES // self._dtype.itemsize
         view, mask = memoryview(self._buffer), np.frombuffer(self._buffer, self._dtype)
         for first in range(0, len(values), step):

@@ -173,7 +173,7 @@ class ServerSession:
         words = ring_dtype(self._context.ring_bits)
         for vector, size, dtype in ((ring_sum, self._context.dim, words), (aux_sum, self._context.aux, AUX)):
             if vector.shape != (size,) or vector.dtype != dtype or not vector.flags.writeable:
-                raise ValueError(f"a writeable ({size},) {dtype} was asked for, got {vector.shape} {vector.dtype}")
+                raise ValueError(f"expected a writeable ({size},) {dtype}, got {vector.shape} {vector.dtype}")
         read = self._round(adverts, shares, survivors)
         shown, faults = self._good_reveals(reveals, read)
         self._rebuilt(read.near, read.standing, shown, faulty=[fault.client for fault in faults])
@@ -320,7 +320,7 @@ class ServerSession:
         survived, dropped = read.of(client)
         if shown.secrets.keys() != survived or shown.seeds.keys() != dropped:
             raise BadRequest(
-                "reveal: a share of every survivor's secret and of every dropped client's seed is asked for"
+                "reveal: a share of every survivor's secret and of every dropped client's seed is required"
             )
         for which, place, of in (("self", 0, shown.secrets), ("mask", 1, shown.seeds)):
             for dealer, share in of.items():

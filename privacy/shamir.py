@@ -24,7 +24,7 @@ def split(secret: bytes, positions: Sequence[int], threshold: int, random: Calla
     if len(secret) != SECRET_BYTES:
         raise ValueError(f"a secret has {SECRET_BYTES} bytes, not {len(secret)}")
     if not 1 <= threshold <= len(positions):
-        raise ValueError(f"{threshold} of {len(positions)} shares cannot be asked for")
+        raise ValueError(f"{threshold} of {len(positions)} shares is not a valid threshold")
     if len(set(positions)) != len(positions) or not all(0 < x < PRIME for x in positions):
         raise ValueError("positions must differ and lie in 1 .. PRIME - 1")
     coefficients = [_uniform(random) for _ in range(threshold - 1)]
@@ -56,7 +56,7 @@ def parse_share(share: bytes) -> int:
     """A share as a number; raises ValueError when it is not 32 bytes below the prime."""
     value = int.from_bytes(share, "big")
     if len(share) != SHARE_BYTES or value >= PRIME:
-        raise ValueError("not a share: 32 bytes below 2^255 - 19 are one")
+        raise ValueError("not a share: a share is 32 bytes with a value below 2^255 - 19")
     return value
 
 

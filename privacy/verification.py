@@ -201,7 +201,7 @@ def _check_content(manifest: Manifest) -> dict[str, bytes]:
     if sorted(set(manifest.cohort)) != list(manifest.cohort) or len(set(manifest.contributors)) != len(
         manifest.contributors
     ):
-        raise _Broken("other_cohort", "a client stands there twice, or out of order")
+        raise _Broken("other_cohort", "a client occurs twice, or out of order")
     asked = {client for part in manifest.sums for client in _names(part.terms.get("cohort"))} if manifest.sums else None
     if not set(manifest.contributors) <= set(manifest.cohort) or asked not in (None, set(manifest.cohort)):
         raise _Broken("other_cohort", f"{', '.join(manifest.cohort)[:200]} were asked")
@@ -244,7 +244,7 @@ def _context(manifest: Manifest, part: MaskedSum) -> Context:
     try:
         context = Context(**part.terms)  # type: ignore[arg-type]  # what is wrong with them is found here
         if canonical_json(context.terms()) != canonical_json(part.terms):
-            raise ValueError("they are not written as terms are")
+            raise ValueError("they are not valid terms")
     except PrivacyRefusal as error:
         raise _Broken("bad_terms", f"{error.reason}: {error.detail}") from None
     except (TypeError, ValueError, OverflowError) as error:

@@ -90,8 +90,8 @@ def parse_join(text: str) -> Join:
             raise OperatorError("an invitation for plain HTTP has no ca; for TLS it starts with murmur://")
         if not is_loopback(host):
             raise OperatorError(
-                f"plain HTTP to {host} would show every request to the network: only 127.0.0.1, ::1 and localhost are "
-                "taken. Ask for a join string that begins with murmur://"
+                f"plain HTTP to {host} would show every request to the network: only 127.0.0.1, ::1 and localhost "
+                "are allowed. Ask for a join string that begins with murmur://"
             )
         return Join(token=token, host=host, port=port, ca=None)
     fingerprints = query.pop("ca", [])

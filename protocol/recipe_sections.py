@@ -170,13 +170,13 @@ class Strategy(Section):
         if self.name != "scaffold" and self.population:
             raise ValueError('population belongs to SCAFFOLD: set name = "scaffold" or population = 0')
         if not self.custom and (self.options or self.sha256):
-            raise ValueError(f"options and sha256 are for installed algorithms: {self.name} has keys of its own")
+            raise ValueError(f"options and sha256 are for installed algorithms: {self.name} has its own keys")
         if self.custom and (self.flower or self.combine != "mean"):
-            raise ValueError(f"the algorithm {self.name!r} moves the server: leave flower and combine out")
+            raise ValueError(f"the algorithm {self.name!r} has its own server step: remove flower and combine")
         if self.flower and (self.server, self.server_lr, self.server_options) != ("SGD", 1.0, {}):
-            raise ValueError("flower moves the server: leave server, server_lr and server_options out")
+            raise ValueError("a Flower strategy has its own server step: remove server, server_lr and server_options")
         if self.flower_options and not self.flower:
-            raise ValueError('flower_options are of a Flower strategy: name it, as in flower = "fedyogi"')
+            raise ValueError('flower_options need a Flower strategy: name it, as in flower = "fedyogi"')
         return self
 
     @model_serializer(mode="wrap")
@@ -360,7 +360,7 @@ class Parallel(Section):
                 'pipeline to 1, or reduce = "allreduce"'
             )
         if self.offload and self.shard == 1:
-            raise ValueError("offload moves what is sharded: set shard to 2 or more, or offload = false")
+            raise ValueError("offload needs sharding: set shard to 2 or more, or offload = false")
         if self.activation_checkpoint and self.pipeline > 1 and self.schedule == "zero-bubble":
             raise ValueError(
                 'zero-bubble does not work with activation checkpointing: set schedule = "1f1b", or '

@@ -146,4 +146,4 @@ class _Verifier(HTTPMessageVerifier):
     def validate_created_and_expires(self, sig_input: object, max_age: object = None) -> None:
         params: Mapping[str, object] = getattr(sig_input, "params", {})
         if type(params.get("created")) is not int or "expires" in params or "nonce" not in params:
-            raise InvalidSignature("created and nonce are needed, expires is not taken")
+            raise InvalidSignature("created and nonce are needed, expires is not supported")

@@ -137,7 +137,7 @@ class AlgorithmServer:
             again, _ = stepped()
             if not _same(made.model, again.model):
                 raise OperatorError(
-                    f"{self.who}.step made two different models from the same round, so no crash could be survived: "
+                    f"{self.who}.step must be deterministic, but made two different models from the same round: "
                     "draw random numbers from server.rng"
                 )
         return self._ask(round + 1, made, kept, layout, out_version, out_state)
@@ -217,7 +217,7 @@ class AlgorithmServer:
                     "show single updates: leave Ask(clients=...) out, or set secure.on = false"
                 )
             if unknown := sorted({*ask.clients} - {*server.clients}):
-                raise OperatorError(f"{self.who}.ask chose {unknown[0]!r}, which takes no part in this run")
+                raise OperatorError(f"{self.who}.ask chose {unknown[0]!r}, which is not a client of this run")
             if not ask.clients:
                 raise OperatorError(f"{self.who}.ask chose no client: return None to end the run")
         changed_train(self.recipe.train, ask.train, f"{self.who}.ask")
@@ -238,7 +238,7 @@ class AlgorithmServer:
     def _check_model(self, version: Version, like: Layout) -> None:
         """Check that the shapes are unchanged, because sites load the new model into the old one."""
         if version.sent and not works_at_sites(self.algorithm):
-            raise OperatorError(f"{self.who} fills server.sent, which only a work() of its own can use")
+            raise OperatorError(f"{self.who} fills server.sent, which only a custom work() can use")
         for t in without_extras(like).tensors:
             if t.name in version.buffers:
                 continue

@@ -97,7 +97,7 @@ def audit_run(
         )
         scores_M = plan.scores(load_file(Path(folder) / "version-0.safetensors"), history.state_dict())
     if not np.isfinite(scores_M).all():
-        raise OperatorError("the run diverged, its final model scores nothing: lower train.lr")
+        raise OperatorError("the run diverged, so its final model has no finite scores: lower train.lr")
     finding = audit(scores_M, included_M, delta=delta, confidence=confidence)
     return Audit(unit=unit, included=int(included_M.sum()), finding=finding, history=history)
 
@@ -114,7 +114,7 @@ class _Examples:
             train = _train_data(task, client)
             if len(train) <= len(mine):
                 raise OperatorError(
-                    f"{client} has {len(train)} examples, which leaves none beside {len(mine)} canaries"
+                    f"{client} has {len(train)} examples, which leaves none in addition to {len(mine)} canaries"
                 )
             order = rng.permutation(len(train)).tolist()
             taken = [train[i] for i in order[: len(mine)]]

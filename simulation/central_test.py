@@ -37,7 +37,7 @@ class CentralTest:
 
     def __post_init__(self) -> None:
         if bool(self.clients) == bool(self.task):
-            raise OperatorError("say what versions are tested on: clients that are held out, or a task, one of them")
+            raise OperatorError("a central test needs either clients or task")
         if self.clients < 0 or self.every < 1 or self.patience < 0:
             raise OperatorError("a test needs clients >= 0, every >= 1 and patience >= 0")
 
@@ -45,7 +45,7 @@ class CentralTest:
 def hold_out(federation: Federation, count: int, seed: int) -> tuple[Federation, Federation]:
     """The federation without `count` of its clients, and a federation of these; reproducible from the seed."""
     if count >= len(federation):
-        raise OperatorError(f"{count} clients are to be held out, and the federation has {len(federation)}")
+        raise OperatorError(f"{count} clients should be held out, but the federation has {len(federation)}")
     held = set(random.Random(f"{seed}/held-out").sample(federation.ids, count))
     return federation.of(c for c in federation.ids if c not in held), federation.of(held)
 

@@ -139,7 +139,7 @@ def quantity(examples: int, clients: int, sigma: float = 1.0, *, seed: int = 0, 
     sizes are lognormal.
     """
     if not 0 <= sigma <= 10:
-        raise OperatorError(f"sigma = {sigma:g}: of the logarithm of a size, between 0 and 10")
+        raise OperatorError(f"sigma = {sigma:g}: the standard deviation of log sizes must be between 0 and 10")
     _check(examples, clients, smallest)
     rng = np.random.default_rng(seed)
     share_K = np.exp(sigma * rng.standard_normal(clients))
@@ -159,7 +159,7 @@ def by_feature(features: Any, clients: int, mix: float = 0.0, *, seed: int = 0) 
         raise OperatorError(f"mix = {mix:g}: a part of the examples, between 0 and 1")
     _check(len(values), clients, 1)
     if not np.isfinite(values).all():
-        raise OperatorError("the features hold NaN or infinity: examples cannot be put into an order by them")
+        raise OperatorError("the features hold NaN or infinity: examples can't be sorted by them")
     if values.ndim > 1:
         values = _score(values.reshape(len(values), -1))
     rng = np.random.default_rng(seed)
@@ -222,7 +222,7 @@ def _made(parts: Sequence[Array], described: str) -> Partition:
 
 def _check(examples: int, clients: int, smallest: int) -> None:
     if clients < 1:
-        raise OperatorError(f"clients = {clients}: there must be one at least")
+        raise OperatorError(f"clients = {clients}: at least one is needed")
     if clients * smallest > examples:
         raise OperatorError(f"{examples} examples cannot give {clients} clients {smallest} each")
 

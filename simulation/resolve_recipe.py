@@ -68,9 +68,9 @@ def settle(
         )
     fewest = SMALLEST_SUM * max(1, groups) if masked else 1
     if size > len(federation):
-        raise OperatorError(f"{size} clients are to be asked in a round, the federation has {len(federation)}")
+        raise OperatorError(f"{size} clients per round, but the federation has only {len(federation)}")
     if size < fewest:
-        why = f"3 in each of {groups} groups" if groups else "for of two each reads the other's"
+        why = f"3 in each of {groups} groups" if groups else "because with two, each could derive the other's update"
         raise OperatorError(f"{size} clients in a round: secure aggregation needs {fewest}, {why}")
     if values.get("strategy", {}).get("name") == "scaffold":
         values["strategy"] |= {"population": len(federation)}

@@ -98,7 +98,7 @@ def check_form(headers: Headers) -> None:
         raise NotAllowed("This form was not sent from one of Murmur's own pages. Open the page again and repeat it.")
     length = headers.get("content-length", "")
     if not length.isdecimal() or int(length) > MAX_FORM_BYTES:
-        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {MAX_FORM_BYTES} are taken.")
+        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {MAX_FORM_BYTES} are allowed.")
 
 
 class SessionCookie:

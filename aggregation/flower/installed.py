@@ -63,11 +63,12 @@ def build(strategy: Strategy) -> FlowerStrategy:
             made = _made(known[name]() if given is None else given, strategy.flower_options)
     except Exception as error:
         said = f"{type(error).__name__}: {error}"
-        raise OperatorError(f"the Flower strategy {name!r} cannot be made with these options: {said}") from error
+        raise OperatorError(f"the Flower strategy {name!r} cannot be created with these options: {said}") from error
     if not isinstance(made, FlowerStrategy):
         raise OperatorError(
-            f"{name!r} gives a {type(made).__module__}.{type(made).__name__}, and not a flwr.serverapp.strategy."
-            "Strategy, which has aggregate_train; Flower's old kind (aggregate_fit) cannot be taken"
+            f"{name!r} gives a {type(made).__module__}.{type(made).__name__}, and not a "
+            "flwr.serverapp.strategy.Strategy, which has aggregate_train; legacy strategies (aggregate_fit) are "
+            "not supported"
         )
     return made
 

@@ -68,7 +68,7 @@ def combine(strategy: Strategy, round: int, old: Mapping[str, Values], replies: 
     with quiet():
         arrays, _ = strategy.aggregate_train(round, [_message(round, old, reply, told) for reply in replies])
     if arrays is None:
-        raise BadUpdate("the Flower strategy made no model of the round")
+        raise BadUpdate("the Flower strategy returned no model for the round")
     return {name: array.numpy() for name, array in arrays.items()}
 
 

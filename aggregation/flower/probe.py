@@ -80,14 +80,14 @@ def check_flower(recipe: Recipe, layout: Layout, *, refresh: bool = False) -> No
     said = f'strategy.flower = "{strategy.flower}" looks at single updates ({found.why})'
     if recipe.secure.on:
         raise OperatorError(
-            f"{said}, which secure aggregation hides: set secure.on = false; or leave flower out and set "
+            f"{said}, which secure aggregation hides: set secure.on = false; or remove flower and set "
             'strategy.combine = "median" with secure.groups = 5 or so, which sums inside groups and combines their '
             "means"
         )
     if recipe.dp.of_clients:
-        raise OperatorError(f'{said}, and dp.mode = "{recipe.dp.mode}" reckons its noise for their sum: use "local"')
+        raise OperatorError(f'{said}, and dp.mode = "{recipe.dp.mode}" calibrates its noise for their sum: use "local"')
     if strategy.combine != "mean":
-        raise OperatorError(f'{said}, and so does strategy.combine = "{strategy.combine}": leave one of them out')
+        raise OperatorError(f'{said}, and so does strategy.combine = "{strategy.combine}": remove one of them')
     if strategy.algorithm != "plain":
         raise OperatorError(f'{said}, and strategy.name = "{strategy.name}" needs their mean: set name = "fedavg"')
 
@@ -102,8 +102,8 @@ def _find(settings: str, given: _Identity, clients: int, layout: Layout) -> Prob
         if not _agree(whole, kept):
             if _agree(whole, trial.play(keep=False)):
                 raise OperatorError(
-                    f"the Flower strategy {strategy.flower!r} keeps something from round to round that is none of its "
-                    "attributes: a coordinator that starts again would go on without it"
+                    f"the Flower strategy {strategy.flower!r} keeps state outside its attributes, which a restart "
+                    "of the coordinator would lose"
                 )
             return ProbeResult(False, "it draws at random")
     except BadUpdate as error:
@@ -111,7 +111,7 @@ def _find(settings: str, given: _Identity, clients: int, layout: Layout) -> Prob
     try:
         alone = trial.play(keep=True, mean=True)
     except BadUpdate:
-        return ProbeResult(False, "it fails where it is given their mean")
+        return ProbeResult(False, "it fails on their mean")
     return ProbeResult(True) if _agree(whole, alone) else ProbeResult(False, "their mean gives another model")
 
 
@@ -129,8 +129,9 @@ def _check_told(strategy: Strategy, weights: Mapping[str, Array]) -> None:
         told.pop("proximal-mu")
     if told:
         raise OperatorError(
-            f"the Flower strategy {strategy.flower!r} tells its clients {', '.join(sorted(told))}, and only the recipe "
-            'tells clients something here: FedProx is strategy.name = "fedprox" with strategy.mu, clipping is dp'
+            f"the Flower strategy {strategy.flower!r} tells its clients {', '.join(sorted(told))}, but in Murmur "
+            'only the recipe configures clients: FedProx is strategy.name = "fedprox" with strategy.mu, clipping '
+            "is dp"
         )
 
 

@@ -63,7 +63,7 @@ def _identity(strategy: Strategy) -> list[Any]:
 def _changes(fresh: object, used: object, arrays: dict[str, Array], at: str) -> dict[str, Any]:
     """The attributes of an object that differ from those of a new one, as JSON and `arrays`."""
     if at.count("/") > DEEPEST:
-        raise OperatorError(f"the Flower strategy cannot be kept from round to round: {at} holds itself")
+        raise OperatorError(f"the Flower strategy cannot be kept from round to round: {at} contains itself")
     found: dict[str, Any] = {}
     for name, value in vars(used).items():
         first, path = vars(fresh).get(name), f"{at}{name}"

@@ -309,7 +309,7 @@ def parse_answer(response: httpx.Response, kind: type[M]) -> M:
     try:
         return kind.model_validate(parse_json(_read(response), limit_bytes=ANSWER_BYTES))
     except (BadRequest, ValidationError) as error:
-        raise PeerError(f"the coordinator's answer is not the {kind.__name__} it should be: {error}") from None
+        raise PeerError(f"the coordinator's answer is not a valid {kind.__name__}: {error}") from None
 
 
 def _problem(response: httpx.Response) -> MurmurError:

@@ -53,7 +53,7 @@ class Transfers(Channel):
                 file.truncate(0)
                 if not resumed:
                     part.unlink()
-                    raise PeerError(f"a blob came with the SHA-256 {found}, {sha256} was asked for")
+                    raise PeerError(f"a download has the SHA-256 {found}, expected {sha256}")
                 resumed = False  # the existing part may have been wrong, so start over once
         part.replace(path)
 
@@ -68,12 +68,12 @@ class Transfers(Channel):
             if response.status_code != 206:
                 have = file.truncate(0)
             elif not (said := response.headers.get("Content-Range", "")).startswith(f"bytes {have}-"):
-                raise PeerError(f"asked for a blob from byte {have} on, got {said!r}")
+                raise PeerError(f"requested a download from byte {have}, got {said!r}")
             # if httpx buffered to a given size, it would lose data when the connection breaks
             for chunk in response.iter_raw():
                 have += len(chunk)
                 if have > size:
-                    raise PeerError(f"a blob goes on after the {size} bytes that it was said to have")
+                    raise PeerError(f"a download exceeds its announced size of {size} bytes")
                 file.write(chunk)
                 if on_bytes is not None:
                     on_bytes(have)

@@ -78,7 +78,7 @@ class ResumableWork:
             noted = json.loads(self._result.read_text())
             found = Result.from_json({**noted["result"], "update": noted["sha256"] and str(self.update)})
             if noted["digest"] != self.digest:
-                raise ValueError("it is of other settings or of another task")
+                raise ValueError("it belongs to other settings or another task")
             if found.update is not None and _sha256(found.update) != noted["sha256"]:
                 raise ValueError("the update was damaged on disk")
         except FileNotFoundError:

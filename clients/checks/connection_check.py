@@ -106,7 +106,7 @@ def _download(link: Link, size: int, report: Report) -> float:
         report.facts["date"] = response.headers.get("Date", "")
         got = sum(len(chunk) for chunk in response.iter_raw())
     if got != size:
-        raise Unavailable(f"{got} of {size} bytes came")
+        raise Unavailable(f"{got} of {size} bytes arrived")
     return time.monotonic() - began
 
 

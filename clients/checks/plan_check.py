@@ -26,8 +26,8 @@ def check_plan(job: Job, gpus: int) -> None:
         return
     if job.dp.mode == "local" and (plan.model > 1 or plan.activation_checkpoint):
         raise OperatorError(
-            "local differential privacy needs the gradients of single examples, on a process that has the whole model: "
-            "spread the data only (parallel.data), without activation_checkpoint"
+            "local differential privacy needs the gradients of single examples, on a process that has the whole "
+            "model: use only parallel.data, without activation_checkpoint"
         )
     train = job.train
     alone = {
@@ -40,8 +40,7 @@ def check_plan(job: Job, gpus: int) -> None:
     for setting, asked in alone.items():
         if plan.model > 1 and asked:
             raise OperatorError(
-                f"{setting} needs the whole model on each process: spread the data only (parallel.data), or leave it "
-                "out"
+                f"{setting} needs the whole model on each process: use only parallel.data, or leave it out"
             )
     if plan.shard * plan.tensor > 1 and job.train.optimizer not in ELEMENTWISE:
         raise OperatorError(

@@ -79,12 +79,14 @@ def arrays_of(reply: Message, layout: Layout) -> dict[str, Array]:
         found = {name.removeprefix("module."): array for name, array in found.items()}
     if differing := sorted(found.keys() ^ wanted):
         raise OperatorError(
-            f"the app's arrays are not the model's: {differing[0]!r} is in one of them only. Arrays keep the names "
-            "under which they came"
+            f"the app's arrays are not the model's: {differing[0]!r} is in one of them only. Return arrays under "
+            "the names that they arrived with"
         )
     for t in layout.tensors:
         if tuple(found[t.name].shape) != t.shape:
-            raise OperatorError(f"the app gave {t.name!r} as {[*found[t.name].shape]}, it came as {[*t.shape]}")
+            raise OperatorError(
+                f"the app returned {t.name!r} as {[*found[t.name].shape]}, but received it as {[*t.shape]}"
+            )
     return found
 
 

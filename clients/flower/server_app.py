@@ -89,8 +89,8 @@ def first_message(server: ServerApp, run_config: Mapping[str, Any]) -> FirstMess
         return replace(_read(sent.messages[0], context), alone=len(sent.messages) == 1)
     except Exception as error:
         raise OperatorError(
-            f"the ServerApp failed before it sent a model: {type(error).__name__}: {error}. What its run_config lacks "
-            "is given with --option run_config={...}"
+            f"the ServerApp failed before it sent a model: {type(error).__name__}: {error}. Add missing keys of its "
+            "run_config with --option run_config={...}"
         ) from error
     raise OperatorError("the ServerApp ended without sending a model")
 

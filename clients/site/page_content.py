@@ -291,4 +291,4 @@ def at(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text)
     except ValueError:
-        raise OperatorError(f"{text!r} in the record is no time") from None
+        raise OperatorError(f"{text!r} in the record is not a time") from None

@@ -45,8 +45,8 @@ class SitePage:
         except OSError as error:
             self._socket.close()
             raise OperatorError(
-                f"this site's page cannot have port {port}: {error.strerror}. Give [site] port another one, 0 for any, "
-                f"or \"off\", or see who has it with `ss -ltnp 'sport = :{port}'`"
+                f"this site's page cannot listen on port {port}: {error.strerror}. Set [site] port to another one, "
+                f"to 0 for any, or to \"off\". Find the process that uses it with `ss -ltnp 'sport = :{port}'`"
             ) from None
         self._socket.listen(64)
         self.port: int = self._socket.getsockname()[1]
@@ -102,8 +102,8 @@ def new_link(directory: Path) -> str:
     except FileNotFoundError:
         start = shlex.join(("murmur", "client", "join", "--dir", str(directory)))
         raise OperatorError(
-            f"no page is served from {directory}: start the agent ({start}), and see that "
-            '[site] port in its client.toml is not "off"'
+            f"no page is served from {directory}: start the agent ({start}), and check that [site] port in its "
+            'client.toml is not "off"'
         ) from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise OperatorError(f"cannot read {directory / FILE}: {error}; restart the agent") from None

@@ -147,7 +147,7 @@ class SiteLedger:
                 for d, a, r, e, s, at in rows
             ]
         except (ValueError, TypeError) as error:
-            raise OperatorError(f"{self._path} is of a newer release, or damaged: {error}") from None
+            raise OperatorError(f"{self._path} is from a newer release, or damaged: {error}") from None
         return [c for c in found if dataset in {None, c.dataset}]
 
     @contextmanager
@@ -162,8 +162,8 @@ class SiteLedger:
                     yield sql
         except sqlite3.Error as error:
             raise OperatorError(
-                f"{self._path}, this site's ledger of differential privacy, cannot be used: {error}. Restore it: "
-                "nothing else knows what was spent"
+                f"{self._path}, this site's ledger of differential privacy, cannot be used: {error}. Restore it: it "
+                "is the only record of the privacy spent"
             ) from None
 
 

@@ -67,9 +67,11 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
         public_key, signature = unb64(found["public_key"]), unb64(found["signature"])
         known = found["format"] == FORMAT
     except (BadRequest, KeyError, TypeError, AttributeError):
-        raise OperatorError("this is no receipt of a Murmur client") from None
+        raise OperatorError("this is not a receipt of a Murmur client") from None
     if not known:
-        raise OperatorError(f"this receipt has the format {str(found['format'])[:40]!r}, and {FORMAT} is known here")
+        raise OperatorError(
+            f"this receipt has the format {str(found['format'])[:40]!r}, but this release reads {FORMAT}"
+        )
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, _signed(body))
     except (InvalidSignature, ValueError):

@@ -257,7 +257,7 @@ class Record:
             ).rowcount
         if not added:
             raise OperatorError(
-                f"a piece of an update leaves for {out.assignment}, and {self._path} knows of no update"
+                f"a piece of an update for {out.assignment} is about to be sent, but {self._path} has no entry for it"
             )
 
     def _count(self, out: Outgoing) -> None:
@@ -360,7 +360,7 @@ class Record:
         try:
             return Assignment.model_validate_json(text)
         except ValidationError as error:
-            raise OperatorError(f"{self._path} is of a newer release, or damaged: {error}") from None
+            raise OperatorError(f"{self._path} is from a newer release, or damaged: {error}") from None
 
     def _read(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         if not self._path.exists():
@@ -390,10 +390,12 @@ class Record:
                 yield self._sql
             except sqlite3.Error as error:
                 if error.sqlite_errorcode in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE):
-                    raise StorageFull(f"no room to note in {self._path} what leaves, so nothing does") from None
+                    raise StorageFull(
+                        f"the disk is full: nothing is sent until it can be recorded in {self._path}"
+                    ) from None
                 raise OperatorError(
-                    f"{self._path}, this site's record of what leaves it, cannot be used: {error}. Restore it, or move "
-                    "it away to begin another one"
+                    f"{self._path}, this site's record of what leaves it, cannot be used: {error}. Restore it, or "
+                    "move it away to start a new one"
                 ) from None
 
 

@@ -43,16 +43,19 @@ def place(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
         found = _of_slurm(environment)
     else:
         raise OperatorError(
-            "no launcher has said which rank this is: start it on every node with torchrun (--no-python murmur client "
-            "ranks) or with srun"
+            "no launcher has set this process's rank: start it on every node with torchrun (--no-python murmur "
+            "client ranks) or with srun"
         )
     if not 0 <= found.rank < found.world or not 0 <= found.node < found.nodes:
-        raise OperatorError(f"rank {found.rank} of {found.world} on node {found.node} of {found.nodes}: that cannot be")
+        raise OperatorError(
+            f"rank {found.rank} of {found.world} on node {found.node} of {found.nodes} is impossible: check the "
+            "launcher's variables"
+        )
     host, port, served = found.host, found.port, found.served
     if rendezvous:
         host, colon, number = rendezvous.rpartition(":")
         if not colon or not host or not number.isdecimal():
-            raise OperatorError(f"--rendezvous {rendezvous} is no host:port of rank 0's machine")
+            raise OperatorError(f"--rendezvous {rendezvous} is not the host:port of rank 0's machine")
         port, served = int(number), False
     return LaunchedRank(
         rank=found.rank, world=found.world, local=found.local, here=found.here, node=found.node, nodes=found.nodes,
@@ -81,7 +84,7 @@ def _of_slurm(environment: Mapping[str, str]) -> LaunchedRank:
     names = environment.get("SLURM_STEP_NODELIST") or _text(environment, "SLURM_NODELIST", "SLURM_JOB_NODELIST")
     tasks = tasks_per_node(_text(environment, "SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE"))
     if node >= len(tasks):
-        raise OperatorError(f"SLURM_NODEID is {node}, and SLURM_TASKS_PER_NODE tells of {len(tasks)} nodes")
+        raise OperatorError(f"SLURM_NODEID is {node}, and SLURM_TASKS_PER_NODE lists {len(tasks)} nodes")
     return LaunchedRank(
         rank=_number(environment, "SLURM_PROCID"),
         world=_number(environment, "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"),
@@ -124,5 +127,5 @@ def _text(environment: Mapping[str, str], *names: str) -> str:
 def _number(environment: Mapping[str, str], *names: str) -> int:
     text = _text(environment, *names)
     if not text.isdecimal():
-        raise OperatorError(f"{names[-1]} is {text!r}, and not a number")
+        raise OperatorError(f"{names[-1]} is {text!r}, not a number")
     return int(text)

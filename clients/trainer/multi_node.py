@@ -60,7 +60,7 @@ class Nodes:
         self._listening.settimeout(ASK_S)
         while time.monotonic() < until:
             if given_up():
-                raise Cancelled("the job was called off before its ranks were there")
+                raise Cancelled("the job was cancelled before its ranks connected")
             try:
                 link, _ = self._listening.accept()
             except TimeoutError:
@@ -72,12 +72,14 @@ class Nodes:
             elif group.nodes != self._nodes:
                 group.end()
                 raise OperatorError(
-                    f"client.toml says nodes = {self._nodes}, and ranks of {group.nodes} have come: start them with "
+                    f"client.toml says nodes = {self._nodes}, but ranks of {group.nodes} connected: start them with "
                     f"{self._how} on {self._nodes}, or change nodes"
                 )
             else:
                 return group
-        raise OperatorError(f"no ranks have come from this client's {self._nodes} nodes: start them with {self._how}")
+        raise OperatorError(
+            f"no ranks have connected from this client's {self._nodes} nodes: start them with {self._how}"
+        )
 
     def close(self) -> None:
         self._listening.close()
@@ -159,6 +161,6 @@ def socket_path(folder: Path) -> Path:
     path = folder / SOCKET
     if len(os.fsencode(path)) > LONGEST_PATH:
         raise OperatorError(
-            f"{path} is longer than the {LONGEST_PATH} bytes of a socket's path: set workdir to another"
+            f"{path} is longer than the {LONGEST_PATH} bytes of a socket's path: choose a shorter workdir"
         )
     return path

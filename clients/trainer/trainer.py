@@ -97,7 +97,7 @@ class Trainer:
         self.reference, self.options = reference, dict(options)
         self.processes = (gpu_count() or 1) if processes == "auto" else processes
         if self.processes < 1:
-            raise OperatorError(f"processes = {processes}: a trainer needs one at least")
+            raise OperatorError(f"processes = {processes}: a trainer needs at least one")
         self._workdir = workdir.resolve()
         self._log_file = log_file.resolve() if log_file else None
         self._nodes = nodes
@@ -241,7 +241,7 @@ class Trainer:
         came = self._nodes.meet(self.reference, self.options, lambda: self._closed or self._cancelled_at is not None)
         if world not in (0, came.world):
             came.end()
-            raise OperatorError(f"the ranks on this client's nodes were {world}, and {came.world} have come again")
+            raise OperatorError(f"this client's nodes had {world} ranks, but {came.world} reconnected")
         return came
 
     def _end(self) -> None:

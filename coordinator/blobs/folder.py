@@ -83,7 +83,7 @@ class FolderBlobs:
             if file is None or offset != size:
                 raise WrongOffset(f"the upload continues at byte {size}, not {offset}", offset=size)
             if size + len(data) > limit_bytes:
-                raise TooLarge(f"the upload is said to have {limit_bytes} bytes, more were sent")
+                raise TooLarge(f"the upload exceeds its announced size of {limit_bytes} bytes")
             self.require(len(data))
             self.failpoint("before append")
             self._write(part, file, size, data)

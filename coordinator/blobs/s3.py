@@ -67,7 +67,7 @@ class S3Blobs:
             self._store = S3Store.from_url(url, config=keys, retry_config=RETRIES, client_options=options)
         except (BaseError, ValueError) as error:
             raise OperatorError(
-                f"{without_credentials(url)} with the AWS_… environment variables as they are: {_first_line(error)}"
+                f"{without_credentials(url)} with the current AWS_… environment variables: {_first_line(error)}"
             ) from None
 
     @property
@@ -103,7 +103,7 @@ class S3Blobs:
         if offset != size:
             raise WrongOffset(f"the upload continues at byte {size}, not {offset}", offset=size)
         if size + len(data) > limit_bytes:
-            raise TooLarge(f"the upload is said to have {limit_bytes} bytes, more were sent")
+            raise TooLarge(f"the upload exceeds its announced size of {limit_bytes} bytes")
         self.failpoint("before append")
         if data:
             try:
@@ -317,7 +317,7 @@ def _asking() -> Generator[None]:
             f"the object store denies access: check the AWS_… environment variables: {_first_line(error)}"
         ) from None
     except BaseError as error:
-        raise Unavailable(f"the object store does not answer as it should: {_first_line(error)}") from None
+        raise Unavailable(f"unexpected response from the object store: {_first_line(error)}") from None
 
 
 def _first_line(error: Exception) -> str:

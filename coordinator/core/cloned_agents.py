@@ -46,7 +46,7 @@ class ClonedAgents:
         if not accepted:
             raise Conflict(
                 f"another agent with the identity of {client} is running: if this machine is a copy, stop its agent "
-                "and enroll it under a name of its own"
+                "and enroll it under another name"
             )
         return self._clock() - self._clients[client].refused_at <= ALIVE_S
 

@@ -28,7 +28,7 @@ def check(response: httpx.Response, who: str) -> None:
     if response.status_code in NEVER:
         raise BadRequest(said)
     if response.status_code == 410:
-        raise Unavailable(f"{said}. It is tried again when the coordinator starts", retry_after_s=math.inf)
+        raise Unavailable(f"{said}. The coordinator retries at its next start", retry_after_s=math.inf)
     raise Unavailable(said, retry_after_s=_wait_s(response.headers.get("retry-after", "")))
 
 

@@ -202,7 +202,7 @@ def _check(t: Transaction, run_id: str, fence: int) -> Recipe:
         return Recipe.model_validate(t.scalar(select(run.c.recipe).where(run.c.id == run_id)))
     row = t.execute(select(run.c.state, run.c.reason).where(run.c.id == run_id)).one()
     if row.state != "running":
-        raise Conflict(f"{run_id} was ended meanwhile: {row.reason or row.state}")
+        raise Conflict(f"{run_id} has ended in the meantime: {row.reason or row.state}")
     raise Conflict(f"another process has continued {run_id}")
 
 

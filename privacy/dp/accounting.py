@@ -51,10 +51,11 @@ class PrivacyEvent:
         if not (math.isfinite(self.noise_multiplier) and self.noise_multiplier >= 0):
             raise ValueError(f"noise_multiplier = {self.noise_multiplier}: a finite number of 0 or more is needed")
         if self.count < 1:
-            raise ValueError(f"count = {self.count}: an event happened at least once")
+            raise ValueError(f"count = {self.count}: it must be at least 1")
         if not 0 < self.rate <= 1 or (self.sampling != "poisson" and self.rate != 1):
             raise ValueError(
-                f"rate = {self.rate} with sampling {self.sampling!r}: it is Poisson's, above 0 and up to 1"
+                f"rate = {self.rate} with sampling {self.sampling!r}: a rate needs Poisson sampling, and must be "
+                "above 0 and at most 1"
             )
         if self.sampling == "without_replacement":
             if not 1 <= self.taken <= self.of:

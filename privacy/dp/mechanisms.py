@@ -35,8 +35,8 @@ def check_model(layout: Layout) -> None:
     for t in layout.tensors:
         if t.dtype != "BOOL" and (t.dtype not in FLOATS or t.name in layout.buffers):
             raise OperatorError(
-                f"differential privacy covers trained parameters, and {t.name!r} is none: use GroupNorm or LayerNorm "
-                "in place of BatchNorm, and register what never changes as a buffer with persistent=False"
+                f"differential privacy covers trained parameters, and {t.name!r} is not one: use GroupNorm or "
+                "LayerNorm instead of BatchNorm, and register constant buffers with persistent=False"
             )
 
 

@@ -81,8 +81,8 @@ def _clients(source: Any, by: str | Partition | None, split: str) -> Iterator[tu
     if not hasattr(source, "load_partition"):
         if not (hasattr(source, "__len__") and hasattr(source, "__getitem__")):
             raise OperatorError(
-                f"a {type(source).__name__} is no data set, partitioner, mapping or sequence of data sets; "
-                "a streamed one has to be read first"
+                f"a {type(source).__name__} is not a data set, a partitioner, or a mapping or sequence of data "
+                "sets; load a streamed data set first"
             )
         yield from zip(numbered(len(source)), (partial(source.__getitem__, n) for n in range(len(source))), strict=True)
         return
@@ -133,7 +133,7 @@ class _Columns:
             if isinstance(given, Mapping):
                 return self._ready(cast(Mapping[str, Any], given))
             if not _is_dataset(given):
-                raise OperatorError(f"a {type(given).__name__} is no data set")
+                raise OperatorError(f"a {type(given).__name__} is not a data set")
             whole = self._tensors(given)
         except OperatorError as error:
             raise OperatorError(f"{self.name}: {error}") from None

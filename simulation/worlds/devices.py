@@ -145,12 +145,12 @@ def _check_row(row: Mapping[str, str], seen: set[str], period_h: float) -> None:
     for name, text in row.items():
         if name == "client":
             if not text or text in seen:
-                raise ValueError(f"client {text!r} stands there twice" if text else "the client has no name")
+                raise ValueError(f"client {text!r} occurs twice" if text else "the client has no name")
             seen.add(text)
         elif name == "online":
             parse_windows(text, period_h)
         elif not 0 < _number(name, text) < math.inf:
-            raise ValueError(f"{name} = {text}: a finite number above 0 belongs there")
+            raise ValueError(f"{name} = {text}: it must be a finite number above 0")
 
 
 def _number(name: str, text: str) -> float:
@@ -173,7 +173,7 @@ def parse_windows(text: str, period_h: float) -> Windows:
         h0, m0, h1, m1 = map(int, matched.groups())
         begin, end = (h0 + m0 / 60) * HOUR_S, (h1 + m1 / 60) * HOUR_S
         if max(begin, end) > period_h * HOUR_S:
-            raise ValueError(f"{part} leaves the {period_h:g} hours after which windows come again (period_h)")
+            raise ValueError(f"{part} exceeds the period of {period_h:g} hours (period_h)")
         found.append((begin, (end - begin) % (period_h * HOUR_S) or period_h * HOUR_S))
     return _joined(found, period_h * HOUR_S)
 

@@ -180,8 +180,8 @@ class _Asynchronous:
         self._begun = 0
         if buffered.size > len(devices):
             raise OperatorError(
-                f"world.buffered.size = {buffered.size} updates make a version, and nobody gives two from one: the "
-                f"federation has {len(devices)} clients"
+                f"world.buffered.size = {buffered.size} exceeds the number of clients: the federation has "
+                f"{len(devices)} clients"
             )
 
     @property

@@ -139,7 +139,7 @@ def test_of_updates_that_lie_as_close_krum_takes_the_first_by_id(tmp_path: Path)
 
 def test_krum_needs_three_more_than_twice_the_poisoned(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [1.0, 1.0], "steps": 0}] * 6)
-    with pytest.raises(BadUpdate, match="6 updates are there, Krum needs 7"):
+    with pytest.raises(BadUpdate, match="there are 6 updates, and Krum needs 7"):
         combined(given, UPDATE, Strategy(combine="krum", byzantine=2))
 
 

@@ -258,7 +258,7 @@ def test_manifests_are_fetched_by_those_who_may_read_them(data: Path, run: str, 
     murmur("client", "enroll", join, "--name", "outsider", "--dir", tmp_path / "outsider")
     murmur("coordinator", "approve", "outsider", "--data", data)
     refused = murmur("audit", "fetch", run, "--client", tmp_path / "outsider", *out)
-    assert refused.code == 4 and "no run that you were asked to take part in" in refused.err
+    assert refused.code == 4 and "not selected for this run" in refused.err
 
 
 @pytest.mark.slow

@@ -175,5 +175,5 @@ def test_sums_of_another_shape_are_errors(fleet):
     fixed.setflags(write=False)
     messages = {"adverts": round_.adverts, "shares": round_.shares, "survivors": round_.told, "reveals": round_.reveals}
     for wrong in ({"ring_sum": ring[:3]}, {"ring_sum": fixed}, {"ring_sum": ring.view(np.int32)}, {"aux_sum": aux[:2]}):
-        with pytest.raises(ValueError, match="was asked for"):
+        with pytest.raises(ValueError, match="expected"):
             round_.server.unmask(**messages | {"ring_sum": ring, "aux_sum": aux} | wrong)

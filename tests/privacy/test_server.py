@@ -238,7 +238,7 @@ def test_a_reveal_must_hold_exactly_what_is_asked_for(fleet, forge):
     args = (round_.adverts, round_.shares, round_.told)
     more = {"self": {u: shown[u] for u in list(shown)[1:]}}, {"mask": {"c00": shown["c00"]}}
     for change in more:
-        with pytest.raises(BadRequest, match="is asked for"):
+        with pytest.raises(BadRequest, match="is required"):
             round_.server.check_reveal("c01", forge(round_.reveals["c01"], change, by="c01"), *args)
 
 

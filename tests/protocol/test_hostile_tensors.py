@@ -152,7 +152,7 @@ def test_an_upload_with_many_small_tensors_is_refused_before_it_is_read(tmp_path
     header = "{" + ",".join(f'"{i:06}":{{"dtype":"F32","shape":[0],"data_offsets":[0,0]}}' for i in range(count)) + "}"
     path = file_of(tmp_path, header.encode())
     began = time.process_time()
-    with pytest.raises(BadUpdate, match=r"a header of \d+ bytes, 112 were asked for"):
+    with pytest.raises(BadUpdate, match=r"a header of \d+ bytes, expected 112"):
         check_file(path, SMALL)
     assert time.process_time() - began < 0.5
 

@@ -153,7 +153,7 @@ def test_whatever_differs_is_in_the_digest(other):
 
 
 def test_a_layout_that_no_file_can_have_is_refused():
-    with pytest.raises(ValueError, match="stands twice"):
+    with pytest.raises(ValueError, match="occurs twice"):
         Layout((TensorSpec("w", "F32", (1,)), TensorSpec("w", "F16", (1,))))
     with pytest.raises(ValueError, match="comma"):
         Layout((TensorSpec("a,b", "F32", (1,)),), frozenset({"a,b"}))
@@ -191,7 +191,7 @@ def test_metadata_that_differs_is_said(tmp_path):
 @pytest.mark.parametrize("size", [31, 33])
 def test_a_file_of_another_size_is_refused(tmp_path, size):
     (tmp_path / "f").write_bytes(SMALL.header() + bytes(size))
-    with pytest.raises(BadUpdate, match=f"a file of {120 + size} bytes, 152 were asked for"):
+    with pytest.raises(BadUpdate, match=f"a file of {120 + size} bytes, expected 152"):
         check_file(tmp_path / "f", SMALL)
 
 

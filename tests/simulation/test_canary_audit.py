@@ -84,7 +84,7 @@ def test_canaries_have_another_class_and_the_same_values_in_another_order() -> N
 
 
 def test_more_canaries_than_examples_are_refused() -> None:
-    with pytest.raises(OperatorError, match="leaves none beside 60 canaries"):
+    with pytest.raises(OperatorError, match="leaves none in addition to 60 canaries"):
         audit_run(federation(), recipe(), canaries=180)
 
 

@@ -79,9 +79,9 @@ def test_patience_counts_tests_since_the_best_one_and_a_loss_is_good_when_it_is_
 
 def test_tests_that_cannot_be_say_what_to_change() -> None:
     federation = tasks.lines()
-    with pytest.raises(OperatorError, match="one of them"):
+    with pytest.raises(OperatorError, match="either clients or task"):
         CentralTest()
-    with pytest.raises(OperatorError, match="4 clients are to be held out, and the federation has 4"):
+    with pytest.raises(OperatorError, match="4 clients should be held out, but the federation has 4"):
         simulate(federation, recipe(), test=CentralTest(clients=4))
     with pytest.raises(OperatorError, match="measures no 'auc' to wait for: name one of loss, accuracy"):
         simulate(federation, recipe(), test=CentralTest(clients=1, patience=1, metric="auc"))

@@ -63,7 +63,7 @@ def test_mistakes_are_reported(tmp_path: Path) -> None:
     cases: list[tuple[Any, dict[str, Any], str]] = [
         ({}, {}, "no clients"),
         ([], {}, "no clients"),
-        ({"Site A": tasks.Line(0, 5)}, {}, "no client's name"),
+        ({"Site A": tasks.Line(0, 5)}, {}, "not a valid client name"),
         ([tasks.Line(0, 5)], {"clients": 2}, "has 1 clients, 2 were asked"),
         (tasks.Line(0, 5), {}, "one task is one client"),
         ([tasks.Line(0, 5)], {"options": {"shift": 1}}, "one already"),

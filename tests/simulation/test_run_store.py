@@ -136,7 +136,7 @@ def test_a_run_that_an_admin_stops_ends_after_the_round(tmp_path: Path) -> None:
         if done.n == 2:
             stored._store.runs.stop(stored.id, by="admin")  # pyright: ignore[reportPrivateUsage]
 
-    with pytest.raises(Conflict, match="was ended meanwhile: stopped by admin"):
+    with pytest.raises(Conflict, match="has ended in the meantime: stopped by admin"):
         simulate(tasks.lines(), recipe(), store=stored, on_round=stop)
     found = stored_as(tmp_path, stored.id).run
     assert (found.state, found.version) == ("stopped", 2)

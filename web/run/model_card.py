@@ -23,7 +23,7 @@ def model_card(lineage: LineageView, *, licence: str = "") -> str:
     one.
     """
     if licence and (len(licence) > MOST_LICENCE or not licence.replace("-", "").replace(".", "").isalnum()):
-        raise OperatorError(f"{licence[:80]!r} is no identifier of a licence: give one such as apache-2.0")
+        raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
     parts = (_head(lineage, licence), _what(lineage), _lineage(lineage), _metrics(lineage), _privacy(lineage))
     return "\n".join([*(line for part in parts for line in part), *_limits(lineage), *_licence(licence)]) + "\n"
 

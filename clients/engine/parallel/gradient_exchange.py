@@ -37,15 +37,15 @@ def exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exch
         return Exchange(ranks)
     if job.dp.mode == "local":
         raise OperatorError(
-            f'parallel.reduce = "{reduce}" with dp.mode = "local": DP-SGD sums bounded gradients itself, and only '
-            'exactly: set parallel.reduce = "allreduce"'
+            f'parallel.reduce = "{reduce}" with dp.mode = "local": DP-SGD needs an exact sum of the clipped '
+            'gradients: set parallel.reduce = "allreduce"'
         )
     match reduce:
         case "powersgd":
             if resolve_precision(job.train.precision, ranks.device) == "fp16":
                 raise OperatorError(
-                    'parallel.reduce = "powersgd" hands on what a step left out, and with it an overflow of fp16, for '
-                    'good: set train.precision = "bf16" or "fp32"'
+                    'parallel.reduce = "powersgd" carries its error over to later steps, so it never recovers from '
+                    'an fp16 overflow: set train.precision = "bf16" or "fp32"'
                 )
             return PowerSgd(ranks, parameters, derive_seed("powersgd", job.seed, job.round, job.client))
         case "local-sgd":

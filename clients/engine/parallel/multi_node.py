@@ -118,8 +118,8 @@ def _store(place: LaunchedRank) -> Store:
         )
     except (RuntimeError, dist.DistError) as error:
         raise OperatorError(
-            f"rank {place.rank} cannot meet the others at {place.host}:{place.port}: {str(error).splitlines()[0]}. "
-            "--rendezvous host:port says where else, with the name of rank 0's machine"
+            f"rank {place.rank} cannot reach the other ranks at {place.host}:{place.port}: "
+            f"{str(error).splitlines()[0]}. Set --rendezvous host:port to rank 0's machine"
         ) from None
     return dist.PrefixStore(f"murmur/{place.start}", store)  # pyright: ignore[reportPrivateImportUsage]: documented
 
@@ -129,7 +129,7 @@ def _work(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies) ->
     for word in _words(ranks, agent):
         if "end" in word:
             if not word["end"]:
-                raise OperatorError("no agent came: start `murmur client join` on rank 0's machine")
+                raise OperatorError("no agent connected: start `murmur client join` on rank 0's machine")
             return
         job = copies.fit(Job.from_json(word["job"]))
         named = json.dumps(word["task"])

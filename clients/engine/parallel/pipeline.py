@@ -183,8 +183,8 @@ class Pipeline:
         shapes = [_shapes(value) for value in inputs]
         if any(shape != shapes[0] for shape in shapes):
             raise OperatorError(
-                "the micro-batches of a step differ in shape, which parallel.pipeline cannot take: let the task's "
-                "collate(items) pad every batch to one shape, or use parallel.shard"
+                "the micro-batches of a step differ in shape, which parallel.pipeline does not support: let the "
+                "task's collate(items) pad every batch to one shape, or use parallel.shard"
             )
         for number, stage in self._stages.items():
             stage.precision, stage.device = precision, self._mesh.ranks.device

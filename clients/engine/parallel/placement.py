@@ -126,13 +126,12 @@ class Placement:
     def _check(self, model: nn.Module, task: Task) -> None:
         if local_of(task):
             raise OperatorError(
-                "parallel.shard, tensor and pipeline are for models of which nothing stays at the site, and this task "
-                "has a local: spread the data only (parallel.data)"
+                "parallel.shard, tensor and pipeline don't support tasks with `local` tensors: use only parallel.data"
             )
         if self.mesh.size("pipeline") > 1 and normalizes_batch(model):
             raise OperatorError(
-                "parallel.pipeline fills the last batch of an epoch up with examples that do not count, and BatchNorm "
-                "would count them: use GroupNorm or LayerNorm, or parallel.shard"
+                "parallel.pipeline pads the last batch of an epoch, and BatchNorm would count the padding: use "
+                "GroupNorm or LayerNorm, or parallel.shard"
             )
         scalar = next((n for n, p in model.named_parameters() if not p.ndim), None)
         if self.mesh.replicas > 1 and scalar is not None:
@@ -155,7 +154,7 @@ class Placement:
                 name = names.get(id(tensor))
                 if name is not None and found.setdefault(name, place) != place:
                     raise OperatorError(
-                        f"{name!r} of the model is needed in two stages of the pipeline, which lie on different "
+                        f"{name!r} of the model is needed in two stages of the pipeline, which run in different "
                         "processes: do not tie these weights, or use parallel.shard"
                     )
         if missing := [name for name in names.values() if name not in found]:

@@ -49,7 +49,9 @@ class Ranks:
         """
         gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if gpus and world > gpus:
-            raise OperatorError(f"{world} processes on {gpus} GPUs: one GPU serves one process, set processes = {gpus}")
+            raise OperatorError(
+                f"{world} processes on {gpus} GPUs: each process needs its own GPU, set processes = {gpus}"
+            )
         device = _device(rank)
         if world > 1:
             store = dist.FileStore(str(rendezvous), world)  # pyright: ignore[reportPrivateImportUsage]: documented
@@ -64,7 +66,7 @@ class Ranks:
         """
         gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if 1 < gpus < place.here:  # the launcher may show each rank only its own GPU
-            raise OperatorError(f"{place.here} processes on {gpus} GPUs of a machine: one GPU serves one process")
+            raise OperatorError(f"{place.here} processes on {gpus} GPUs of a machine: each process needs its own GPU")
         device = _device(place.local if gpus > 1 else 0)
         _meet(store, place.rank, place.world, device, one_machine=place.host in ("localhost", "127.0.0.1", "::1"))
         return Ranks(rank=place.rank, world=place.world, device=device, local=place.local)

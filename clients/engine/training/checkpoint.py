@@ -165,7 +165,7 @@ class Checkpoints:
         state = json.loads(tensors["state"].numpy().tobytes())
         for name, wanted in (self._job | {"rank": self.ranks.rank}).items():
             if state[name] != wanted:
-                raise ValueError(f"it is of another job: {name} is {state[name]}, and here {wanted}")
+                raise ValueError(f"it belongs to another job: {name} is {state[name]}, and here {wanted}")
         for name, tensor in _of_rank(module, whole=self._holds_model).items():
             if name not in tensors or tensors[name].numel() * tensors[name].element_size() != tensor.nbytes:
                 raise ValueError(f"{name} has another size")

@@ -56,7 +56,7 @@ def custom_algorithm(job: Job, task: Task, mesh: Mesh) -> Algorithm | None:
             'parallel.reduce at "allreduce"'
         )
     if job.dp.mode == "local":
-        raise OperatorError(f'{who} is no DP-SGD: dp.mode = "local" covers plain training only')
+        raise OperatorError(f'{who} does not support DP-SGD: dp.mode = "local" covers only plain training')
     return algorithm
 
 
@@ -144,7 +144,7 @@ class EngineSite:
             return tuple(t if whole[1] is None else t[whole[1]] for t in whole[0])
         found = next(self._session.batches(dataset, iter([torch.arange(count)]), 0))
         if not all(isinstance(t, Tensor) for t in found):
-            raise OperatorError(f"the task's examples are no tensors: read them from site.data({split!r})")
+            raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
         return tuple(found)
 
     def train(

@@ -136,7 +136,7 @@ def samples(name: str, parameter: nn.Parameter, examples: int) -> Tensor | None:
         return None
     if not isinstance(found, Tensor):
         raise OperatorError(
-            f"{_layer(name)} of the model has no gradients by example, which local differential privacy needs: its "
+            f"{_layer(name)} of the model has no per-example gradients, which local differential privacy needs: its "
             f"parameter {name!r} is used outside of its own layer's forward()"
         )
     if len(found) != examples:
@@ -169,7 +169,7 @@ def _hooks(module: nn.Module, frozen: set[nn.Module]) -> Any:
         own = dict(layer.named_parameters(recurse=False))
         if any(p.requires_grad for p in own.values()) and (buffers := [n for n, _ in layer.named_buffers()]):
             raise OperatorError(
-                f"{where} has parameters and the buffer {buffers[0]!r}: Opacus cannot give gradients by example for it"
+                f"{where} has parameters and the buffer {buffers[0]!r}: Opacus cannot compute its per-example gradients"
             )
     return GradSampleHooks(module, loss_reduction="sum")
 
@@ -195,14 +195,16 @@ def _check_examples(session: Session, dataset: Dataset[Any]) -> None:
             try:
                 loss.backward()
             except (RuntimeError, NotImplementedError, ValueError, TypeError, AttributeError) as error:
-                raise OperatorError(f"Opacus cannot compute this model's gradients by example: {error}") from error
+                raise OperatorError(f"Opacus cannot compute this model's per-example gradients: {error}") from error
         first.append({})
         for name, p in named:
             if (found := samples(name, p, len(piece))) is not None:
                 first[-1][name] = found[0].detach().clone()
                 grad = p.grad if p.grad is not None else torch.zeros_like(p)
                 if not _agree(found.sum(0), grad, grad):
-                    raise OperatorError(f"{_layer(name)} of the model: Opacus' gradients by example are not its own")
+                    raise OperatorError(
+                        f"{_layer(name)} of the model: Opacus computes wrong per-example gradients for it"
+                    )
             p.grad = p.grad_sample = None  # pyright: ignore[reportAttributeAccessIssue]: Opacus keeps it there
     if len(first) == 2:
         one, two = first

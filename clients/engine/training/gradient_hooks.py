@@ -167,8 +167,8 @@ def local_algorithm(job: Job, named: Mapping[str, nn.Parameter], *, personal: bo
     if job.algorithm == "scaffold":
         if job.parallel.local:
             raise OperatorError(
-                f'parallel.reduce = "{job.parallel.reduce}" of this site lets processes go apart, and SCAFFOLD reads '
-                'the mean gradient off the update: set it to "allreduce" in client.toml'
+                f'parallel.reduce = "{job.parallel.reduce}" at this site lets the weights of processes diverge, '
+                'which SCAFFOLD does not support: set it to "allreduce" in client.toml'
             )
         if personal:
             raise OperatorError("SCAFFOLD does not support `local` parts: remove them from the task")

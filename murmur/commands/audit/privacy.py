@@ -104,7 +104,7 @@ def read_claim(given: str) -> tuple[float, float | None]:
 
 def _epsilon(value: float, given: str) -> float:
     if not (math.isfinite(value) and value >= 0):
-        raise OperatorError(f"{given}: an epsilon is a finite number and not below 0")
+        raise OperatorError(f"{given}: epsilon must be a finite number of 0 or more")
     return value
 
 

@@ -21,7 +21,7 @@ def certificate_of(data: Path | None, *, without: str = "") -> tuple[tuple[str, 
     chain = folder / "server.pem"
     if settings.tls_cert or not chain.exists():
         where = settings.tls_cert or settings.data
-        raise OperatorError(f"the coordinator has made no certificate of its own ({where})")
+        raise OperatorError(f"the coordinator has not created its own certificate ({where})")
     if without:
         name = host_name(without)
         if name not in (known := tls.names(chain)):

@@ -70,7 +70,7 @@ class BatchedModel:
         if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in self._module.modules()):  # pyright: ignore[reportPrivateUsage]: its public kinds are many
             raise Unsuited("BatchNorm's statistics belong to one client's batches (GroupNorm has none)")
         if self._draws and self._recipe.train.micro_batch:
-            raise Unsuited("dropout draws for one piece after the other (train.micro_batch)")
+            raise Unsuited("dropout draws new masks for each micro-batch (train.micro_batch)")
         reasons: list[str] = []
         for make in (by_layers, by_vmap):
             try:

@@ -194,7 +194,7 @@ def test_an_installed_package_brings_its_own_which_no_name_of_this_process_hides
 @pytest.mark.parametrize(
     ("make", "options", "words"),
     [
-        ("fedadam", {"etta": 0.1}, "'fedadam' cannot be made with these options: TypeError: .*etta"),
+        ("fedadam", {"etta": 0.1}, "'fedadam' cannot be created with these options: TypeError: .*etta"),
         (dict, {}, "gives a builtins.dict, and not a flwr.serverapp.strategy.Strategy"),
         ("fedprox", {"proximal_mu": 0.1}, "tells its clients proximal-mu, .* strategy.mu"),
     ],
@@ -287,7 +287,7 @@ def test_a_rule_for_individual_updates_is_detected_and_needs_plain_rounds(name: 
         check_flower(recipe(name))
     plain = {"secure": {"on": False}, "cohort": {"min": 5, "size": 5}}
     check_flower(recipe(name, **plain))
-    with pytest.raises(OperatorError, match=r'dp.mode = "central" reckons its noise'):
+    with pytest.raises(OperatorError, match=r'dp.mode = "central" calibrates its noise'):
         check_flower(recipe(name, **plain, dp={"mode": "central"}, strategy={"weighting": "uniform"}))
     with pytest.raises(OperatorError, match=r'and so does strategy.combine = "median"'):
         check_flower(recipe(name, **plain, strategy={"combine": "median"}))
@@ -297,7 +297,7 @@ def test_a_rule_for_individual_updates_is_detected_and_needs_plain_rounds(name: 
 
 @pytest.mark.slow  # Flower runs the garbage collector for each client
 def test_slow_rules_for_individual_updates_are_detected() -> None:
-    assert find(recipe("bulyan")).why == "it fails where it is given their mean"
+    assert find(recipe("bulyan")).why == "it fails on their mean"
     assert find(recipe("qfedavg", {"client_learning_rate": 0.1})).why == "their mean gives another model"
 
 
@@ -377,7 +377,7 @@ def layout_of(module: nn.Module) -> Layout:
 def test_a_strategy_is_tried_on_a_model_like_the_run_s() -> None:
     layout = layout_of(network())
     assert find(recipe(OneLayer), layout).linear
-    assert find(recipe(Validating), layout) == probe.ProbeResult(False, "it fails where it is given their mean")
+    assert find(recipe(Validating), layout) == probe.ProbeResult(False, "it fails on their mean")
     with pytest.raises(OperatorError, match=r"KeyError: '2.weight', on 7 random updates to a model like the run's"):
         find(recipe(OneLayer))
 
@@ -491,7 +491,7 @@ def of_closure() -> FedAvg:
     [
         (OfGenerator, "its rng is a numpy.random._generator.Generator"),
         (OfSet, "its seen is a builtins.set"),
-        (of_closure, "keeps something from round to round that is none of its attributes"),
+        (of_closure, "keeps state outside its attributes"),
     ],
 )
 def test_what_cannot_be_kept_is_refused_before_a_run_begins(make: Any, words: str) -> None:
@@ -505,8 +505,8 @@ def test_what_cannot_be_kept_is_refused_before_a_run_begins(make: Any, words: st
 @pytest.mark.parametrize(
     ("strategy", "words"),
     [
-        ({"flower": "fedyogi", "server": "Adam"}, "flower moves the server: leave server"),
-        ({"flower_options": {"eta": 1}}, "flower_options are of a Flower strategy"),
+        ({"flower": "fedyogi", "server": "Adam"}, "has its own server step: remove server"),
+        ({"flower_options": {"eta": 1}}, "flower_options need a Flower strategy"),
         ({"flower": "os:system"}, "strategy.flower: use up to 64 lowercase"),
     ],
 )

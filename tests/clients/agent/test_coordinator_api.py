@@ -124,14 +124,14 @@ def test_a_server_without_ranges_starts_over(tmp_path):
 
 def test_a_blob_with_another_hash_never_gets_the_name(tmp_path):
     script = Script(served(blob=BLOB[::-1]))
-    with pytest.raises(PeerError, match=f"{SHA} was asked for"):
+    with pytest.raises(PeerError, match=f"expected {SHA}"):
         script.link.download(SHA, tmp_path / "m", size=len(BLOB))
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_blob_that_does_not_end_is_not_stored(tmp_path):
     script = Script(served(blob=BLOB + b"x"))
-    with pytest.raises(PeerError, match="goes on after the 10240 bytes"):
+    with pytest.raises(PeerError, match="exceeds its announced size of 10240 bytes"):
         script.link.download(SHA, tmp_path / "m", size=len(BLOB))
     assert not (tmp_path / "m").exists()
 

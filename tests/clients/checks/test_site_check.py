@@ -77,7 +77,7 @@ def test_a_task_that_is_right_is_green_throughout(tmp_path: Path):
         ("frozen", "model", "nothing of the task's model would travel: all of it is frozen, or stays at the site"),
         ("data", "data train", f"ValueError: could not convert {NAME} at broken_tasks.py, "
          f"line {line_of('could not convert')}, in data:"),
-        ("empty", "data train", "there is no example"),
+        ("empty", "data train", "the data set is empty"),
         ("triples", "data train", "example 0 is a tuple of 3 instead of a pair (input, target)"),
         ("not a number", "data train", "NaN or infinity in the input of 2 examples (number 5, 9)"),
         ("listed not a number", "data train", "NaN or infinity in the input of 1 example (number 5)"),

@@ -242,7 +242,7 @@ REFUSED = [
     ({"shard": 3}, {}, r"parallel.shard = 3 needs as many processes, and this site has 2"),
     ({"data": 2, "tensor": 2}, {}, r"parallel.data = 2 \* parallel.tensor = 2 needs 4 processes, and this site has 2"),
     ({"shard": 2}, {"optimizer": "Adafactor"}, "'Adafactor' looks at whole weights.* use one of ASGD"),
-    ({"tensor": 2}, {"dp": Dp(mode="local")}, "spread the data only"),
+    ({"tensor": 2}, {"dp": Dp(mode="local")}, "use only parallel.data"),
     ({"shard": 2}, {"algorithm": "scaffold"}, 'strategy.name = "scaffold" needs the whole model'),
     ({"tensor": 2}, {"distill": {"weight": 1.0}}, "train.distill needs the whole model"),
     ({"pipeline": 2}, {"compile": True}, "train.compile needs the whole model"),
@@ -289,7 +289,7 @@ def test_a_plan_that_never_works_is_no_plan(plan, words):
         ("Drawn", {"tensor": 2}, "found no layer to cut"),
         ("Tokens", {"pipeline": 2}, "'embed.weight' of the model is needed in two stages"),
         ("PartlyFrozen", {"pipeline": 2}, "stage 0 of the pipeline has nothing to train"),
-        ("AtHome", {"tensor": 2}, "nothing stays at the site, and this task has a local"),
+        ("AtHome", {"tensor": 2}, "don't support tasks with `local` tensors"),
         ("TwoSets", {"pipeline": 2}, "join several with torch.utils.data.ConcatDataset"),
     ],
 )

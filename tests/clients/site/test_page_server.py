@@ -291,7 +291,7 @@ def test_a_run_that_waits_is_answered_as_it_was_shown(somebody, site):
 def test_it_is_served_on_loopback_alone_and_gone_with_its_agent(site):
     page = SitePage(site, 0)
     assert page._socket.getsockname()[0] == "127.0.0.1"
-    with pytest.raises(OperatorError, match=f"cannot have port {page.port}"):
+    with pytest.raises(OperatorError, match=f"cannot listen on port {page.port}"):
         SitePage(site, page.port)
     page.start()
     folder = site.settings.directory

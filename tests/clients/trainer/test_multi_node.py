@@ -158,7 +158,7 @@ def test_a_lost_rank_ends_the_job_and_ranks_that_come_again_do_the_next(make, tr
 def test_without_ranks_a_job_fails_in_words_or_is_called_off(make, trainer):
     waits = trainer(wait_s=0.3)
     with pytest.raises(
-        OperatorError, match=r"no ranks have come from this client's 2 nodes: start them with murmur cli"
+        OperatorError, match=r"no ranks have connected from this client's 2 nodes: start them with murmur"
     ):
         waits.run(make())
     waits.close()
@@ -169,7 +169,7 @@ def test_without_ranks_a_job_fails_in_words_or_is_called_off(make, trainer):
 
 def test_ranks_of_another_number_of_nodes_are_refused(make, trainer, ranks):
     ranks()
-    with pytest.raises(OperatorError, match="nodes = 3, and ranks of 2 have come"):
+    with pytest.raises(OperatorError, match="nodes = 3, but ranks of 2 connected"):
         trainer(nodes=3).run(make())
 
 

@@ -240,5 +240,5 @@ def test_a_store_that_refuses_is_distinguished_from_one_that_is_unavailable(
     with pytest.raises(OperatorError, match="check the AWS_"):
         blobs.has(HASH)
     bucket.refuse = 503
-    with pytest.raises(Unavailable, match="does not answer as it should"):
+    with pytest.raises(Unavailable, match="unexpected response"):
         blobs.append("u", 0, b"x", limit_bytes=1)

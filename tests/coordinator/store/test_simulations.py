@@ -87,7 +87,7 @@ def test_of_two_processes_only_the_later_writes(begun: World):
 
 def test_a_stopped_simulation_takes_no_more_rounds(begun: World):
     begun.store.runs.stop("run", by="admin")
-    with pytest.raises(Conflict, match="was ended meanwhile: stopped by admin"):
+    with pytest.raises(Conflict, match="has ended in the meantime: stopped by admin"):
         commit(begun, 1)
     with pytest.raises(Conflict, match="is stopped and cannot be resumed"):
         begun.store.simulations.resume("run", by="ada")

@@ -74,7 +74,7 @@ class Leaving(tasks.Line):
 
 
 def test_an_actor_that_dies_is_an_error_with_its_clients() -> None:
-    with pytest.raises(OperatorError, match="Ray lost what trained site-0 or site-2 or site-4 or site-6"):
+    with pytest.raises(OperatorError, match="Ray lost the worker that trained site-0 or site-2 or site-4 or site-6"):
         trained("ray", Leaving, train={"precision": "bf16"})
 
 

@@ -108,10 +108,10 @@ def test_all_metrics_of_a_task_are_reported(caplog: pytest.LogCaptureFixture) ->
     ("given", "said"),
     [
         ({"targets": np.where(Y == 1, np.nan, 0.0)}, "6 of 12 targets are missing, the first at index 1"),
-        ({"targets": Y + 0.5}, "no classes, which cross entropy needs: give a loss"),
-        ({"targets": np.array(["a", "b"] * 6)}, r"no numbers: give classes .*return_inverse"),
+        ({"targets": Y + 0.5}, "not classes, which cross entropy needs: give a loss"),
+        ({"targets": np.array(["a", "b"] * 6)}, r"not numbers: number the classes .*return_inverse"),
         ({"targets": Y[:5]}, "12 inputs and 5 targets"),
-        ({"by": iid(13, 2)}, "has a row 12, and the last one here is 11"),
+        ({"by": iid(13, 2)}, "has a row 12, but the last row is 11"),
         ({"by": ["a", "b"] * 6}, r"by is not a Partition: .* by_group\(sites\)"),
         ({"test": 1.0}, "test = 1: a share"),
     ],

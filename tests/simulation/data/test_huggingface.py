@@ -143,7 +143,7 @@ BAD: dict[str, tuple[Callable[[], Any], str]] = {
     "divided twice": (lambda: _given(Partitioner(), by="ward"), "divided already: leave it out"),
     "a dict of splits": (lambda: _given({"train": Rows(COLUMNS), "test": Rows(COLUMNS)}), r'source\["train"\]'),
     "no such split": (lambda: _given(Divided(), split="test"), "divided in train, not in 'test'"),
-    "a stream": (lambda: _given(iter(())), "a streamed one has to be read first"),
+    "a stream": (lambda: _given(iter(())), "load a streamed data set first"),
     "a share of one": (lambda: _given(Partitioner(), test=1.0), "test = 1: a share"),
     "two names alike": (lambda: _given({"A b": None, "a-b": None}), "'A b' and 'a-b' would both be the client 'a-b'"),
     "no such column": (lambda: _held(_given([Rows(COLUMNS)], label="sick"), "client-0"), "client-0: .* 'sick'"),

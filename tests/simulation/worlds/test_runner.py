@@ -186,7 +186,7 @@ def test_a_world_does_not_know_how_much_a_task_does_that_works_by_itself() -> No
     class Alone(tasks.Line):
         def work(self, *_: Any) -> None: ...
 
-    with pytest.raises(OperatorError, match="site-0's task works by itself"):
+    with pytest.raises(OperatorError, match="site-0's task has its own loop"):
         simulate({"site-0": Alone(0, 5)}, recipe(), world="hospitals")
 
 

@@ -248,7 +248,7 @@ def test_a_trace_gives_each_client_its_row_or_lets_it_draw_one(tmp_path: Path) -
         ("client\n", "no rows"),
         ("examples_per_s\nfast\n", "row 2: examples_per_s is 'fast', not a number"),
         ("examples_per_s\n1\n-1\n", "row 3: examples_per_s = -1: a finite number above 0"),
-        ("client\na\na\n", "row 3: client 'a' stands there twice"),
+        ("client\na\na\n", "row 3: client 'a' occurs twice"),
         ("online\nmornings\n", "row 2: online is 'mornings'; it takes always"),
         ("online\n20:00-30:00\n", "leaves the 24 hours"),
     ],

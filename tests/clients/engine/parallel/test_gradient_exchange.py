@@ -290,8 +290,8 @@ def test_training_is_bit_identical_after_a_killed_rank(reduce, settings, make_jo
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"dp": Dp(mode="local"), "parallel": Parallel(reduce="bf16")}, "DP-SGD sums bounded gradients itself"),
-        ({"precision": "fp16", "parallel": Parallel(reduce="powersgd")}, "hands on what a step left out"),
+        ({"dp": Dp(mode="local"), "parallel": Parallel(reduce="bf16")}, "DP-SGD needs an exact sum"),
+        ({"precision": "fp16", "parallel": Parallel(reduce="powersgd")}, "never recovers from an fp16 overflow"),
     ],
     ids=["dp", "powersgd"],
 )

@@ -280,7 +280,7 @@ def normed() -> nn.Module:
 
 REFUSED: dict[str, tuple[Any, dict[str, Any], str]] = {
     "batch norm": (clients_of(Classes, normed), {}, "GroupNorm has none"),
-    "data": (clients_of(OneByOne, mlp), {}, "client-0 is a Items, no TensorDataset or Subset"),
+    "data": (clients_of(OneByOne, mlp), {}, "client-0 is a Items, not a TensorDataset or a Subset"),
     "pieces": (federation("dropout"), {"recipe": recipe({"micro_batch": 3})}, "train.micro_batch"),
     "mixed": (clients_of(Classes, Centred), {}, "changes with the others of the batch"),
     "drawn": (clients_of(Classes, Noisy), {}, "changes with the others'"),
