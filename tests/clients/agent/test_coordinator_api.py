@@ -145,7 +145,7 @@ def test_a_blob_that_ends_early_is_asked_for_again(tmp_path):
 def test_a_range_that_was_not_asked_for_is_refused(tmp_path):
     (tmp_path / "m.part").write_bytes(BLOB[:500])
     wrong = httpx.Response(206, content=BLOB[400:], headers={**V1, "Content-Range": "bytes 400-10239/10240"})
-    with pytest.raises(PeerError, match="from byte 500 on, got 'bytes 400-10239/10240'"):
+    with pytest.raises(PeerError, match="from byte 500, got 'bytes 400-10239/10240'"):
         Script(wrong).link.download(SHA, tmp_path / "m", size=len(BLOB))
 
 

@@ -286,7 +286,7 @@ def test_a_plan_that_never_works_is_no_plan(plan, words):
             {"pipeline": 2, "schedule": "interleaved"},
             "a chain of 2 layers, and this plan needs 4 stages",
         ),
-        ("Drawn", {"tensor": 2}, "found no layer to cut"),
+        ("Drawn", {"tensor": 2}, "found no layer to split"),
         ("Tokens", {"pipeline": 2}, "'embed.weight' of the model is needed in two stages"),
         ("PartlyFrozen", {"pipeline": 2}, "stage 0 of the pipeline has nothing to train"),
         ("AtHome", {"tensor": 2}, "don't support tasks with `local` tensors"),

@@ -64,11 +64,11 @@ def test_tasks_of_each_node():
     [
         ({}, "", "start it on every node with torchrun"),
         ({k: v for k, v in TORCHRUN.items() if k != "GROUP_RANK"}, "", "has not set GROUP_RANK"),
-        (TORCHRUN | {"RANK": "two"}, "", "RANK is 'two', and not a number"),
+        (TORCHRUN | {"RANK": "two"}, "", "RANK is 'two', not a number"),
         (TORCHRUN | {"RANK": "4"}, "", "rank 4 of 4"),
-        (TORCHRUN, "node0", "no host:port"),
+        (TORCHRUN, "node0", "not the host:port"),
         (SLURM | {"SLURM_TASKS_PER_NODE": "many"}, "", "SLURM_TASKS_PER_NODE is 'many'"),
-        (SLURM | {"SLURM_NODEID": "3"}, "", "tells of 3 nodes"),
+        (SLURM | {"SLURM_NODEID": "3"}, "", "lists 3 nodes"),
     ],
 )
 def test_what_is_missing_or_wrong_is_named(environment, rendezvous, words):

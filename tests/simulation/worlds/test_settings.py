@@ -247,10 +247,10 @@ def test_a_trace_gives_each_client_its_row_or_lets_it_draw_one(tmp_path: Path) -
         ("client,speed\na,1\n", "speed: a trace has the columns"),
         ("client\n", "no rows"),
         ("examples_per_s\nfast\n", "row 2: examples_per_s is 'fast', not a number"),
-        ("examples_per_s\n1\n-1\n", "row 3: examples_per_s = -1: a finite number above 0"),
+        ("examples_per_s\n1\n-1\n", "row 3: examples_per_s = -1: it must be a finite number above 0"),
         ("client\na\na\n", "row 3: client 'a' occurs twice"),
         ("online\nmornings\n", "row 2: online is 'mornings'; it takes always"),
-        ("online\n20:00-30:00\n", "leaves the 24 hours"),
+        ("online\n20:00-30:00\n", "exceeds the period of 24 hours"),
     ],
 )
 def test_a_broken_trace_is_refused_by_its_row(tmp_path: Path, text: str, said: str) -> None:
@@ -276,7 +276,7 @@ def test_a_world_is_a_preset_a_file_or_values_with_changes(tmp_path: Path) -> No
     [
         ("mars", "there is no world 'mars': name one of hospitals, laptops, phones"),
         ("no/such.toml", "cannot read the world no/such.toml"),
-        ({"like": "mars"}, "no world 'mars' to be like"),
+        ({"like": "mars"}, "no world 'mars'; there are"),
         ({"dropuot": 0.1}, "dropuot: there is no such key; 'dropout' is near"),
         ({"dropout": 2}, "dropout: Input should be less than 1"),
         ({"buffered": {}, "deadline_s": 5}, "asynchronous rounds have no stragglers"),

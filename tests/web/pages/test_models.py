@@ -159,7 +159,7 @@ def test_a_licence_is_an_identifier_and_nothing_else(console: FakeConsole) -> No
     card = card_of(console, licence="apache-2.0")
     assert "license: apache-2.0\n" in card and card.endswith("## Licence\n\napache-2.0\n")
     for wrong in ("mit\nmalicious: true", "x" * 65, "{a}", "a b"):
-        with pytest.raises(OperatorError, match="no identifier"):
+        with pytest.raises(OperatorError, match="not a licence identifier"):
             card_of(console, licence=wrong)
 
 
