@@ -5,7 +5,12 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
+import typer
+
+import murmur
+from murmur.cli import app
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(p for p in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -73,3 +78,25 @@ def test_the_pages_of_settings_are_up_to_date(name: str, page: str):
     )
     published = (ROOT / "docs" / page).read_text()
     assert published == maker.page(*maker.PAGES[name]), f"run: python docs/make_settings.py {name} > docs/{page}"
+
+
+def test_every_option_and_argument_is_explained():
+    def unexplained(command: click.Command) -> list[str]:
+        own = [f"{command.name} {param.name}" for param in command.params if not getattr(param, "help", None)]
+        return own + [name for inner in getattr(command, "commands", {}).values() for name in unexplained(inner)]
+
+    assert unexplained(typer.main.get_command(app)) == []
+
+
+def test_the_contents_list_every_page():
+    listed = {(ROOT / "docs" / link).resolve() for link in links(ROOT / "docs" / "README.md")}
+    assert set(ROOT.glob("docs/**/*.md")) - listed == {ROOT / "docs" / "README.md"}
+
+
+def test_the_reference_has_every_public_name_and_every_method_of_the_client_a_docstring():
+    from murmur import simulation
+
+    text = "".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
+    documented = set(re.findall(r"^::: .*\.(\w+)$", text, re.MULTILINE))
+    assert {*murmur.__all__, *simulation.__all__} - documented == {"MurmurError"}  # it is in `errors`
+    assert [name for name, method in vars(murmur.Client).items() if name[0] != "_" and not method.__doc__] == []

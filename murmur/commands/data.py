@@ -41,9 +41,9 @@ def partition(
     column: Annotated[
         str, typer.Option(help="array or column with the labels, features or groups that the method uses")
     ],
-    method: Annotated[Method, typer.Option()] = Method.DIRICHLET,
-    clients: Annotated[int, typer.Option(min=1)] = 10,
-    seed: Annotated[int, typer.Option(min=0)] = 0,
+    method: Annotated[Method, typer.Option(help="how to divide the examples")] = Method.DIRICHLET,
+    clients: Annotated[int, typer.Option(min=1, help="number of clients")] = 10,
+    seed: Annotated[int, typer.Option(min=0, help="seed of the division")] = 0,
     alpha: Annotated[float, typer.Option(help="dirichlet: small values give each client few classes")] = 0.5,
     per_client: Annotated[int, typer.Option(help="shards: number of shards per client")] = 2,
     sigma: Annotated[float, typer.Option(help="quantity: standard deviation of the logarithm of the sizes")] = 1.0,

@@ -36,11 +36,11 @@ LINK_S = 86_400.0  # validity of the last line's link: the demo runs until it is
 
 
 def demo(
-    rounds: Annotated[int, typer.Option(min=1, max=1000)] = 25,
+    rounds: Annotated[int, typer.Option(min=1, max=1000, help="rounds of training")] = 25,
     strategy: Annotated[str, typer.Option(help="fedprox or fedavg")] = "fedprox",
     processes: Annotated[int, typer.Option(min=1, max=16, help="training processes per hospital")] = 1,
     plain: Annotated[bool, typer.Option("--plain", help="turn off secure aggregation")] = False,
-    seed: int = 0,
+    seed: Annotated[int, typer.Option(help="seed of the model and of the split into training and test rows")] = 0,
     study: Annotated[bool, typer.Option(help="start with statistics and a regression of the tables")] = True,
     exit_: Annotated[bool, typer.Option("--exit", help="exit after the run")] = False,
     json_: Annotated[bool, typer.Option("--json", help="print one JSON object as the last line")] = False,

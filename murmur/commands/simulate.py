@@ -30,7 +30,7 @@ def simulate(
         str,
         typer.Argument(help="folder with task.py and recipe.toml, module:name of a federation, or flower:APP"),
     ] = "",
-    clients: Annotated[int, typer.Option(min=1)] = 10,
+    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
     rounds: Annotated[int | None, typer.Option(min=0, help="overrides the recipe")] = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,

@@ -48,7 +48,7 @@ def sweep(
     set_: Annotated[
         list[str] | None, typer.Option("--set", help="values to combine: train.lr=0.1,0.01; or one value for all")
     ] = None,
-    clients: Annotated[int, typer.Option(min=1)] = 10,
+    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
     rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,

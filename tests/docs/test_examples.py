@@ -142,12 +142,6 @@ def run_page(page: str, **names: Any) -> dict[str, Any]:
     return names
 
 
-@pytest.mark.usefixtures("folder")
-def test_the_examples_of_the_readme_run() -> None:
-    torch.manual_seed(0)
-    assert run_page("README.md")["history"].final["accuracy"] > 0.9
-
-
 @pytest.mark.parametrize("page", ["docs/tasks.md", "docs/parallel.md"])
 @pytest.mark.usefixtures("folder")
 def test_the_examples_of_tasks_run(page: str) -> None:

@@ -1,14 +1,12 @@
-"""The federation of the README, with its commands as printed; then the commands of other pages with its results."""
+"""The commands of the pages about models, the API and audits, with the results of a real federation."""
 
 from __future__ import annotations
 
 import json
 import re
 import shutil
-import subprocess
-import sys
-from collections.abc import Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +14,9 @@ import pytest
 
 from murmur import Client
 
-from ..command import murmur
 from ..waiting import wait_until
 from .examples import ROOT, examples, run, write_site
+from .processes import running, succeeds
 
 SITES = ("st-mary", "north", "south")
 pytestmark = pytest.mark.slow
@@ -35,39 +33,19 @@ def commands(page: str, **replaced: str) -> Iterator[list[str]]:
                 yield words.split("\0")
 
 
-def succeeds(command: list[str]) -> str:
-    done = murmur(*command)
-    assert done.code == 0, f"{command}: {done.out}{done.err}"
-    return done.out
-
-
-@contextmanager
-def running(name: str, command: list[str]) -> Generator[None]:
-    """A command that runs until the end of the block, as a process."""
-    with Path(f"{name}.log").open("wb") as log:
-        process = subprocess.Popen([sys.executable, "-m", "murmur", *command], stdout=log, stderr=log)
-    try:
-        yield
-    finally:
-        process.terminate()
-        assert process.wait(60) == 0, Path(f"{name}.log").read_text()
-
-
 def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     write_site(tmp_path)
     shutil.copy("patients.csv", "test.csv")
-    found = {" ".join(command[:2]): command for command in reversed([*commands("README.md")])}  # the first of each
     with ExitStack() as stack:
-        serve = [*found["coordinator serve"][:2], "--port", "0"]  # on this machine only
-        stack.enter_context(running("coordinator", serve))
+        stack.enter_context(running("coordinator", ["coordinator", "serve", "--port", "0"]))
         wait_until(Path("murmur-data/operator.json").exists, 30, "the coordinator", log=Path("coordinator.log"))
         for name in SITES:
-            join_a_site(stack, name, found)
-        succeeds(found["recipe new"])
-        assert "is finished" in succeeds(found["run start"])
-        succeeds(found["model pull"])
+            join_a_site(stack, name)
+        succeeds(["recipe", "new", "recipe.toml", "--task", "heart"])
+        assert "is finished" in succeeds(["run", "start", "recipe.toml", "--watch"])
+        succeeds(["model", "pull", "heart", "--to", "model.safetensors"])
         with Client() as coordinator:
             newest = coordinator.versions()[0]
         use_models(newest.run, str(newest.n))
@@ -75,18 +53,13 @@ def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.Monkey
         audit(newest.run)
 
 
-def join_a_site(stack: ExitStack, name: str, found: dict[str, list[str]]) -> None:
-    """Invite, enroll and approve an organization as the README says, and start its agent."""
-
-    def here(command: str) -> list[str]:
-        return [word.replace("st-mary", name) for word in found[command]]
-
-    line = succeeds(here("coordinator invite")).split("'")[1]
-    home = ["--dir", f"{name}-client"]
-    succeeds([line if word.startswith("murmur://") else word for word in here("client enroll")] + home)
-    assert "ready for a round" in succeeds(here("client check") + home)
-    succeeds(here("coordinator approve"))
-    stack.enter_context(running(name, here("client join") + home))
+def join_a_site(stack: ExitStack, name: str) -> None:
+    """Invite, enroll and approve an organization, and start its agent."""
+    line = succeeds(["coordinator", "invite", name]).split("'")[1]
+    home, task = ["--dir", f"{name}-client"], ["--task", "heart=tasks.py:Heart", "--option", "heart.data=patients.csv"]
+    succeeds(["client", "enroll", line, "--name", name, *task, *home])
+    succeeds(["coordinator", "approve", name])
+    stack.enter_context(running(name, ["client", "join", *home]))
 
 
 def use_models(run_id: str, n: str) -> None:

@@ -24,7 +24,12 @@ audit = typer.Typer(help="Check manifests, the audit log, and the privacy of a r
 
 @audit.command()
 def fetch(
-    run_id: Annotated[str, typer.Argument(metavar="RUN", autocompletion=completion.run_ids)],
+    run_id: Annotated[
+        str,
+        typer.Argument(
+            metavar="RUN", help="the run's id, as `murmur run list` shows it", autocompletion=completion.run_ids
+        ),
+    ],
     folder: Annotated[Path | None, typer.Option("--out", help="folder to write to \\[default: RUN-manifests]")] = None,
     client: Annotated[
         Path | None,

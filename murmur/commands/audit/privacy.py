@@ -34,14 +34,14 @@ def audit_privacy(
         int, typer.Option(min=8, max=100_000, help="number of canaries; each takes part with probability 1/2")
     ] = 200,
     examples: Annotated[int, typer.Option(min=1, help="maximum number of own examples per client")] = 50,
-    clients: Annotated[int, typer.Option(min=1)] = 3,
+    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 3,
     rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
     seed: Annotated[int, typer.Option(min=0, help="seed for the canaries")] = 0,
     accounted: Annotated[
         str | None, typer.Option(help='accounted epsilon to check, or a JSON file with "epsilon" and "delta"')
     ] = None,
     delta: Annotated[float | None, typer.Option(min=0, max=0.5, help="delta \\[default: 1e-5, or the file's]")] = None,
-    confidence: Annotated[float, typer.Option(min=0.5, max=0.999999)] = 0.95,
+    confidence: Annotated[float, typer.Option(min=0.5, max=0.999999, help="confidence of the bound")] = 0.95,
     secure: Annotated[bool, typer.Option("--secure/--plain", help="use secure aggregation")] = False,
     option: Option = None,
     set_: Set = None,

@@ -181,7 +181,7 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
 
 
 @coordinator.command()
-def approve(name: str, data: Data = None) -> None:
+def approve(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Approve a client. Compare its key fingerprint with the organization first."""
     with exit_on_error(), connected(data) as c:
         c.approve(name)
@@ -189,7 +189,7 @@ def approve(name: str, data: Data = None) -> None:
 
 
 @coordinator.command()
-def revoke(name: str, data: Data = None) -> None:
+def revoke(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Revoke a client. Its key is no longer accepted."""
     with exit_on_error(), connected(data) as c:
         c.revoke(name)
@@ -249,7 +249,7 @@ def token(
     name: Annotated[
         str, typer.Argument(help="account that the token acts as \\[default: the operator of this machine, an admin]")
     ] = "",
-    days: Annotated[float, typer.Option(min=0.01)] = 90,
+    days: Annotated[float, typer.Option(min=0.01, help="lifetime of the token")] = 90,
     role: Annotated[str, typer.Option(help="role: viewer, researcher or admin \\[default: the account's]")] = "",
     label: Annotated[str, typer.Option("--for", help="description, shown in lists")] = "",
     list_: Annotated[bool, typer.Option("--list", help="list tokens and sessions instead")] = False,

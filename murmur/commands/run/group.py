@@ -19,7 +19,12 @@ if TYPE_CHECKING:
 
 run = typer.Typer(help="Start, follow and stop training runs.", no_args_is_help=True, suggest_commands=False)
 
-RunId = Annotated[str, typer.Argument(metavar="RUN", autocompletion=completion.run_ids)]
+RunId = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN", help="the run's id, as `murmur run list` shows it", autocompletion=completion.run_ids
+    ),
+]
 Timeout = Annotated[
     float | None,
     typer.Option(min=0, help="stop following after this many seconds, with exit code 3; the run continues"),

@@ -131,7 +131,7 @@ class LowRank(_LowRank):
     """A linear layer anywhere in a model; it records its input rows."""
 
     def begin(self, clients: int, rows: int) -> None:
-        """rows: T."""
+        """Start a round, in which each client passes `rows` (T) rows through the layer."""
         self._begin(clients, rows)
         shape = clients, rows, self.layer.in_features
         self._rows_KTI = self._buffers.take(f"{self.name}.rows", shape, self.weight.dtype).zero_()

@@ -1,0 +1,95 @@
+site_name: Murmur
+site_description: Federated learning in PyTorch with secure aggregation
+strict: true
+use_directory_urls: false
+hooks: [docs/site_hooks.py]  # the site has the repository's layout, so links work in both
+theme:
+  name: material
+  font: false  # no requests to other hosts
+  logo: web/static/mark.svg
+  favicon: web/static/mark.svg
+  features: [navigation.tabs, navigation.indexes, content.code.copy, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: white, accent: teal}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, accent: teal}
+validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
+not_in_nav: /examples/*/data/*
+markdown_extensions:
+  - admonition
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}}
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.venv/types]  # the folders under the names that they are imported by: see the Makefile
+          options:
+            show_root_heading: true
+            show_root_full_path: false
+            show_source: false
+            show_signature_annotations: true
+            separate_signature: true
+            line_length: 100
+            merge_init_into_class: true
+            members_order: source
+            show_if_no_docstring: true
+            filters: ["!^_", "!^model_config$"]
+            heading_level: 3
+nav:
+  - Home: [README.md, Contents: docs/README.md, Changes: CHANGELOG.md]
+  - Tutorials:
+      - From spreadsheets to a regression: docs/tutorials/spreadsheets.md
+      - From a PyTorch script to federated training: docs/tutorials/pytorch.md
+      - Write a federated algorithm: docs/tutorials/algorithm.md
+      - Run a federation: docs/tutorials/federation.md
+  - Guides:
+      - Install: docs/install.md
+      - Studies: docs/studies.md
+      - Tables: docs/tables.md
+      - Tasks: docs/tasks.md
+      - Custom loops: docs/custom-loops.md
+      - Training: docs/training.md
+      - Parallel training: docs/parallel.md
+      - Models: docs/models.md
+      - Simulation: docs/simulation.md
+      - Algorithms: docs/algorithms.md
+      - Flower: docs/flower.md
+      - Clients: docs/client.md
+      - Operations: docs/operations.md
+      - Accounts and audit: docs/audit.md
+      - Trackers: docs/trackers.md
+      - HTTP API and Python client: docs/api.md
+      - Differential privacy: docs/privacy.md
+      - Threats: docs/threats.md
+  - Reference:
+      - Commands: docs/commands.md
+      - Recipe settings: docs/recipe.md
+      - client.toml: docs/client-toml.md
+      - Environment variables: docs/variables.md
+      - "Python: Client": docs/reference/client.md
+      - "Python: tasks and algorithms": docs/reference/training.md
+      - "Python: simulation": docs/reference/simulation.md
+      - Glossary: docs/glossary.md
+      - Benchmarks: docs/benchmarks.md
+  - Internals:
+      - Architecture: docs/architecture.md
+      - Rules and formats: docs/internals.md
+      - Rounds: docs/rounds.md
+      - Secure aggregation: docs/secure-aggregation.md
+      - Design decisions: docs/design.md
+      - Testing: docs/testing.md
+  - Examples:
+      - examples/README.md
+      - Heart disease in four hospitals: examples/hospitals/README.md
+      - Exports of three hospitals: examples/study/README.md
+      - Sums of any kind: examples/sums/README.md
+      - A Flower app: examples/flower/README.md
+      - Fashion-MNIST: examples/fashion_mnist/README.md
+      - FederatedAveraging: examples/mcmahan/README.md
+      - FedProx with stragglers: examples/fedprox_synthetic/README.md
+      - Shakespeare by speaking role: examples/shakespeare/README.md
+      - Characters by writer: examples/omniglot_writers/README.md
+      - Inversion: examples/inversion/README.md

@@ -1,0 +1,95 @@
+"""Each tutorial works as printed, in a copy of the repository's examples."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ..waiting import wait_until
+from .examples import ROOT, examples, run
+from .processes import running, succeeds
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    for name in ("hospitals", "study"):
+        shutil.copytree(ROOT / "examples" / name, tmp_path / "examples" / name)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("MURMUR_PORT", "0")  # other tests may use the default port
+    yield
+    sys.modules.pop("disease", None)
+
+
+def follow(tutorial: str) -> dict[str, Any]:
+    """Do what a reader does with each code block, and return the variables of the Python blocks."""
+    page = ROOT / "docs" / "tutorials" / f"{tutorial}.md"
+    names: dict[str, Any] = {"__name__": "tutorial"}
+    invitations: dict[str, str] = {}
+    with ExitStack() as terminals:
+        for block in sorted([*examples("sh", page), *examples("python", page)], key=lambda block: block.line):
+            if block.language == "sh":
+                commands = [*block.commands()]
+                assert len(commands) == len(block.text.replace("\\\n", "").splitlines()), "a line would be skipped"
+                for command in commands:
+                    enter(command[1:], invitations, terminals)
+            elif file := re.match(r"# (\w+\.py)\n", block.text):
+                Path(file[1]).write_text(block.text)
+            else:
+                run(block, names)
+    return names
+
+
+def enter(command: list[str], invitations: dict[str, str], terminals: ExitStack) -> None:
+    match command:
+        case ["coordinator", "serve"]:
+            terminals.enter_context(running("coordinator", command))
+            wait_until(Path("murmur-data/operator.json").exists, 30, "the coordinator", log=Path("coordinator.log"))
+        case ["client", "join", "--dir", name]:
+            terminals.enter_context(running(name, command))
+        case ["coordinator", "invite", name, *_]:
+            invitations[name] = succeeds(command).split("'")[1]
+        case ["client", "enroll", "murmur://…", "--name", name, *rest]:
+            succeeds(["client", "enroll", invitations[name], "--name", name, *rest])
+        case ["study", "status", _]:
+            wait_until(lambda: ready([*command, "--json"]) == len(invitations), 60, "the sites", every_s=0.5)
+        case _:
+            succeeds(command)
+
+
+def ready(status: list[str]) -> int:
+    return sum(site["ready"] for site in json.loads(succeeds(status))["sites"])
+
+
+def test_spreadsheets_lead_to_a_forest_plot_and_predictions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir("examples/study")
+    follow("spreadsheets")
+    assert "angina" in Path("forest.svg").read_text()
+    assert len(Path("risk.csv").read_bytes().splitlines()) == len(Path("new_patients.csv").read_bytes().splitlines())
+
+
+def test_a_script_becomes_a_task_with_the_stated_accuracy() -> None:
+    assert follow("pytorch")["history"].final["accuracy"] == pytest.approx(0.8, abs=0.04)
+
+
+def test_an_algorithm_is_compared_with_fedavg() -> None:
+    names = follow("algorithm")
+    assert names["history"].final["accuracy"] > 0.9
+    assert names["proximal"].final["loss"] != names["history"].final["loss"]
+    assert len(Path("murmur-sweep/table.csv").read_text().splitlines()) == 3
+
+
+def test_three_agents_train_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir("examples/hospitals")
+    follow("federation")
+    assert Path("model.safetensors").stat().st_size > 0
