@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from statistics import median
 
 from murmur.protocol.errors import OperatorError
 
 from .columns import Column, Source
-from .grid import find
+from .grid import clean, find
 from .read import Table, read_table
-from .study import Mapping, Study, check_units, read_columns
-from .units import in_name, others
-from .values import Value, convert
+from .study import Mapping, Study, column_values, read_columns
+from .units import in_name, molar_mass, others
+from .values import Codes, Value, category_codes, convert, to_study_unit
 
 MOSTLY_MISSING = 0.5
+EXAMPLES = 3  # values that are shown before and after a guess
 CLEAR_UNITS = ("years", "%", "cm", "kg", "mmHg", "1/min", "/min", "bpm")  # rarely confused with others
 
 
@@ -30,12 +32,16 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ColumnCheck:
-    """said: for people at the site only, because it may quote the table. values: empty if the column is red."""
+    """said: for people at the site only, because it may quote the table. values: empty if the column is red.
+
+    changes: how many values each rule changed, also for the site only.
+    """
 
     name: str
     level: Level
     said: str = ""
     values: Sequence[Value] = ()
+    changes: dict[str, int] = field(default_factory=dict[str, int])
 
 
 def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]]:
@@ -59,20 +65,82 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
 
 def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnCheck]:
     """Each column of the table, in the study's order."""
-    found: list[ColumnCheck] = []
+    checks: list[ColumnCheck] = []
     for name, column in study.columns.items():
-        source = mapping.source(name)
+        source, cells = mapping.source(name), table.columns[name]
         try:
-            check_units(table.units, name, column, source)
-            values = convert(name, column, table.columns[name], table.rows, source)
+            values = column_values(table, name, column, source)
+            if name == study.time:
+                _check_times(name, values, table.picked.get(name, table.rows))
         except OperatorError as error:
             hint = _hint(name, column, source, table) if column.range else ""
-            said = error.detail + (f". {hint}" if hint else "")
-            found.append(ColumnCheck(name=name, level=Level.RED, said=said))
+            checks.append(ColumnCheck(name=name, level=Level.RED, said=error.detail + (f". {hint}" if hint else "")))
             continue
-        said = _doubts(name, column, source, table, values)
-        found.append(ColumnCheck(name=name, level=Level.YELLOW if said else Level.GREEN, said=said, values=values))
-    return found
+        shown = examples(cells, values) if source.guess and name != study.person else ""
+        doubts = (
+            source.guess and f"not confirmed: {source.guess}" + (f" ({shown})" if shown else ""),
+            "" if source.confirmed else _contradiction(name, column, source, table),
+            table.doubts.get(name, ""),
+            _doubts(name, column, source, table, values),
+        )
+        message, changes = ". ".join(filter(None, doubts)), _changes(name, column, source, cells, values)
+        level = Level.YELLOW if message else Level.GREEN
+        checks.append(ColumnCheck(name=name, level=level, said=message, values=values, changes=changes))
+    return checks
+
+
+def examples(cells: Sequence[str], values: Sequence[Value]) -> str:
+    """A few values before and after their conversion, changed ones first."""
+    pairs = dict.fromkeys(zip(cells, values, strict=True))
+    texts = [(clean(cell), _shown(value)) for cell, value in pairs if cell.strip()]
+    texts.sort(key=lambda pair: pair[0] == pair[1])
+    return ", ".join(f"{before} → {after}" for before, after in texts[:EXAMPLES])
+
+
+def _check_times(name: str, values: Sequence[Value], rows: Sequence[int]) -> None:
+    for row, value in zip(rows, values, strict=True):
+        if isinstance(value, float) and value < 0:
+            raise OperatorError(f"{name}, row {row}: the time {value:g} is negative: correct it, or set missing = […]")
+
+
+def _shown(value: Value) -> str:
+    return "missing" if value is None else value if isinstance(value, str) else f"{value:.6g}"
+
+
+def _changes(
+    name: str, column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]
+) -> dict[str, int]:
+    changes, replaced = Counter[str](), Codes(source.values)
+    for (cell, value), count in Counter(zip(cells, values, strict=True)).items():
+        if value is None and cell.strip():
+            changes[f"{clean(cell)} → missing"] += count
+        elif (meaning := replaced.get(cell)) is not None or (column.categories and value and clean(cell) != value):
+            changes[f"{clean(cell)} → {value if column.categories else meaning}"] += count
+    if column.type in ("number", "whole") and not (change := to_study_unit(name, column, source)).is_identity:
+        rule = f"{source.unit} → {column.unit}, " if source.unit and column.unit else ""
+        rule += f"× {change.times:.5g}" + (f" {change.plus:+.5g}" if change.plus else "")
+        rule += f" ({change.grams:g} g/mol)" if change.grams else ""
+        changes[rule + (", rounded" if column.type == "whole" else "")] = sum(value is not None for value in values)
+    return dict(changes)
+
+
+def _contradiction(name: str, column: Column, source: Source, table: Table) -> str:
+    """What the names in the table say against the mapping."""
+    own = find(table.there, name)
+    if source.from_ and own and own != find(table.there, source.from_) and not source.from_.isdigit():
+        return f"this is read from {source.from_!r}, but the table has a column {name!r}: remove from, or confirm it"
+    ours, theirs = molar_mass(f"{name} {column.label}"), molar_mass(source.from_)
+    if ours and theirs and ours != theirs and column.unit and source.times == 1:
+        is_mass = "g/" in (source.unit or column.unit)
+        if is_mass and not to_study_unit(name, column, source).grams:
+            return f"{source.from_!r} names another substance: correct from, set times = …, or confirm it"
+    categories, replaced = category_codes(column), Codes(source.values)
+    for code, label in table.labels.get(name, {}).items() if column.labels else ():
+        category = categories.get(code)
+        if category in column.labels and replaced.get(code) is None and categories.get(label) is None:
+            meaning = column.labels[category]
+            return f"{code} is {label!r} in the file and {meaning!r} in the study: set values, or confirm it"
+    return ""
 
 
 def _doubts(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
@@ -91,9 +159,12 @@ def _doubts(name: str, column: Column, source: Source, table: Table, values: Seq
         hint = _hint(name, column, source, table)
         return usual + (f". {hint}" if hint else "")
     has_unit = source.unit or source.times != 1 or name in table.units or in_name(source.from_)
+    may_be_shares = column.unit == "%" and not (has_unit or column.usual) and max(map(abs, numbers), default=2) <= 1
+    if may_be_shares and not any("%" in cell for cell in table.columns[name]):
+        return 'no value is above 1 %: set unit = "1" if 0.55 means 55 %, or unit = "%"'
     if numbers and column.range and not (has_unit or column.usual or column.unit in CLEAR_UNITS):
-        for unit, times in others(column.unit, f"{name} {column.label}") if column.unit else ():
-            if column.range[0] <= min(numbers) * times and max(numbers) * times <= column.range[1]:
+        for unit, change in others(column.unit, f"{name} {column.label}") if column.unit else ():
+            if column.range[0] <= change(min(numbers)) and change(max(numbers)) <= column.range[1]:
                 return f"the values could be in {column.unit} or in {unit}: set unit = … to your table's unit"
     if column.categories and (absent := [c for c in column.categories if c not in distinct]):
         return f"no row has {', '.join(absent)}"
@@ -109,34 +180,30 @@ class OtherUnit:
     converted: float
 
 
-def other_unit(
+def other_units(
     name: str, column: Column, source: Source, cells: Sequence[str], rows: Sequence[int]
-) -> OtherUnit | None:
-    """The unit in which a column's median would be a usual one; None if there is none but the stated one."""
+) -> list[OtherUnit]:
+    """The units in which a column's median would be a usual one; none if it is usual in the stated one."""
     expected = column.usual or column.range
     if not expected or not column.unit:
-        return None
+        return []
     free = column.model_copy(update={"range": None, "usual": None, "type": "number"})
     plain = source.model_copy(update={"unit": "", "times": 1.0})
     try:
         numbers = [v for v in convert(name, free, cells, rows, plain) if isinstance(v, float)]
     except OperatorError:
-        return None
+        return []
     if not numbers:
-        return None
+        return []
     middle, (low, high) = median(numbers), expected
-    stated = source.unit or column.unit
-    for unit, times in ((column.unit, 1.0), *others(column.unit, f"{name} {column.label}")):
-        if low <= middle * times <= high:
-            return None if unit == stated else OtherUnit(unit, middle, middle * times)
-    return None
+    units = [OtherUnit(unit, middle, change(middle)) for unit, change in others(column.unit, f"{name} {column.label}")]
+    fitting = [one for one in (OtherUnit(column.unit, middle, middle), *units) if low <= one.converted <= high]
+    return [] if any(one.unit == (source.unit or column.unit) for one in fitting) else fitting
 
 
 def _hint(name: str, column: Column, source: Source, table: Table) -> str:
-    found = other_unit(name, column, source, table.columns[name], table.rows)
-    if not found:
-        return ""
-    return (
-        f"If the table is in {found.unit}, its median of {found.middle:.4g} is {found.converted:.4g} {column.unit}: "
-        f'set unit = "{found.unit}"'
+    return ". ".join(
+        f"If the table is in {one.unit}, its median of {one.middle:.4g} is {one.converted:.4g} {column.unit}: "
+        f'set unit = "{one.unit}"'
+        for one in other_units(name, column, source, table.columns[name], table.rows)
     )

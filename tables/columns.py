@@ -94,3 +94,7 @@ class Source(BaseModel):
     missing: tuple[Code, ...] = Field(default=(), description="More codes that mean `not known`")
     decimal: Literal["", ",", "."] = Field(default="", description="Decimal mark, if it is ambiguous")
     date: str = Field(default="", description="Order of dates, for example DD/MM/YYYY")
+    pick: Code = Field(default="", description="Of REDCap's repeated values: first, last, an event or an instance")
+    empty_form: Literal["", "missing", "no"] = Field(default="", description="A REDCap checkbox of an empty form")
+    guess: str = Field(default="", description="What `map` guessed; the column is yellow until a person confirms it")
+    confirmed: bool = Field(default=False, description="A person has checked this, so names raise no warning")

@@ -25,13 +25,13 @@ _ORDERS = {
     "MONTH DD, YYYY": "%B %d, %Y",
 }
 _SHORT = {"DD/MM/YY": "%d/%m/%y", "MM/DD/YY": "%m/%d/%y", "DD.MM.YY": "%d.%m.%y", "DD-MM-YY": "%d-%m-%y"}
-_TIME = re.compile(r"(?<=\d)[T ]\d{1,2}:\d{2}(:\d{2}(\.\d+)?)?( ?[AP]M)?$", re.IGNORECASE)
+_TIME = re.compile(r"(?<=\d)[T ]\d{1,2}:\d{2}(:\d{2}(\.\d+)?)?( ?[AP]M)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?$", re.IGNORECASE)
 
 
 def read_dates(given: Mapping[str, str], order: str, refuse: Callable[[str, str], OperatorError]) -> dict[str, str]:
     """Each cell's date as YYYY-MM-DD. given: text by cell. order: as DD/MM/YYYY; empty: the one that fits all.
 
-    Times of day are left out. Two-digit years need an order.
+    Times of day and their zones are left out. Two-digit years need an order.
     """
     known = _ORDERS | _SHORT
     if order and order.upper() not in known:

@@ -7,6 +7,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 TOP = 60  # rows that are searched for the column names: titles and notes may be above them
 
@@ -46,18 +47,22 @@ def exact(name: str) -> str:
     return clean(name).strip("\"'").strip().casefold()
 
 
+@lru_cache(maxsize=1 << 16)
 def loose(name: str) -> str:
     """The same, and `blood_pressure`, `blood-pressure`, `Blood.pressure` and `Blood pressure` are one name."""
-    return re.sub(r"(?<=\w)[\s_.\-]+(?=\w)", " ", exact(name))
+    name = exact(name)
+    if "___" in name:  # in REDCap, x___1 and x____1 are the choices 1 and -1
+        return name
+    return re.sub(r"(?<=\w)[\s_.\-]+(?=\w)", " ", name)
 
 
 def find(cells: Sequence[str], name: str) -> list[int]:
     """Where a row has this column name: the cells equal to it, else those that are spelled alike."""
-    wanted = exact(name)
-    if found := [i for i, cell in enumerate(cells) if exact(cell) == wanted]:
-        return found
-    wanted = loose(name)
-    return [i for i, cell in enumerate(cells) if loose(cell) == wanted]
+    for form in (clean, exact, loose):
+        wanted = form(name)
+        if places := [i for i, cell in enumerate(cells) if form(cell) == wanted]:
+            return places
+    return []
 
 
 def is_empty(row: Sequence[str]) -> bool:

@@ -6,6 +6,7 @@ the names. Ambiguous files are refused, with the row and what to do about it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -28,6 +29,8 @@ class Table:
     header: the row with the column names; there: all names in it.
     described: how the file was read. notes: what the person should know, such as rows that were left out.
     units: those that a row below the names states. separator: of a CSV file.
+    By column: labels, the file's own for its codes; titles, its own for the column; doubts, what a person should
+    decide; refusals, why it can't be used; picked, the row of each cell if rows were joined.
     """
 
     columns: dict[str, list[str]]
@@ -38,6 +41,11 @@ class Table:
     notes: list[str] = field(default_factory=list[str])
     units: dict[str, str] = field(default_factory=dict[str, str])
     separator: str = ","
+    labels: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    titles: dict[str, str] = field(default_factory=dict[str, str])
+    doubts: dict[str, str] = field(default_factory=dict[str, str])
+    refusals: dict[str, str] = field(default_factory=dict[str, str])
+    picked: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -208,7 +216,8 @@ def places(path: Path, head: Row, names: Sequence[str]) -> dict[str, int]:
     """Where each column is; all of them, those without a name by their number, if no names are given."""
     if not names:
         shown = [cell.strip() or f"column {i + 1}" for i, cell in enumerate(head)]
-        return {name if shown.count(name) == 1 else f"{name} ({i + 1})": i for i, name in enumerate(shown)}
+        counts = Counter(shown)
+        return {name if counts[name] == 1 else f"{name} ({i + 1})": i for i, name in enumerate(shown)}
     where: dict[str, int] = {}
     for name in names:
         found = find(head, name)

@@ -5,10 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping as Dict
 from collections.abc import Sequence
-from dataclasses import replace
-from math import isclose
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -20,9 +18,10 @@ from murmur.protocol.system.files import whole_file
 
 from .columns import Column, Source
 from .database import is_database
-from .read import Format, Table, read_table
-from .units import factor, in_name
-from .values import Value, convert
+from .read import Format, Table, places, read_table
+from .redcap_export import select
+from .units import conversion, in_name
+from .values import Value, category_codes, convert
 
 Model = TypeVar("Model", bound=BaseModel)
 ROLES = ("outcome", "time", "event", "person")  # keys of a study that name a column
@@ -79,6 +78,7 @@ class Mapping(BaseModel):
     encoding: str = ""
     separator: str = ""
     header: bool | None = Field(default=None, description="false if columns have no names but numbers: 1, 2, 3 …")
+    rows: Literal["", "joined", "all"] = Field(default="", description="Of a REDCap export: one per record, or all")
     columns: dict[str, Source] = {}
 
     @property
@@ -95,9 +95,9 @@ class Mapping(BaseModel):
         return self.columns.get(column, Source())
 
 
-def make_study(name: str, columns: Dict[str, Column], outcome: str = "") -> Study:
+def make_study(name: str, columns: Dict[str, Column], outcome: str = "", person: str = "") -> Study:
     """A study of these columns; raises OperatorError for what doesn't fit together."""
-    return _checked({"name": name, "outcome": outcome, "columns": columns}, Study, "the study")
+    return _checked({"name": name, "outcome": outcome, "person": person, "columns": columns}, Study, "the study")
 
 
 def load_study(path: Path) -> Study:
@@ -114,8 +114,7 @@ def load_mapping(path: Path) -> Mapping:
     """Read map.toml, with its paths made absolute; raises OperatorError that names each wrong key."""
     found = _load(path, Mapping, "there is no mapping {}")
     files = {name: value for name in ("study", "table") if (value := getattr(found, name)) and not is_database(value)}
-    places = {name: str(path.parent / value) for name, value in files.items()}
-    return found.model_copy(update=places)
+    return found.model_copy(update={name: str(path.parent / value) for name, value in files.items()})
 
 
 def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
@@ -123,6 +122,21 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
     mapping = _checked({**toml.read(path, missing=f"there is no mapping {path}"), **changes}, Mapping, path.name)
     with whole_file(path, mode=path.stat().st_mode & 0o777) as file:
         file.write(mapping_text(mapping, {}).encode())
+
+
+def confirm(path: Path, names: Sequence[str] = ()) -> list[str]:
+    """Record in map.toml that a person has checked these columns, or all that were guessed. Returns their names."""
+    columns = load_mapping(path).columns
+    if unknown := [name for name in names if name not in columns]:
+        raise OperatorError(f"{path.name} has no column {unknown[0]!r}; it has {', '.join(columns) or 'none'}")
+    names = [*names] or [name for name, source in columns.items() if source.guess]
+    if names:
+        change_mapping(path, {"columns": columns | {name: confirmed(columns[name]) for name in names}})
+    return names
+
+
+def confirmed(source: Source) -> Source:
+    return source.model_copy(update={"guess": "", "confirmed": True})
 
 
 def _load(path: Path, model: type[Model], missing: str) -> Model:
@@ -138,33 +152,54 @@ def _checked(values: Dict[str, Any], model: type[Model], what: str) -> Model:
 
 def read_columns(table: Path | str, mapping: Mapping, names: Sequence[str]) -> Table:
     """These columns of a site's table as text, by the study's names. table: path, or URL of a database."""
-    named = {name: mapping.name_in_table(name) for name in names}
-    found = read_table(table, [*dict.fromkeys(named.values())], mapping.format)
-    return replace(
-        found,
-        columns={name: found.columns[there] for name, there in named.items()},
-        units={name: found.units[there] for name, there in named.items() if there in found.units},
-    )
+    headers = [*dict.fromkeys(map(mapping.name_in_table, names))]
+    return select_columns(read_table(table, headers, mapping.format, whole=True), mapping, names)
+
+
+def select_columns(whole: Table, mapping: Mapping, names: Sequence[str]) -> Table:
+    """The same, from a table with all of its columns."""
+    keys, headers = [*whole.columns], {name: mapping.name_in_table(name) for name in names}
+    file = Path("the table" if is_database(mapping.table) or not mapping.table else mapping.table)
+    at = places(file, whole.there, [*headers.values()])
+    joined = mapping.rows == "joined" or (not mapping.rows and any(one.pick for one in mapping.columns.values()))
+    sources = {name: (keys[at[header]], mapping.source(name)) for name, header in headers.items()}
+    return select(whole, sources, "joined" if joined else mapping.rows)
 
 
 def check_units(units: Dict[str, str], name: str, column: Column, source: Source) -> None:
     """Raise OperatorError if a row of `units`, or the column's name, contradicts the study and the mapping."""
-    said, about = source.unit or column.unit, f"{name} {column.label}"
+    mapped, about = source.unit or column.unit, f"{name} {column.label}"
     named = in_name(source.from_)
-    is_unit = "/" in named or factor(named, said, about)  # "(a)" or "(m)" may mean something else
+    is_unit = "/" in named or conversion(named, mapped, about)  # "(a)" or "(m)" may mean something else
     unit = units.get(name) or (named if source.times == 1 and is_unit else "")
-    if unit and said and not isclose(factor(unit, said, about) or 0, 1):
-        raise OperatorError(f"{name}: the table states {unit}, not {said}: set unit = {unit!r} in map.toml")
+    if unit and mapped and not ((change := conversion(unit, mapped, about)) and change.is_identity):
+        raise OperatorError(f"{name}: the table states {unit}, not {mapped}: set unit = {unit!r} in map.toml")
+
+
+def check_labels(labels: Dict[str, str], name: str, column: Column, source: Source) -> None:
+    """Raise OperatorError if the file labels a code as another category than the one that it would become."""
+    categories = category_codes(column)
+    for code, label in labels.items():
+        meant, read = categories.get(label), categories.get(code)
+        if meant and read and meant != read and code not in source.values and not label.strip().isdigit():
+            remedy = toml.value({code: meant})
+            raise OperatorError(
+                f"{name}: in the file, {code} means {label!r}, unlike in the study: set values = {remedy}"
+            )
+
+
+def column_values(table: Table, name: str, column: Column, source: Source) -> list[Value]:
+    """One column in the study's unit and codes. Raises OperatorError for the first wrong value."""
+    if name in table.refusals:
+        raise OperatorError(f"{name}: {table.refusals[name]}")
+    check_units(table.units, name, column, source)
+    check_labels(table.labels.get(name, {}), name, column, source)
+    return convert(name, column, table.columns[name], table.picked.get(name, table.rows), source)
 
 
 def values(table: Table, study: Study, mapping: Mapping) -> dict[str, list[Value]]:
     """The values of a table's columns in the study's units and codes; raises OperatorError for the first wrong one."""
-    for name in table.columns:
-        check_units(table.units, name, study.columns[name], mapping.source(name))
-    return {
-        name: convert(name, study.columns[name], cells, table.rows, mapping.source(name))
-        for name, cells in table.columns.items()
-    }
+    return {name: column_values(table, name, study.columns[name], mapping.source(name)) for name in table.columns}
 
 
 def study_text(study: Study) -> str:

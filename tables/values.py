@@ -5,40 +5,67 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from decimal import Decimal
+from math import isfinite
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
 
 from .columns import YES_NO, Column, Source
 from .dates import read_dates
 from .grid import Written, clean
-from .units import factor
+from .units import Conversion, conversion
 
 Value = float | str | None
 AS_IN_STUDY = Source()
-MISSING = {
-    "",
-    "na",
-    "n/a",
-    "#n/a",
-    "<na>",
-    "nan",
-    "null",
-    "none",
-    "nil",
-    "missing",
-    "unknown",
-    ".",
-    "-",
-    "--",
-    "?",
-    "–",
-}
+MISSING = {"", "na", "n/a", "#n/a", "<na>", "nan", "null", "missing", "unknown", ".", "?"}  # these mean nothing else
+DASHES = ("-", "--", "–", "—")  # may also mean zero or negative, like "none" and "nil"
 _GROUPS = {
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(,\d{3})+(\.\d*)?"),
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d*)?"),
 }
 _PLAIN = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?", re.IGNORECASE)
 _SPACED = re.compile(r"[+-]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")
+
+
+class Codes:
+    """The meaning of codes. The exact code wins; otherwise case doesn't matter, and 1, 1.0, 01 and 1,0 are one."""
+
+    def __init__(self, meanings: Mapping[str, str]) -> None:
+        self._exact, self._by_value = meanings, dict[str, str | None]()
+        for code, meaning in meanings.items():
+            if self._by_value.setdefault(_key(code), meaning) != meaning:
+                self._by_value[_key(code)] = None
+
+    def get(self, cell: str) -> str | None:
+        return self._exact.get(cell.strip(), self._by_value.get(_key(cell))) if self._exact else None
+
+
+def category_codes(column: Column) -> Codes:
+    """The category for its code and for words for yes and no; also for its label, unless labels look like codes."""
+    codes = {code: code for code in column.categories}
+    by_code, labels = Codes(codes), [_key(label) for label in column.labels.values()]
+    names = {label: code for code, label in column.labels.items() if code in codes and labels.count(_key(label)) == 1}
+    if any(by_code.get(label) not in (None, code) for label, code in names.items()):
+        names = {}
+    answers = {_key(name): code for name, code in (names or codes).items()}
+    if len(codes) == 2 and {*answers} == {"no", "yes"}:
+        digits = not any(code.isdigit() for code in codes)  # next to `1, Yes | 2, No`, a 0 is another coding
+        names |= {word: answers[answer] for word, answer in YES_NO.items() if digits or not word.isdigit()}
+    return Codes({name: code for name, code in names.items() if name and by_code.get(name) is None} | codes)
+
+
+def to_study_unit(name: str, column: Column, source: Source) -> Conversion:
+    """The conversion of a site's numbers. Raises OperatorError if it is unknown."""
+    if not source.unit or not column.unit:
+        return Conversion(source.times)
+    change = conversion(source.unit, column.unit, f"{name} {column.label}", source.from_ if source.times == 1 else "")
+    if change is None and source.times == 1:
+        raise OperatorError(
+            f"{name}: Murmur can't convert {source.unit} to {column.unit}: set times = … to the factor instead of unit"
+        )
+    return replace(change, times=change.times * source.times) if change else Conversion(source.times)
 
 
 def convert(
@@ -54,20 +81,25 @@ def convert(
 
     typed = dict.fromkeys(str(cell) for cell in cells if type(cell) is Written)  # in order, to report the first mistake
     plain = dict.fromkeys(cell for cell in cells if type(cell) is not Written)
-    codes = {_key(code): value for code, value in source.values.items()}
-    missing = {_key(code) for code in (*column.missing, *source.missing)}
-    known = {_key(c) for c in column.categories} | codes.keys()
+    codes, categories = Codes(source.values), category_codes(column)
+    missing = Codes({code: code for code in (*column.missing, *source.missing)})
+    exact = {*column.categories, *source.values} - {*column.missing, *source.missing}
+    own = Codes({code: code for code in column.categories})
+    has_codes = bool(column.labels) and any(map(own.get, (*plain, *typed)))  # then NA is no category's label
 
     def is_missing(cell: str) -> bool:
-        key = _key(cell)
-        return key in missing or (key in MISSING and key not in known)
+        grouped = not column.categories and re.search(r"\d[.,]\d{3}$", cell)  # 9.000 is compared once it is a number
+        if missing.get(cell) is not None and cell.strip() not in exact and not grouped:
+            return True
+        is_marker = clean(cell).casefold() in MISSING
+        return is_marker and codes.get(cell) is None and (own if has_codes else categories).get(cell) is None
 
     def read(found: Mapping[str, None], as_written: bool) -> Mapping[str, Value]:
         there = [cell for cell in found if not is_missing(cell)]
         for cell in there:
             if re.fullmatch(r"#[A-Z][A-Z /0!?]+", cell):
                 raise refuse(cell, f"{cell}: open the file in a spreadsheet, correct the formula and save it")
-        given = {cell: codes.get(_key(cell), cell) for cell in there}
+        given = {cell: cell if (meaning := codes.get(cell)) is None else meaning for cell in there}
         return {cell: None for cell in found} | _READERS[column.type](name, column, source, given, as_written, refuse)
 
     plain_values, typed_values = read(plain, False), read(typed, True) if typed else {}
@@ -81,16 +113,24 @@ def numbers_or_text(name: str, cells: Sequence[str], rows: Sequence[int]) -> lis
 
     Raises OperatorError for numbers that can be read in two ways.
     """
-    known = {cell for cell in cells if clean(cell).casefold() not in MISSING}
-    if not known or any(all(_number(cell, mark, "") is None for mark in ".,") for cell in known):
+    known = {cell for cell in cells if clean(cell).casefold() not in {*MISSING, *DASHES}}
+    unit = "1" if any(type(cell) is Written and cell.endswith("%") for cell in known) else ""  # as the sheet stores it
+    if not known or any(all(_number(cell, mark, unit) is None for mark in ".,") for cell in known):
         return [cell.strip() for cell in cells]
-    return convert(name, Column(), cells, rows)
+    return convert(name, Column(unit=unit, missing=DASHES), cells, rows)
 
 
 def _key(code: str) -> str:
-    """A code as it is compared: 1, 1.0 and "1 " are one."""
+    """A code as it is compared: a number by its value, text without regard to case."""
     text = clean(code).casefold()
-    return re.sub(r"(?<=\d)\.0+$", "", text)
+    number = text.replace("−", "-").replace(",", ".")
+    is_number = re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]\d\d?)?", number) and len(number) < 25  # 1E5 may be a code
+    return f"{(Decimal(number) + 0).normalize():f}" if is_number else text
+
+
+def _remedy(cell: str) -> str:
+    quoted = toml.value(cell.strip())
+    return f"set missing = [{quoted}] if it means not known, or values = {{ {quoted} = … }}"
 
 
 Refuse = Callable[[str, str], OperatorError]
@@ -100,46 +140,54 @@ def _numbers(
     name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
     """Use the decimal mark with which every value is plausible."""
-    scale = source.times
-    if source.unit and column.unit:
-        known = factor(source.unit, column.unit, f"{name} {column.label}")
-        if known is None and source.times == 1:
-            raise OperatorError(
-                f"{name}: Murmur can't convert {source.unit} to {column.unit}: set times = … to the factor"
-            )
-        scale *= known or 1.0
+    change = to_study_unit(name, column, source)
+    missing = {_number(code, ".", "") for code in (*column.missing, *source.missing)} - {None}
+    whole = column.type == "whole"
     low, high = column.range or (float("-inf"), float("inf"))
     marks = ["."] if as_written else [source.decimal] if source.decimal else [".", ","]
     read = {
         mark: {cell: _number(text, mark, source.unit or column.unit) for cell, text in given.items()} for mark in marks
     }
 
+    def converted(value: float) -> float:
+        return float(round(change(value))) if whole and not change.is_identity else change(value)
+
     def possible(value: float | None) -> bool:
-        return value is not None and low <= value * scale <= high and not (column.type == "whole" and value * scale % 1)
+        if value is None or value in missing:
+            return value is not None
+        return isfinite(change(value)) and low <= converted(value) <= high and not (whole and converted(value) % 1)
 
     fitting = [mark for mark in marks if all(map(possible, read[mark].values()))]
     if len(fitting) == 2 and read["."] != read[","]:
         cell = next(cell for cell in given if read["."][cell] != read[","][cell])
         raise refuse(cell, f'{cell} has a decimal mark or a thousands separator: set decimal = "," or decimal = "."')
     if fitting:
-        return {cell: value * scale for cell, value in read[fitting[0]].items() if value is not None}
+        numbers = read[fitting[0]].items()
+        return {cell: converted(value) for cell, value in numbers if value is not None and value not in missing}
     best = max(marks, key=lambda mark: sum(map(possible, read[mark].values())))
     cell = next(cell for cell, value in read[best].items() if not possible(value))
     value = read[best][cell]
     if value is None and any(read[mark][cell] is not None for mark in marks):
         raise refuse(cell, f"{cell}: decimal points and decimal commas are mixed in this column")
-    if value is None:
-        raise refuse(cell, f"{cell!r} is not a number: correct it, or set values = {{ {cell!r} = … }}")
-    if low <= value * scale <= high:
+    if value is None and cell.endswith("%") and not (source.unit or column.unit):
+        raise refuse(
+            cell, f'{cell} is a percentage: set unit = "%" to read 55% as 55, or unit = "1" to read it as 0.55'
+        )
+    if value is None or not isfinite(change(value)):
+        raise refuse(cell, f"{cell!r} is not a number: correct it, or {_remedy(cell)}")
+    if low <= change(value) <= high:
         raise refuse(cell, f"{cell} is not a whole number")
-    shown = f"{value * scale:g}" + (f" {column.unit}" if column.unit else "")
+    shown = f"{change(value):g}" + (f" {column.unit}" if column.unit else "")
     raise refuse(cell, f"{shown} is outside {low:g} to {high:g}: correct it, or set the table's unit")
 
 
 def _number(text: str, mark: str, unit: str) -> float | None:
     """A number with this decimal mark; None if it is not a number."""
     text = clean(text).replace("−", "-")
-    if unit and text.casefold().endswith(unit.casefold()):
+    if unit in ("1", "percent") and text.endswith("%"):
+        percent = _number(text, mark, "%")
+        return percent and Conversion(0.01 if unit == "1" else 1)(percent)
+    if unit not in ("", "1") and text.casefold().endswith(unit.casefold()):
         text = text[: -len(unit)].rstrip()
     if _SPACED.fullmatch(text):
         text = re.sub("[ '’]", "", text)
@@ -155,17 +203,12 @@ def _number(text: str, mark: str, unit: str) -> float | None:
 def _categories(
     name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
-    spelled = {_key(c): c for c in column.categories}
-    if {*spelled} == {"no", "yes"}:
-        spelled = {code: spelled[value] for code, value in YES_NO.items()} | spelled
-    found: dict[str, Value] = {}
-    for cell, text in given.items():
-        if _key(text) not in spelled:
-            raise refuse(
-                cell, f"{cell!r} is not one of {', '.join(column.categories)}: set values = {{ {cell!r} = … }}"
-            )
-        found[cell] = spelled[_key(text)]
-    return found
+    categories = category_codes(column)
+    values: dict[str, Value] = {cell: categories.get(text) for cell, text in given.items()}
+    for cell, value in values.items():
+        if value is None:
+            raise refuse(cell, f"{cell!r} is not one of {', '.join(column.categories)}: {_remedy(cell)}")
+    return values
 
 
 def _dates(

@@ -12,7 +12,7 @@ from starlette.datastructures import FormData
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import BadRequest, Conflict, OperatorError
 from murmur.tables.columns import Column, Source
-from murmur.tables.grid import clean, loose
+from murmur.tables.grid import clean, find
 from murmur.tables.study import Mapping, Study, change_mapping, load_mapping, load_study
 from murmur.tables.suggest import propose
 from murmur.tables.values import convert
@@ -41,6 +41,7 @@ class MappingForm:
 
     digest: str
     sheet: str
+    rows: str
     names: list[str]
     fields: list[ColumnField]
 
@@ -50,10 +51,10 @@ def mapping_form(path: Path) -> MappingForm:
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
     mapping, table, found = propose(study, saved)
-    names, fields = {loose(name): name for name in table.columns}, list[ColumnField]()
+    names, fields = [*table.columns], list[ColumnField]()
     for name, column in study.columns.items():
         source = found.columns.get(name) or mapping.source(name)
-        there = names.get(loose(source.from_ or name), "")
+        there = next((names[at] for at in find(table.there, source.from_ or name)), "")
         distinct = [cell for cell in map(clean, dict.fromkeys(table.columns.get(there, ()))) if cell]
         fields.append(
             ColumnField(
@@ -64,10 +65,10 @@ def mapping_form(path: Path) -> MappingForm:
                 examples=distinct[:EXAMPLES] if name != study.person else [],
                 codes=_codes(column, source, distinct),
                 suggested=name in found.columns,
-                doubt=found.doubts.get(name, ""),
+                doubt=found.question(name),
             )
         )
-    return MappingForm(digest=_digest(saved, study), sheet=mapping.sheet, names=[*table.columns], fields=fields)
+    return MappingForm(digest=_digest(saved, study), sheet=mapping.sheet, rows=mapping.rows, names=names, fields=fields)
 
 
 def save_mapping(path: Path, form: FormData) -> None:
@@ -78,7 +79,9 @@ def save_mapping(path: Path, form: FormData) -> None:
         raise Conflict(_("The mapping or the dictionary has changed since you opened the form. Open it again."))
     columns = {name: _source(form, n) for n, name in enumerate(study.columns) if form.get(f"{n}.from")}
     try:
-        change_mapping(path, {"sheet": str(form.get("sheet", "")), "columns": columns})
+        change_mapping(
+            path, {"sheet": str(form.get("sheet", "")), "rows": form.get("rows", saved.rows), "columns": columns}
+        )
     except OperatorError as error:
         raise BadRequest(error.detail) from None
 
@@ -87,8 +90,10 @@ def _source(form: FormData, n: int) -> dict[str, Any]:
     def texts(key: str) -> list[str]:
         return [str(value).strip() for value in form.getlist(f"{n}.{key}")]
 
+    keys = ("from", "unit", "times", "decimal", "date", "pick", "empty_form")
     return {
-        **{key: text for key in ("from", "unit", "times", "decimal", "date") for text in texts(key) if text},
+        **({"confirmed": True} if texts("confirmed") else {"guess": "".join(texts("guess"))}),
+        **{key: text for key in keys for text in texts(key) if text},
         "values": {code: value for code, value in zip(texts("code"), texts("value"), strict=False) if code and value},
         "missing": [code.strip() for text in texts("missing") for code in text.split(";") if code.strip()],
     }

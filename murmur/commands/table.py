@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from murmur.options import Json
-from murmur.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_json, print_table
+from murmur.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_json, print_table, shell_command
 
 if TYPE_CHECKING:
     from murmur.tables.read import Table
+    from murmur.tables.study import Mapping
     from murmur.tables.values import Value
 
 table = typer.Typer(help="Show, map and check tables.", no_args_is_help=True, suggest_commands=False)
@@ -83,10 +84,11 @@ def map_(
         f"Proposal in {plain(str(to))}", ["column", "in the table", "unit", "to decide"],
         [
             [name, (found.columns[name].from_ or name) if name in found.columns else "",
-             found.columns[name].unit if name in found.columns else "", found.doubts.get(name, "")]
+             found.columns[name].unit if name in found.columns else "", found.question(name)]
             for name in dictionary.columns
         ],
     )  # fmt: skip
+    show_how_to_confirm(to, mapping)
     out.print(f"Next: review {plain(str(to))}, then murmur table check {plain(str(to))}")
 
 
@@ -102,6 +104,26 @@ def check(
         raise typer.Exit(FAILED)
 
 
+@table.command()
+def confirm(
+    mapping: Annotated[Path, typer.Argument(help="map.toml")] = Path("map.toml"),
+    columns: Annotated[list[str] | None, typer.Argument(help="columns to confirm \\[default: all guesses]")] = None,
+) -> None:
+    """Confirm what `map` guessed, after you have checked it. Until then, these columns are yellow."""
+    from murmur.tables import study
+
+    with exit_on_error():
+        names = study.confirm(mapping, columns or ())
+    out.print(f"confirmed: {plain(', '.join(names))}" if names else f"{plain(mapping)} has no guesses", soft_wrap=True)
+
+
+def show_how_to_confirm(path: Path, mapping: Mapping) -> None:
+    """Print the command that confirms a mapping's guesses, if it has any."""
+    if guessed := [name for name, source in mapping.columns.items() if source.guess]:
+        command = shell_command("murmur", "table", "confirm", path)
+        out.print(f"Guessed: {plain(', '.join(guessed))}. If that is right: {command}", soft_wrap=True)
+
+
 def show_check(mapping: Path, *, as_json: bool) -> bool:
     """Print how a site's table fits its study. False if a column is red."""
     from murmur.tables.check import Level, check_site
@@ -113,11 +135,17 @@ def show_check(mapping: Path, *, as_json: bool) -> bool:
     study = load_study(Path(found.study))
     read, columns = check_site(found, study)
     if as_json:
-        print_json({"study": study.sha256, "rows": len(read), "columns": {c.name: [c.level, c.said] for c in columns}})
+        levels = {c.name: [c.level, c.said] for c in columns}
+        changes = {c.name: c.changes for c in columns if c.changes}
+        print_json(
+            {"study": study.sha256, "rows": len(read), "columns": levels, "changes": changes, "notes": read.notes}
+        )
     else:
         for note in read.notes:
             out.print(plain(note))
-        print_table(f"{len(read)} rows", ["column", "", "what to do"], [[c.name, c.level, c.said] for c in columns])
+        rows = [[c.name, c.level, c.said, "; ".join(f"{rule}: {n}" for rule, n in c.changes.items())] for c in columns]
+        print_table(f"{len(read)} rows", ["column", "", "what to do", "values changed"], rows)
+        show_how_to_confirm(mapping, found)
     return all(column.level != Level.RED for column in columns)
 
 

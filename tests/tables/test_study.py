@@ -80,9 +80,13 @@ def test_a_studys_hash_is_of_what_it_means(folder: Path):
 def test_names_codes_and_units_are_proposed_and_then_fit(folder: Path):
     done = murmur("table", "map", "heart.toml", "berlin.csv")
     assert done.code == 0 and "is this in mg/dL?" in done.out
-    assert 'sex = {from = "Geschlecht", values = {w = "f"}}' in Path("map.toml").read_text()
+    assert 'sex = {from = "Geschlecht", values = {w = "f"}, guess' in Path("map.toml").read_text()
+    level, message = json.loads(murmur("table", "check", "--json").out)["columns"]["chol"]
+    assert level == "yellow" and "not confirmed" in message and "245 → 6.33648" in message
+    assert murmur("table", "confirm").out == "confirmed: age, sex, chol, ill\n"
     checked = murmur("table", "check", "--json")
     assert checked.code == 0
+    assert json.loads(checked.out)["changes"]["sex"] == {"w → f": 2}
     levels = json.loads(checked.out)["columns"]
     assert {name: level for name, (level, _) in levels.items() if level != "green"} == {
         "drug___1": "yellow",  # no patient takes it

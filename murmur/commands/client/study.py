@@ -47,6 +47,7 @@ def add_study(directory: Path, name: str, table: str) -> Path:
 
 def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     """Accept the newest dictionary, and propose mappings for columns that map.toml lacks."""
+    from murmur.commands.table import show_how_to_confirm
     from murmur.tables.study import load_mapping, mapping_text
     from murmur.tables.suggest import propose
 
@@ -63,15 +64,17 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
         check_table(table)
         before = before.model_copy(update={"table": _absolute(table)})
     before, _, found = propose(study, before)
-    if ask and sys.stdin.isatty():
-        _ask_units(study, found)
     kept = {column: source for column, source in before.columns.items() if column in study.columns}
+    found.columns.update({column: source for column, source in kept.items() if source.guess})
+    if ask and sys.stdin.isatty():
+        _ask(study, found)
     columns = {
         column: {**kept, **found.columns}[column] for column in study.columns if column in {**kept, **found.columns}
     }
     mapping = before.model_copy(update={"study": DICTIONARY, "columns": columns})
     path.write_text(mapping_text(mapping, found.doubts), encoding="utf-8")
     _show(path, study, mapping, found)
+    show_how_to_confirm(path, mapping)
     out.print(f"Correct {plain(path)} if needed. Next: {_command('check', directory)}", soft_wrap=True)
 
 
@@ -166,16 +169,20 @@ def _write_dictionary(folder: Path, study: Study) -> list[str]:
     return said
 
 
-def _ask_units(study: Study, found: Suggestion) -> None:
-    """Ask for units that neither the table nor its values determine."""
-    for name, source in found.columns.items():
+def _ask(study: Study, suggestion: Suggestion) -> None:
+    """Ask whether each guess is right, and for units that the table does not determine."""
+    from murmur.tables.study import confirmed
+
+    for name, source in suggestion.columns.items():
         column = study.columns[name]
-        if name not in found.doubts or not column.unit:
-            continue
-        there = source.from_ or name
-        unit = typer.prompt(f"unit of {there!r} in your table", default=source.unit or column.unit, type=str).strip()
-        found.columns[name] = source.model_copy(update={"unit": unit})
-        del found.doubts[name]
+        if source.guess and typer.confirm(f"{name}: {suggestion.question(name)}. Is that right?", default=False):
+            source = confirmed(source)
+        if name in suggestion.doubts and column.unit:
+            question = f"unit of {source.from_ or name!r} in your table"
+            unit = typer.prompt(question, default=source.unit or column.unit, type=str).strip()
+            source = source.model_copy(update={"unit": unit})
+            del suggestion.doubts[name]
+        suggestion.columns[name] = source
 
 
 def _show(path: Path, study: Study, mapping: Mapping, found: Suggestion) -> None:
@@ -183,7 +190,7 @@ def _show(path: Path, study: Study, mapping: Mapping, found: Suggestion) -> None
     for name in study.columns:
         there, source = name in mapping.columns, mapping.source(name)
         codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
-        rows.append([name, (source.from_ or name) if there else "", source.unit, codes, found.doubts.get(name, "")])
+        rows.append([name, (source.from_ or name) if there else "", source.unit, codes, found.question(name)])
     print_table(plain(path), ["column", "in your table", "unit", "codes", "to decide"], rows)
 
 
