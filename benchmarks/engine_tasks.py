@@ -9,6 +9,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
+from murmur.clients.engine.parallel import rebalancing
+
 
 class SmallCnn:
     """0.42 million parameters on images of 28 × 28, typical of papers that use MNIST."""
@@ -31,6 +33,34 @@ class SmallCnn:
 
     def loss(self, output: Tensor, target: Tensor) -> Tensor:
         return functional.cross_entropy(output, target, reduction="sum")
+
+
+class Recurrent(SmallCnn):
+    """Wide linear layers, then loops of small operations, whose time their weights and operations understate.
+
+    rebalance: whether the stages of a pipeline may move.
+    """
+
+    def __init__(self, rebalance: bool = True) -> None:
+        super().__init__()
+        if not rebalance:
+            rebalancing.UNBALANCED = float("inf")  # a task is created in each rank
+
+    def model(self) -> nn.Module:
+        wide = nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 32)
+        return nn.Sequential(*wide, *(_Loop(32) for _ in range(4)), nn.Linear(32, 10))
+
+
+class _Loop(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.cell = nn.GRUCell(width, width)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        state = inputs
+        for _ in range(16):
+            state = self.cell(inputs, state)
+        return state
 
 
 class ResNet50(SmallCnn):

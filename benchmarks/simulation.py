@@ -63,7 +63,7 @@ def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
     cohort = 4 if options.quick else work.cohort
     rounds = 1 + (2 if options.quick else options.rounds) // 2
     found: dict[tuple[str, int], dict[str, Any]] = {}
-    there = ("bare", *(way for way in BACKENDS if way != "ray" or find_spec("ray")))
+    there = ("bare", *(way for way in options.backends if way != "ray" or find_spec("ray")))
     ways = [(way, threads) for way in there for threads in THREADS]
     for way, threads in (*ways, *reversed(ways)):
         asked = {"way": way, "work": work.name, "threads": threads, "cohort": cohort, "rounds": rounds}
@@ -97,6 +97,7 @@ def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
             at_most=5,
             note=said,
         ),
+        *(Figure(name=f"{name}_{way}_s", value=min(best(way)["seconds"]), unit="s") for way in there),
         *(
             Figure(name=f"{name}_{way}_{threads}_{what}", value=value, unit=unit)
             for (way, threads), f in found.items()
@@ -248,6 +249,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--only", nargs="+", choices=parts, default=parts, metavar="NAME", help=f"of {', '.join(parts)}"
     )
+    parser.add_argument("--backends", nargs="+", choices=BACKENDS, default=BACKENDS, help="at least the first two")
     parser.add_argument("--rounds", type=int, default=20, help="of each way [%(default)s]")
     parser.add_argument("--quick", action="store_true", help="every part small: it shows that it runs, not how fast")
     parser.add_argument("--data", default="", help="fashion_mnist.npz; without it noise of its shapes")

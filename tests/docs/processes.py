@@ -12,7 +12,7 @@ from ..command import murmur
 
 
 def succeeds(command: list[str]) -> str:
-    done = murmur(*command)
+    done = murmur(*command, answers="\n" * 50)  # Enter accepts each proposal
     assert done.code == 0, f"{command}: {done.out}{done.err}"
     return done.out
 
