@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.reasons import Why
 
 from . import tls
 
@@ -60,8 +61,10 @@ class Keeper:
         days = WARN_DAYS if self._renew is None else tls.RENEW_DAYS - 1
         if self._expires - now > dt.timedelta(days=days):
             return ""
-        said = f"the server's certificate expires on {self._expires:%Y-%m-%d}"
-        return f"{said}: replace {self._chain}" if self._renew is None else f"{said} and was not renewed: see the log"
+        date = f"{self._expires:%Y-%m-%d}"
+        if self._renew is None:
+            return Why.CERTIFICATE_EXPIRES(date=date, file=str(self._chain))
+        return Why.CERTIFICATE_NOT_RENEWED(date=date)
 
     def _run(self) -> None:
         failed = ""

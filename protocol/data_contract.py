@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from .errors import ContractViolated
+from .reasons import Why
 
 NAMED = 5  # problems in one message; the rest are counted
 
@@ -22,6 +23,6 @@ def refuse_data(problems: Mapping[str, str]) -> None:
     public = "; ".join(rule for rule, _ in named)
     local = "; ".join(f"{rule}: {detail}" if detail else rule for rule, detail in named)
     raise ContractViolated(
-        f"the site's data does not meet the task's contract: {local}{more}",
-        public=f"the site's data does not meet the task's contract: {public}{more}",
+        Why.CONTRACT_VIOLATED(problems=local + more),
+        public=Why.CONTRACT_VIOLATED(problems=public + more),
     )

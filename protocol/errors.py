@@ -195,7 +195,8 @@ def from_problem(document: dict[str, Any]) -> MurmurError:
     given = document.get("status")
     status = given if isinstance(given, int) else 500
     kind = known.get(str(document.get("code")), PeerError if 400 <= status < 500 else InternalError)
-    detail = str(document.get("detail", ""))
+    detail = document.get("detail", "")
+    detail = detail if isinstance(detail, str) else str(detail)  # str() would remove the code of a `Reason`
     if kind is PrivacyRefusal:
         return PrivacyRefusal(str(document.get("reason", "unknown")), detail)
     reserved = {"type", "title", "status", "detail", "code"}

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from murmur.protocol.reasons import Why
+
 FALLING = "loss"  # the metric that improves when it falls
 
 
@@ -19,4 +21,5 @@ def why_stop(metric: str, patience: int, values: Sequence[tuple[int, float]], *,
     best = max(values, key=lambda found: (sign * found[1], -found[0]))  # the first one, if several are equal
     if values.index(best) >= len(values) - patience:
         return ""
-    return f"no better {metric} in {patience} {unit}: {best[1]:.6g} at version {best[0]}"
+    code = Why.NO_BETTER_TEST if unit == "tests" else Why.NO_BETTER_ROUND
+    return code(name=metric, patience=patience, value=best[1], n=best[0])

@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
+from murmur.protocol.reasons import Why
 from murmur.protocol.thresholds import holders
 
 from ..settings import SitePolicy
@@ -28,24 +29,20 @@ def check_assignment(
     """
     if assignment.task not in tasks:
         here = ", ".join(sorted(tasks)) or "none"
-        said = f"the task {assignment.task!r} is not installed at this site (installed: {here})"
-        raise NotAllowed(said).without_data()
+        raise NotAllowed(Why.TASK_NOT_INSTALLED(task=assignment.task, here=here)).without_data()
     creates = assignment.kind is Kind.CREATE
     if creates and not policy.create_models:
-        raise PrivacyRefusal("policy_create", "this site does not create first models")
+        raise PrivacyRefusal("policy_create", Why.CREATES_NO_MODELS())
     if not creates:  # a run's own algorithm is only known once it has seen the model
         _check_algorithm(assignment, policy, installed(algorithms or {}))
     if (policy.require_dp or policy.epsilon) and assignment.dp.mode != "local":
-        why = "requires it" if policy.require_dp else f"allows its data an epsilon of {policy.epsilon:g}"
-        raise PrivacyRefusal("policy_dp", f"the run trains without local differential privacy, and this site {why}")
+        why = Why.DP_REQUIRED() if policy.require_dp else Why.EPSILON_LIMITED(epsilon=policy.epsilon)
+        raise PrivacyRefusal("policy_dp", why)
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
     elif policy.require_secure:
-        what = "a single site's metrics" if assignment.kind is Kind.EVALUATE else "a single update"
-        raise PrivacyRefusal(
-            "policy_plain",
-            f"this site needs secure aggregation, and in this round the coordinator would see {what}",
-        )
+        what = Why.SINGLE_METRICS() if assignment.kind is Kind.EVALUATE else Why.SINGLE_UPDATE()
+        raise PrivacyRefusal("policy_plain", Why.SECURE_REQUIRED(what=what))
 
 
 def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[str, str]) -> None:
@@ -73,21 +70,15 @@ def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:
     if me not in cohort:
         raise PrivacyRefusal("not_in_cohort", f"{me} is not in the cohort that it was asked to take part in")
     if n < 3:
-        raise PrivacyRefusal("cohort_small", f"{n} clients in the cohort: each could read the other's update")
+        raise PrivacyRefusal("cohort_small", Why.COHORT_READABLE(n=n))
     if n < asked:
-        raise PrivacyRefusal("policy_min_clients", f"{n} clients in the cohort, this site requires {asked}")
+        raise PrivacyRefusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=n, asked=asked))
     if min_clients < asked:
-        raise PrivacyRefusal(
-            "policy_min_clients", f"a sum of {min_clients} updates could be unmasked, this site requires {asked}"
-        )
+        raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=min_clients, asked=asked))
     if threshold < policy.min_threshold:
-        raise PrivacyRefusal(
-            "policy_threshold", f"{threshold} clients could unmask together, this site requires {policy.min_threshold}"
-        )
+        raise PrivacyRefusal("policy_threshold", Why.THRESHOLD_TOO_LOW(n=threshold, asked=policy.min_threshold))
     if shares < n and terms.degree < policy.min_degree:
-        raise PrivacyRefusal(
-            "policy_degree", f"each client masks with {terms.degree} others, this site requires {policy.min_degree}"
-        )
+        raise PrivacyRefusal("policy_degree", Why.DEGREE_TOO_LOW(n=terms.degree, asked=policy.min_degree))
     if 2 * threshold <= shares:
         raise PrivacyRefusal(
             "threshold_low", f"{threshold} of {shares} shares would unmask: two groups could be told different things"

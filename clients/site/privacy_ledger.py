@@ -23,6 +23,7 @@ from typing import Literal
 from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_sections import Dp, Train
 
 from ..settings import SitePolicy
@@ -184,9 +185,7 @@ def _check(events: list[PrivacyEvent], policy: SitePolicy) -> None:
         value = min(value, best(events, policy.delta).value)
     if value > policy.epsilon:
         raise PrivacyRefusal(
-            "policy_epsilon",
-            f"with this training the data would have spent an epsilon of {value:.3f} at delta {policy.delta:g}, and "
-            f"this site allows {policy.epsilon:g}",
+            "policy_epsilon", Why.EPSILON_EXCEEDED(epsilon=f"{value:.3f}", delta=policy.delta, allowed=policy.epsilon)
         )
 
 

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, parse_json, unb64
 from murmur.protocol.errors import BadRequest, OperatorError
+from murmur.protocol.reasons import Why
 from murmur.protocol.system.toml import decode
 
 from ..identity import Identity
@@ -88,6 +89,6 @@ def _bounds(month: str) -> tuple[str, str]:
     if not month:
         return "", "9"
     if not re.fullmatch(r"20\d\d-(0[1-9]|1[0-2])", month):
-        raise OperatorError(f"{month[:20]!r} is no month: write it as 2026-11")
+        raise OperatorError(Why.INVALID_MONTH(month=month[:20]))
     year, number = int(month[:4]), int(month[5:])
     return month, f"{year + number // 12}-{number % 12 + 1:02}"

@@ -23,6 +23,7 @@ from pydantic import ValidationError
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
 from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.reasons import Why
 
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
 
@@ -206,7 +207,7 @@ class Record:
                 (decision, _now(), run, terms, run),
             ).rowcount
         if not changed:
-            raise NotFound(f"no run {run!r} has asked for this site's consent")
+            raise NotFound(Why.NO_CONSENT_ASKED(run=run))
 
     # Sent messages
 

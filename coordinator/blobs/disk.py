@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from murmur.protocol.errors import StorageFull
+from murmur.protocol.reasons import Why
 
 RESERVE_BYTES = 64 << 20  # reserve for a database on the same disk, so that it can record why a run is paused
 RESERVE_SHARE = 20  # on small disks, the reserve is only this fraction
@@ -81,7 +82,7 @@ class Disk:
         """Raise StorageFull unless `size` bytes and the reserve fit."""
         free, needed = self.space(folder)[0], size + self.reserve(folder)
         if free < needed:
-            raise _full(f"{in_words(free)} are free and {in_words(needed)} are needed", free, needed)
+            raise _full(Why.SPACE_FREE(free=in_words(free)), free, needed)
 
     @contextmanager
     def room_for(self, size: int, folder: Path) -> Generator[None]:
@@ -92,18 +93,13 @@ class Disk:
             if error.errno not in FULL:
                 raise
             free, _ = self.space(folder)
-            left = "its quota is used up" if error.errno == errno.EDQUOT else f"{in_words(free)} are free"
-            needed = f" and {in_words(size)} are needed" if size else ""
-            raise _full(left + needed, free, size) from error
+            left = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=in_words(free))
+            raise _full(left, free, size) from error
 
 
 def _full(what: str, free: int, needed: int) -> StorageFull:
-    return StorageFull(
-        f"the coordinator's disk is full: {what}. Free some space or move the files to a larger disk; nothing is "
-        "lost, and runs continue when there is space",
-        free_bytes=free,
-        needed_bytes=needed,
-    )
+    what = Why.SPACE_NEEDED(what=what, needed=in_words(needed)) if needed else what
+    return StorageFull(Why.DISK_FULL(what=what), free_bytes=free, needed_bytes=needed)
 
 
 def in_words(size: int) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from murmur.protocol.reasons import Why
+
 from ..store.attempts import Attempt, Participation
 from .rounds import State
 
@@ -18,13 +20,13 @@ def why_lost(attempt: Attempt, part: Participation, now: float, gaps_s: Callable
     """
     patience_s = attempt.recipe.cohort.patience_s
     if now - max(part.heard_at, attempt.state_at) > patience_s:
-        return f"no contact for {patience_s:g} s while {attempt.state}"
+        return Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
     owes_an_answer = attempt.state != State.COLLECTING and part.phase != "downloading"
     moved_at = attempt.state_at if owes_an_answer else max(part.progress_at, attempt.state_at)
     if now - moved_at <= patience_s:
         return ""
     allowed_s = pace_s(patience_s, gaps_s(part.client))
-    return f"no progress for {round(allowed_s, 1):g} s while {attempt.state}" if now - moved_at > allowed_s else ""
+    return Why.NO_PROGRESS(s=round(allowed_s, 1), state=attempt.state.value) if now - moved_at > allowed_s else ""
 
 
 def pace_s(patience_s: float, gaps_s: Sequence[float]) -> float:

@@ -10,6 +10,7 @@ from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from murmur.protocol.errors import NotAuthenticated, OperatorError
+from murmur.protocol.reasons import Why
 from murmur.protocol.views.account_names import OPERATOR, account_name, normalized
 from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.roles import Account, Role
@@ -74,7 +75,7 @@ class People:
         """
         known = self._accounts.password(name)
         if known is not None and not _fits(before, known):
-            raise NotAuthenticated("the current password is wrong")
+            raise NotAuthenticated(Why.WRONG_PASSWORD())
         self._accounts.set_password(name, _checked(password), by=name, session=session)
 
     def login(self, name: str, password: str) -> str:
@@ -142,7 +143,7 @@ def hash_token(token: str) -> str:
 
 def _checked(password: str) -> str:
     if len(password) < 12:
-        raise OperatorError("a password has 12 characters or more")
+        raise OperatorError(Why.PASSWORD_TOO_SHORT())
     return _hash_password(password)
 
 

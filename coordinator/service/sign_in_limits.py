@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from murmur.protocol.errors import NotAuthenticated, TooManyTries, Unavailable
+from murmur.protocol.reasons import Why
 
 from ..store import Store
 
@@ -52,7 +53,7 @@ class FailedSignIns:
         at, wait_s = self._begin(name)
         if wait_s:
             self.failed(address, name)
-            raise TooManyTries(f"too many wrong passwords for this name; try again in {wait_s} s", retry_after_s=wait_s)
+            raise TooManyTries(Why.TOO_MANY_PASSWORDS(s=wait_s), retry_after_s=wait_s)
         try:
             yield
         except NotAuthenticated:

@@ -14,9 +14,10 @@ from pathlib import Path
 import httpx
 
 from murmur.protocol.errors import Unavailable
+from murmur.protocol.reasons import Why
 from murmur.protocol.system.proxies import proxy_options
 from murmur.protocol.views import EventView, RunView, VersionView
-from murmur.web.text import labels, refusals
+from murmur.web.text import labels
 
 from .answers import check
 from .settings import WebhookSettings
@@ -104,8 +105,7 @@ def _body(format: str, message: dict[str, object]) -> tuple[str, bytes]:
 
 def _refusal(event: EventView) -> str:
     """A client's refusal that recurs in every round of a run, so that it is sent once. Empty for any other event."""
-    reason = str(event.data.get("reason", ""))
-    return f"{event.run} {event.data.get('client')} {reason}" if reason.startswith(refusals.CODE) else ""
+    return f"{event.run} {event.data.get('client')} {event.why}" if event.why.code is Why.SITE_REFUSED else ""
 
 
 def signature(secret: str, id: str, timestamp: str, body: bytes) -> str:

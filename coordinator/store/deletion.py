@@ -8,6 +8,7 @@ from __future__ import annotations
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.reasons import Why
 from murmur.protocol.views.registry import Retention
 
 from .access.audit import note
@@ -31,7 +32,7 @@ class Deletion:
         """
         with self._db.write() as t:
             if t.scalar(select(run.c.id).where(run.c.id == run_id)) is None:
-                raise NotFound(f"no run {run_id!r}")
+                raise NotFound(Why.NO_RUN(run=run_id))
             return _give_up(t, run_id, version.c.run == run_id, *_spare(every), by=by)
 
     def rules(self) -> list[Retention]:
@@ -44,7 +45,7 @@ class Deletion:
         """Add a rule, or replace that of its model. Raises NotFound for a model without runs, which may be a typo."""
         with self._db.write() as t:
             if rule.model and t.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
-                raise NotFound(f"no run is named {rule.model!r}, so there is no such model")
+                raise NotFound(Why.NO_MODEL(model=rule.model))
             t.execute(delete(retention).where(retention.c.model == (rule.model or "")))
             t.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
             note(t, "retention rule set", rule.model or ALL, by=by, every=str(rule.every), days=f"{rule.days:g}")
@@ -53,7 +54,7 @@ class Deletion:
         """Remove a model's rule, or the one for all models. Raises NotFound."""
         with self._db.write() as t:
             if not t.execute(delete(retention).where(retention.c.model == (model or ""))).rowcount:
-                raise NotFound("there is no such retention rule")
+                raise NotFound(Why.NO_RETENTION_RULE())
             note(t, "retention rule removed", model or ALL, by=by)
 
     def due(self, rule: Retention) -> tuple[int, int]:
@@ -80,18 +81,18 @@ class Deletion:
             query = select(run.c.state, version.c.deleted_at, _OLD.label("old")).join_from(version, run)
             row = t.execute(query.where(*this)).first()
             if row is None:
-                raise NotFound(f"there is no version {n} of a run {run_id!r}")
+                raise NotFound(Why.NO_VERSION(n=n, run=run_id))
             if row.state == "running" and not row.old:
-                raise Conflict("the run still needs this version")
+                raise Conflict(Why.VERSION_NEEDED())
             if row.deleted_at is None and not _give_up(t, f"{run_id}@{n}", *this, by=by)[0]:
-                raise Conflict("an alias points or pointed to this version, so its file is kept for rollbacks")
+                raise Conflict(Why.VERSION_ALIASED())
 
     def delete(self, run_id: str, *, by: str) -> None:
         """Remove an ended run from all lists and give up its files. Raises NotFound, and Conflict if it is needed."""
         with self._db.write() as t:
             row = t.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()
             if row is None or row.deleted_at is not None:
-                raise NotFound(f"no run {run_id!r}")
+                raise NotFound(Why.NO_RUN(run=run_id))
             if row.state == "running":
                 raise Conflict("the run has not ended: stop it first")
             later = alias.alias("later")

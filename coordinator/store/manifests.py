@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from sqlalchemy import select
 
 from murmur.protocol.errors import NotFound
+from murmur.protocol.reasons import Why
 from murmur.protocol.views import ManifestView
 
 from .sql.database import Database
@@ -26,7 +27,7 @@ class Manifests:
         with self._db.read() as c:
             rows = c.execute(query.where(manifest.c.run == run_id).order_by(manifest.c.round)).mappings().all()
             if not rows and c.scalar(select(run.c.id).where(run.c.id == run_id)) is None:
-                raise NotFound(f"no run {run_id!r}")
+                raise NotFound(Why.NO_RUN(run=run_id))
         return [ManifestView.model_validate({**row, "at": utc(row["at"])}) for row in rows]
 
     def text(self, run_id: str, round_n: int) -> str:

@@ -8,6 +8,7 @@ from sqlalchemy import ColumnElement, RowMapping, Select, and_, func, insert, se
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.reasons import Why
 from murmur.protocol.views.registry import Action, AliasView, VersionRef
 
 from .access.audit import note
@@ -74,7 +75,7 @@ class Registry:
         if not found:
             with self._db.read() as c:
                 if c.scalar(select(run.c.id).where(run.c.name == model).limit(1)) is None:
-                    raise NotFound(f"no run is named {model!r}, so there is no such model")
+                    raise NotFound(Why.NO_MODEL(model=model))
         return found
 
     def promote(self, run_id: str, n: int, name: str, *, by: str) -> None:
@@ -83,7 +84,7 @@ class Registry:
         with self._db.write() as t:
             model = t.scalar(query.where(version.c.run == run_id, version.c.n == n))
             if model is None:
-                raise NotFound(f"there is no version {n} of a run {run_id!r}")
+                raise NotFound(Why.NO_VERSION(n=n, run=run_id))
             now = _newest(t, model, name)
             is_set = now is not None and now["action"] != "removed"
             if not (now and is_set and (now["run"], now["version"]) == (run_id, n)):
@@ -131,7 +132,7 @@ class Registry:
         with self._db.read() as c:
             row = c.execute(select(run.c.recipe, run.c.code).where(run.c.id == run_id)).first()
             if row is None:
-                raise NotFound(f"no run {run_id!r}")
+                raise NotFound(Why.NO_RUN(run=run_id))
             source = c.execute(
                 select(version.c.run, version.c.n).where(*trained).order_by(version.c.created_at).limit(1)
             ).first()
@@ -179,7 +180,7 @@ def _move(
 ) -> None:
     deleted = select(version.c.deleted_at).where(version.c.run == to.run, version.c.n == to.n)
     if action != "removed" and t.scalar(deleted) is not None:
-        raise Conflict(f"the file of {to} was deleted")
+        raise Conflict(Why.FILE_DELETED(version=str(to)))
     key = {"model": model, "alias": name, "n": now["n"] + 1 if now else 1}
     t.execute(insert(alias).values(**key, run=to.run, version=to.n, before=before, action=action, at=t.now, by=by))
     t.append("alias", to.run, state=action, model=model, alias=name, version=to.n, by=by)

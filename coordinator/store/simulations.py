@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, and_, insert, select, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.reasons import Why, stored
 from murmur.protocol.recipe import Recipe
 
 from ..core.rounds import State
@@ -69,10 +70,10 @@ class Simulations:
         with self._db.write() as t:
             row = t.execute(select(run.c.state, run.c.simulation).where(run.c.id == run_id)).first()
             if row is None:
-                raise NotFound(f"no run {run_id!r}")
+                raise NotFound(Why.NO_RUN(run=run_id))
             if row.simulation is None:
                 raise Conflict(f"{run_id} is not a simulation: the coordinator continues it")
-            values = {"fence": run.c.fence + 1, "held_by": None, "held_why": ""}
+            values = {"fence": run.c.fence + 1, "held_by": None, "held_why": "", "reason_data": None}
             if not t.execute(update(run).where(*fits).values(**values)).rowcount:
                 raise Conflict(f"{run_id} is {row.state} and cannot be resumed")
             t.append("run", run_id, state="running", by=by)
@@ -134,11 +135,11 @@ class Simulations:
 
     def interrupt(self, run_id: str, fence: int, what: str, *, by: str) -> None:
         """Record why the simulation was interrupted; has no effect if another process has taken over."""
-        why = f"interrupted ({what}): continue with murmur simulate --resume {run_id}"
+        why = Why.INTERRUPTED(what=what, run=run_id)
         fits = (run.c.id == run_id, run.c.state == "running", run.c.fence == fence)
         with self._db.write() as t:
-            if t.execute(update(run).where(*fits).values(held_by=by, held_why=why)).rowcount:
-                t.append("run", run_id, state="paused", by=by, reason=why)
+            if t.execute(update(run).where(*fits).values(held_by=by, held_why=why, reason_data=why.data)).rowcount:
+                t.append("run", run_id, state="paused", by=by, **stored(why))
 
     def left(self, run_id: str) -> bool:
         """Mark a run as interrupted after its process died; returns whether it has ended and can't be resumed."""
@@ -146,7 +147,7 @@ class Simulations:
         with self._db.read() as c:
             row = c.execute(query.where(run.c.id == run_id, run.c.simulation.is_not(None))).first()
         if row is not None and row.state == "running" and row.held_by is None:
-            self.interrupt(run_id, row.fence, "its process was killed", by=row.created_by or "simulator")
+            self.interrupt(run_id, row.fence, Why.KILLED(), by=row.created_by or "simulator")
         return row is not None and row.state != "running"
 
     def fail(self, run_id: str, fence: int, why: str) -> None:

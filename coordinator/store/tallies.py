@@ -25,10 +25,10 @@ from sqlalchemy import (
     update,
 )
 
-from murmur.protocol.views import LATE
 from murmur.protocol.views.budgets import OwnerBudget
 
 from . import tables
+from .attempts import NOT_LATE
 from .sql.database import Database
 from .tables import assignment, round_, run, tally
 
@@ -108,7 +108,7 @@ def _assignments(runs: ColumnElement[bool]) -> Query:
     done = _count(state.in_(("uploaded", "counted")))
     # If several clients failed and none delivered, the recipe was wrong, not a client.
     wrong = select(*place).where(*mine).group_by(*place).having(done == 0, _count(state == "failed") > 1).subquery()
-    lost = _count(state == "failed", wrong.c.run.is_(None)) + _count(state == "dropped", assignment.c.reason != LATE)
+    lost = _count(state == "failed", wrong.c.run.is_(None)) + _count(state == "dropped", NOT_LATE)
     query = select(assignment.c.client, done.label("done"), lost.label("lost")).where(*mine)
     query = query.outerjoin(wrong, and_(*(column == wrong.c[column.name] for column in place)))
     return query.group_by(assignment.c.client)

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any, Literal
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.reasons import Why
 
 Unit = Literal["client", "example"]
 Accountant = Literal["rdp", "pld"]
@@ -257,9 +258,6 @@ def _quietly() -> Generator[None]:
 def _assumptions(ledger: tuple[PrivacyEvent, ...], unit: Unit) -> tuple[str, ...]:
     if not ledger:
         return ()
-    whose = {"client": "one client's whole participation", "example": "one training example"}[unit]
-    replaced = ledger[0].relation == "replace"
-    said = [f"neighbours differ in {whose}: " + ("replaced by another" if replaced else "present or absent")]
-    if any(event.sampling != "none" for event in ledger):
-        said.append("who was sampled stays secret, also from those who are sampled")
-    return tuple(said)
+    what = Why.ONE_CLIENT() if unit == "client" else Why.ONE_EXAMPLE()
+    neighbours = Why.REPLACE(what=what) if ledger[0].relation == "replace" else Why.ADD_OR_REMOVE(what=what)
+    return (neighbours, Why.SECRET_SAMPLE()) if any(event.sampling != "none" for event in ledger) else (neighbours,)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment, SecureTerms
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipe_sections import Dp
 from murmur.protocol.tensors import Layout
@@ -49,8 +50,14 @@ def check_run(recipe: Recipe, layout: Layout) -> None:
         if fits < recipe.rounds:
             all_of_them = epsilon_of(recipe, [event] * recipe.rounds).value
             raise OperatorError(
-                f"{recipe.rounds} rounds with dp.noise_multiplier = {dp.noise_multiplier:g} would reach epsilon "
-                f"{all_of_them:.3g} at delta {dp.delta:g}, above dp.budget = {dp.budget:g}: {fits} rounds would fit"
+                Why.ROUNDS_ABOVE_BUDGET(
+                    rounds=recipe.rounds,
+                    times=dp.noise_multiplier,
+                    epsilon=f"{all_of_them:.3g}",
+                    delta=dp.delta,
+                    budget=dp.budget,
+                    fits=fits,
+                )
             )
 
 
@@ -62,10 +69,7 @@ def over_budget(recipe: Recipe, spent: Iterable[PrivacyEvent]) -> str:
     after = epsilon_of(recipe, [*spent, event_of(dp)])
     if after.value <= dp.budget:
         return ""
-    return (
-        f"the privacy budget is spent: one more sum would bring epsilon to {after.value:.3g} "
-        f"at delta {dp.delta:g}, dp.budget is {dp.budget:g}"
-    )
+    return Why.BUDGET_SPENT(epsilon=f"{after.value:.3g}", delta=dp.delta, budget=dp.budget)
 
 
 def round_encoding(assignment: Assignment, layout: Layout, terms: SecureTerms) -> Encoding:
@@ -91,28 +95,15 @@ def view_of(recipe: Recipe, events: Sequence[PrivacyEvent], accountant: Accounta
 
 
 def _meaning(recipe: Recipe) -> str:
-    said = (
-        "Client-level: whoever sees the models learns little about what any one organization put into them, all of "
-        "its data together. That it took part is no secret."
-    )
     if recipe.cohort.size <= FEW:
-        said += (
-            f" With {recipe.cohort.size} clients the noise in the sum is {recipe.dp.noise_multiplier:g} times the "
-            "largest update of one of them: an epsilon that means much leaves a model that is of little use. For few "
-            'organizations protect their examples instead: dp.mode = "local".'
-        )
-    return said
+        return Why.FEW_CLIENTS(why=Why.CLIENT_LEVEL(), n=recipe.cohort.size, times=recipe.dp.noise_multiplier)
+    return Why.CLIENT_LEVEL()
 
 
 def _assumptions(recipe: Recipe) -> tuple[str, ...]:
     dp = recipe.dp
-    said = "the coordinator sees the sum without noise and is trusted to add it"
+    noise = Why.TRUSTED_COORDINATOR()
     if dp.mode == "distributed":
-        said = "all clients in a sum add their part of the noise and keep it to themselves"
-        if dp.colluders:
-            said = f"all clients in a sum but {dp.colluders} add their part of the noise and keep it to themselves"
-    clipped = "every client runs the agreed software, which clips its update"
-    if not recipe.secure.on:
-        clipped = "the coordinator sees single updates; it refuses those above the bound"
-    covered = "it covers the models; the cohort's metrics and who took part are shown as they are"
-    return (said, clipped, covered, "sampling is not counted in its favour")
+        noise = Why.MOST_ADD_NOISE(n=dp.colluders) if dp.colluders else Why.ALL_ADD_NOISE()
+    clipping = Why.CLIENTS_CLIP() if recipe.secure.on else Why.COORDINATOR_CHECKS()
+    return (noise, clipping, Why.MODELS_ONLY(), Why.NO_AMPLIFICATION())

@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from pydantic import BaseModel, ConfigDict
 
 from ..joining import is_loopback, parse_join
+from ..reasons import Reason, Why, read, stored
 from ..recipe import Recipe
 
-LATE = "the round had enough updates before this one came"
+LATE = Why.LATE()
 OVER = ("finished", "failed", "stopped")  # final states of a run; paused is not one
 
 
 class View(BaseModel):
     model_config = ConfigDict(frozen=True)
+
+
+class Explained(View):
+    """A view with a reason: its English text, and its code and values unless it is older or not in the table."""
+
+    reason: str = ""
+    reason_data: dict[str, Any] | None = None
+
+    @property
+    def why(self) -> Reason:
+        """The reason with its code and values."""
+        return read(self.reason, self.reason_data)
 
 
 class Track(View):
@@ -73,7 +86,7 @@ class Phase(View):
     at: datetime
 
 
-class AssignmentView(View):
+class AssignmentView(Explained):
     """One client in one attempt. `phase` is its reported activity; `reason` says why it failed.
 
     group: number of the client's group in the run, from 1; 0 without groups.
@@ -88,7 +101,6 @@ class AssignmentView(View):
     step: int = 0
     steps: int = 0
     bytes: int = 0
-    reason: str = ""
     started_at: datetime | None = None
     updated_at: datetime | None = None
     group: int = 0
@@ -105,16 +117,15 @@ class AssignmentView(View):
     @property
     def late(self) -> bool:
         """Whether its update arrived after the deadline, which is no failure."""
-        return self.state == "dropped" and self.reason == LATE
+        return self.state == "dropped" and self.why.code is Why.LATE
 
 
-class GroupView(View):
+class GroupView(Explained):
     """A group of a round's clients: its size, how many are left, and why it was dropped if it was."""
 
     n: int
     clients: int
     left: int
-    reason: str = ""
 
 
 class WorldRound(View):
@@ -137,7 +148,7 @@ class WorldRound(View):
         return self.ends_s - self.begins_s
 
 
-class RoundView(View):
+class RoundView(Explained):
     """The latest attempt of a round. `state` is a value of coordinator.rounds.State.
 
     n: in round 0, one client creates the first model. It is in no list of rounds.
@@ -148,7 +159,6 @@ class RoundView(View):
     kind: Literal["train", "evaluate"]
     attempt: int
     state: str
-    reason: str = ""
     opened_at: datetime
     closed_at: datetime | None
     version: int | None = None
@@ -159,13 +169,14 @@ class RoundView(View):
     @property
     def groups(self) -> tuple[GroupView, ...]:
         """The groups that are summed separately; empty if the cohort is one sum."""
-        found: list[GroupView] = []
+        groups: list[GroupView] = []
         for n in sorted({a.group for a in self.assignments} - {0}):
             mine = [a for a in self.assignments if a.group == n]
-            whole = f"its group {n} was "  # prefix of the reason if a client was dropped because of its group
-            why = next((a.reason.removeprefix(whole) for a in mine if a.reason.startswith(whole)), "")
-            found.append(GroupView(n=n, clients=len(mine), left=sum(not a.lost for a in mine), reason=why))
-        return tuple(found)
+            why = next((a.why.values["why"] for a in mine if a.why.code is Why.GROUP_LOST), "")
+            groups.append(
+                GroupView(n=n, clients=len(mine), left=sum(not a.lost for a in mine), **stored(cast("str", why)))
+            )
+        return tuple(groups)
 
 
 class PrivacyView(View):
@@ -200,11 +211,10 @@ class SimulationView(View):
     secure: str
 
 
-class Missing(View):
+class Missing(Explained):
     """A client of a version's round that did not contribute."""
 
     client: str
-    reason: str = ""
 
 
 class Best(View):
@@ -214,7 +224,7 @@ class Best(View):
     value: float
 
 
-class RunView(View):
+class RunView(Explained):
     """A run as a row of a list. `round` is the number of completed rounds, `version` the newest model.
 
     has_model: false until a client has created version 0, if the run was started without a model.
@@ -228,7 +238,6 @@ class RunView(View):
     id: str
     name: str
     state: Literal["running", "paused", "finished", "failed", "stopped"]
-    reason: str = ""
     paused_by: str | None = None
     recipe: Recipe
     round: int
@@ -355,3 +364,8 @@ class EventView(View):
     run: str | None
     kind: str
     data: dict[str, Any] = {}
+
+    @property
+    def why(self) -> Reason:
+        """The reason in `data` with its code and values; empty if there is none."""
+        return read(str(self.data.get("reason", "")), self.data.get("reason_data"))

@@ -6,6 +6,7 @@ import re
 import unicodedata
 
 from ..errors import BadRequest
+from ..reasons import Why
 
 OPERATOR = "operator"  # whoever runs commands on the coordinator's machine; has no account
 # The audit log uses these names next to those of accounts and clients, so no account may have them.
@@ -23,7 +24,7 @@ def account_name(text: str) -> str:
     """The normalized name of a new account; raises BadRequest if no account may have it."""
     name = normalized(text)
     if not _SHAPE.fullmatch(name) or not name.isprintable() or not name.strip("."):
-        raise BadRequest(f"a name has 1 to {MOST_CHARS} printable characters and no slashes")
+        raise BadRequest(Why.NAME_INVALID(n=MOST_CHARS))
     if name.casefold() in RESERVED:
-        raise BadRequest(f"the name {name} is reserved: the audit log uses it for Murmur itself")
+        raise BadRequest(Why.NAME_RESERVED(name=name))
     return name

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from pydantic import Field
 
 from ..encoding import canonical_json
+from ..reasons import Why
 from . import View
 
 
@@ -57,14 +58,14 @@ def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = No
     n, before, wrong, left = 0, "", list[str](), dict(kept or {})
     for entry in entries:
         if entry.n != n + 1:
-            wrong.append(f"entry {entry.n} is in the place of entry {n + 1}")
+            wrong.append(Why.ENTRY_MISPLACED(n=entry.n, wanted=n + 1))
         elif entry.before != before:
-            wrong.append(f"entry {entry.n} has another hash for entry {n}")
+            wrong.append(Why.ENTRY_UNLINKED(n=entry.n, before=n))
         if entry.sha256 != entry.digest:
-            wrong.append(f"entry {entry.n} was changed: its hash does not match")
+            wrong.append(Why.ENTRY_CHANGED(n=entry.n))
         if left.pop(entry.n, entry.sha256) != entry.sha256:
-            wrong.append(f"entry {entry.n} differs from the earlier export")
+            wrong.append(Why.ENTRY_DIFFERS(n=entry.n))
         n, before = entry.n, entry.sha256
     if left and max(left) > n:
-        wrong.append(f"the log ends at entry {n}, but the earlier export has entry {max(left)}: its end was cut off")
+        wrong.append(Why.LOG_TRUNCATED(n=n, kept=max(left)))
     return LogReport(entries=n, head=before, wrong=tuple(wrong))

@@ -10,7 +10,7 @@ import torch
 
 from murmur.clients.engine.rank_process import failure
 from murmur.clients.engine.state import refuse_diverged
-from murmur.clients.error_text import headline, public_text, traceback_text
+from murmur.clients.error_text import headline, public_text, traceback_text, without_values
 from murmur.clients.task import load_task
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, without_markers
 from murmur.protocol.recipe import parse_recipe
@@ -48,7 +48,7 @@ def test_a_cell_in_an_exception_is_read_at_the_site_and_nowhere_else(task: Path)
     assert headline(error) == (
         f"ValueError: could not convert string to float: '{CELL}' at xray.py, line 6, in __init__: `float(CELL)`"
     )
-    assert public_text(error) == "making the task … failed: ValueError (xray.py, line 6, in __init__)"
+    assert public_text(error) == "making the task failed: ValueError (xray.py, line 6, in __init__)"
 
 
 def test_a_murmur_error_raised_by_a_task_is_reported_by_its_type(task: Path) -> None:
@@ -60,9 +60,23 @@ def test_a_murmur_error_raised_by_a_task_is_reported_by_its_type(task: Path) -> 
 
 def test_murmurs_own_message_is_reported_without_its_values() -> None:
     said = public_text(error_of(lambda: refuse_diverged(CELL)))
-    assert said.startswith("training ended in NaN or infinity (…): lower train.lr, set train.clip_norm, or look")
+    assert said.startswith("training ended in NaN or infinity: lower train.lr, set train.clip_norm, or look")
     error = error_of(lambda: parse_recipe({"name": "a", "task": "a", CELL: 1}))
     assert CELL in headline(error) and CELL not in public_text(error)
+
+
+@pytest.mark.parametrize(
+    ("template", "sentence"),
+    [
+        ("a chain of {} layers needs {} stages", "a chain of X layers needs Y stages (the site's log has X, Y)"),
+        ("{} has no sheet {}; it has: {}", "X has no sheet Y (the site's log has X, Y)"),
+        ("the outputs differ in shape ({}): pad them", "the outputs differ in shape: pad them"),
+        ("the file cannot be read: {}: {}", "the file cannot be read"),
+        ("{}: {}{}", ""),
+    ],
+)
+def test_a_message_without_its_values_is_a_whole_sentence(template: str, sentence: str) -> None:
+    assert without_values(template) == sentence
 
 
 def test_a_refusal_raised_by_a_task_is_reported_without_its_message() -> None:

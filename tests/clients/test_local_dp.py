@@ -73,7 +73,7 @@ def test_a_training_beyond_the_budget_does_not_begin(double, party):
     party.policies = {"alpha": PLAIN | {"epsilon": 1.0}}
     party.talk(coordinator, "alpha")
     failure = coordinator.parts["alpha"].failure
-    assert failure.code == "privacy_refusal:policy_epsilon" and "this site allows …" in failure.detail
+    assert failure.code == "privacy_refusal:policy_epsilon" and failure.detail.endswith("this site allows")
     assert [job.kind for job in party.trainers["alpha"].jobs] == ["inspect"]
     assert charges(party) == [] and not coordinator.parts["alpha"].received
 

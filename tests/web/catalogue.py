@@ -19,6 +19,7 @@ from murmur.clients.site import page_content
 from murmur.clients.site import page_routes as site_app
 from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
+from murmur.protocol.reasons import WITHOUT_VALUES, Why
 from murmur.web.pages import compare, models, recipe_form
 from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
@@ -69,7 +70,8 @@ def _tables() -> Iterator[str]:
     )
     yield from (*labels.LEVEL, *audit_words.AUDITED, *audit_words.AUDIT_DETAILS)
     yield from (sentence for _, sentence in labels.EVENTS.values())
-    yield from (*refusals.REASONS.values(), *reasons.SENTENCES, *reasons.EARLIER, *reasons.STATES.values())
+    yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *WITHOUT_VALUES.values())
+    yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from recipe_form.PRESETS

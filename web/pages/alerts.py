@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from murmur.protocol.views import LATE, ClientView, EventView, RunDetail, RunView
+from murmur.protocol.reasons import Why
+from murmur.protocol.views import ClientView, EventView, RunDetail, RunView
 
 from ..run import attention
 from ..text import labels, refusals
@@ -138,7 +139,7 @@ def _failures(events: Sequence[EventView]) -> Iterable[EventView]:
     trackers: set[object] = set()  # trackers already handled: only the newest state counts
     for e in reversed(events):
         state, attempt = e.data.get("state"), (e.data.get("round"), e.data.get("attempt"))
-        lost = e.kind == "client" and state in ("failed", "dropped") and e.data.get("reason") != LATE
+        lost = e.kind == "client" and state in ("failed", "dropped") and e.why.code is not Why.LATE
         if e.kind == "sink":
             if state == "rejected" or (state == "failed" and e.data["sink"] not in trackers):
                 yield e

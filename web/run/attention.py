@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import quote, urlencode
 
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import AssignmentView, RoundView, RunView
 
@@ -16,6 +16,7 @@ from ..text.language import _
 from ..text.reasons import told
 from . import summary
 
+NAMES_STATE = (Why.PAUSED_BY, Why.STOPPED_BY, Why.INTERRUPTED)  # these reasons begin with the state of their run
 QUIET = 1 / 3  # share of the allowed silence after which a client is named
 
 
@@ -83,10 +84,9 @@ def retry(run: RunView) -> Retry | None:
     """The change that fits the cause of a failure; None if no setting would help."""
     if run.state != "failed":
         return None
-    told = f"{run.cause.reason if run.cause else ''} {run.reason}"
-    changes = next(
-        (found for pattern, change in _CHANGES if re.search(pattern, told) and (found := change(run.recipe))), {}
-    )
+    reasons = (*(run.cause.why.chain() if run.cause else ()), *run.why.chain())
+    codes = {code for r in reasons for code in (r.code, r.values.get("error"), r.values.get("refusal"))}
+    changes = next(filter(None, (change(run.recipe) for causes, change in _CHANGES if codes & causes)), None)
     if not changes:
         return None
     said = ", ".join(f"{key} = {value}" for key, value in changes.items())
@@ -112,24 +112,25 @@ def _masked(recipe: Recipe) -> Mapping[str, str]:
     return {} if recipe.secure.on else {"secure.on": "true"}
 
 
-_CHANGES = (
-    (r"(?i)out.of.memory", _smaller),
-    (r"NaN or infinity|not finite", _slower),
-    (r"policy_plain", _masked),
-    (r"no contact for|no progress for|not heard for", _patient),
+_DIVERGED = (Why.DIVERGED, Why.LOCAL_PART_DIVERGED, Why.ALGORITHM_DIVERGED, Why.UPDATE_NOT_FINITE, Why.STEP_DIVERGED)
+_CHANGES = (  # by the code of a reason, of a site's error or of its refusal
+    ({"out_of_memory"}, _smaller),
+    ({*_DIVERGED}, _slower),
+    ({"policy_plain"}, _masked),
+    ({Why.NO_CONTACT, Why.NO_PROGRESS}, _patient),
 )
 
 
 def standing(run: RunView) -> str:
     """The state of a run with its reason; if the reason names the state, only the reason."""
-    if not run.reason or run.reason.startswith(run.word):
-        return run.reason or run.word
-    return f"{run.word}: {told(run.reason)}"
+    if not run.reason or run.why.code in NAMES_STATE:
+        return told(run.why) or run.word
+    return f"{run.word}: {told(run.why)}"
 
 
 def failure(run: RunView) -> str:
     """The first cause of a failure with its site, as a sentence; empty if no client was lost."""
     if run.state != "failed" or run.cause is None:
         return ""
-    why = refusals.in_words(run.cause.reason)
+    why = refusals.in_words(run.cause.why)
     return _("First failure at {client}: {why}.", client=run.cause.client, why=why.rstrip("."))

@@ -61,7 +61,7 @@ def _person(name: str, parts: list[tuple[int, AssignmentView | None]]) -> Person
     last = ""
     if missed:
         n, a = missed[-1]
-        why = _("too late") if a.late else in_words(a.reason, brief=True) or labels.ASSIGNMENT[a.state][0].lower()
+        why = _("too late") if a.late else in_words(a.why, brief=True) or labels.ASSIGNMENT[a.state][0].lower()
         last = _("round {n}: {why}", n=n, why=why)
     label = _(
         "{client} is in {n} of the {versions} that it was invited to",

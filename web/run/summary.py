@@ -112,23 +112,23 @@ def groups(round: RoundView) -> list[tuple[str, str]]:
             said = _("{n} of {clients}", n=g.left, clients=many(g.clients, "client"))
             found.append((_("Group {n}: {said}", n=g.n, said=said), "warn"))
         else:
-            found.append((_("Group {n}: {said}", n=g.n, said=told(g.reason) or _("lost")), "bad"))
+            found.append((_("Group {n}: {said}", n=g.n, said=told(g.why) or _("lost")), "bad"))
     return found
 
 
 def waits_for(round: RoundView | None) -> str:
     """Why a round waits for clients to come online, before it begins or to unmask its sum; empty otherwise."""
-    return told(round.reason) if round and round.state in ("selecting", "revealing") else ""
+    return told(round.why) if round and round.state in ("selecting", "revealing") else ""
 
 
 def absent(round: RoundView) -> list[str]:
     """Selected clients that did not contribute, with the reason, for a row of a table."""
-    return refusals.absent((a.client, a.reason) for a in round.assignments if a.lost)
+    return refusals.absent((a.client, a.why) for a in round.assignments if a.lost)
 
 
 def summed_before(round: RoundView) -> bool:
     """Whether a client refused because the run repeats an earlier one with other clients."""
-    return any(a.reason.startswith(f"{refusals.CODE}summed_before") for a in round.assignments)
+    return any(a.why.values.get("refusal") == "summed_before" for a in round.assignments)
 
 
 def standing(count: CohortCount, *, secure: bool) -> tuple[str, str]:

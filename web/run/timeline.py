@@ -164,7 +164,7 @@ def _standing(
     """A client's status with its tone, and additional text."""
     said, why = labels.assignment(a, secure=secure, evaluate=evaluate), ""
     if a.reason and not a.late:
-        why = in_words(a.reason)
+        why = in_words(a.why)
     if a.late:
         return said, _("Its work was complete. It will be invited again.")
     if not clock.open or a.state not in ("offered", "working"):

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_sections import CLIPPED, Dp
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
@@ -200,10 +201,9 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
     tone, sentence = EVENTS.get((e.kind, _happened(e, final=final)), ("mute", ""))
     words = {name: _short(value) for name, value in data.items()}
     if e.kind == "client" and "reason" in data:
-        words["reason"] = _short(in_words(str(data["reason"]), brief=True))
+        words["reason"] = _short(in_words(e.why, brief=True))
     if e.kind in ("run", "phase") and "reason" in data:
-        said = str(data["reason"])
-        words["reason"] = _short(first_sentence(said) if e.kind == "run" else told(said))
+        words["reason"] = _short(first_sentence(e.why) if e.kind == "run" else told(e.why))
     if e.kind == "run" and data.get("by") == COORDINATOR:
         words["by"] = _("the coordinator")
     if isinstance(data.get("cohort"), list):
@@ -226,7 +226,7 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
         said = ""
     if said:
         return said, tone
-    facts = ", ".join(f"{k} {_short(v)}" for k, v in data.items())
+    facts = ", ".join(f"{k} {_short(v)}" for k, v in data.items() if k != "reason_data")
     return (f"{e.kind}: {facts}" if facts else e.kind), tone
 
 
@@ -245,7 +245,7 @@ def _happened(e: EventView, *, final: bool) -> str:
         return "resumed"
     if (e.kind, state) == ("run", "paused") and data.get("by") == COORDINATOR:
         return "held"
-    if (e.kind, state) == ("run", "paused") and str(data.get("reason", "")).startswith("interrupted"):
+    if (e.kind, state) == ("run", "paused") and e.why.code is Why.INTERRUPTED:
         return "interrupted"
     if (e.kind, state) == ("phase", "selecting") and data.get("reason"):
         return "waiting"
@@ -264,7 +264,7 @@ def _happened(e: EventView, *, final: bool) -> str:
 
 def reason_of(run: RunView) -> str:
     """Why a run is in its state, with consequences, for a note on its page; empty if there is nothing to explain."""
-    why = told(run.reason)
+    why = told(run.why)
     if run.paused_by is None:
         return why
     if run.paused_by:
@@ -278,9 +278,9 @@ def reason_of(run: RunView) -> str:
 def headline(run: RunView) -> str:
     """Why a run is in its state, in one line: of a failed run the first client that was lost, and why."""
     if run.state == "failed" and run.cause:
-        why = in_words(run.cause.reason, brief=True)
+        why = in_words(run.cause.why, brief=True)
         return _("{client}: {why}", client=run.cause.client, why=why)
-    return first_sentence(run.reason)
+    return first_sentence(run.why)
 
 
 def privacy(spent: PrivacyView | None) -> str:
@@ -328,7 +328,7 @@ def script() -> str:
 
 def first_sentence(text: str) -> str:
     """The first sentence of a reason, for rows and the log; the run's page has all of it."""
-    return told(text.partition(". ")[0])
+    return told(text).partition(". ")[0].partition("。")[0]
 
 
 def _short(value: Any) -> str:

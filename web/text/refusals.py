@@ -1,32 +1,32 @@
-"""Texts for refusals: why a client refused a round, or was refused.
-
-Stored reasons have the form "privacy_refusal:REASON: DETAIL", with the reasons of `protocol.refusals`.
-"""
+"""Texts for refusals: why a client refused a round, or was refused."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 from murmur.protocol.errors import without_markers
+from murmur.protocol.reasons import Why, read
 from murmur.protocol.refusals import REASONS
 
 from .language import _
 from .reasons import told
 
-CODE = "privacy_refusal:"
 SHOWN = 3  # names listed for one reason; others are counted
-ERROR = re.compile(r"^[a-z]+(_[a-z]+)+: ")  # the code of an error: task_error, not_allowed
 
 
-def in_words(reason: str, *, brief: bool = False) -> str:
+def in_words(text: str, *, brief: bool = False) -> str:
     """A client's reason for display, without its code; other texts are unchanged.
 
     brief: without the detail, which has the numbers and names of the round.
     """
-    if not reason.startswith(CODE):
-        return told(ERROR.sub("", without_markers(reason)))
-    name, detail = [*reason.removeprefix(CODE).split(": ", 1), ""][:2]
+    reason = read(text)
+    if reason.code not in (Why.SITE_FAILED, Why.SITE_REFUSED):
+        return without_markers(told(reason))
+    detail = cast("str", reason.values["why"])
+    if reason.code is Why.SITE_FAILED:
+        return without_markers(told(detail))
+    name = str(reason.values["refusal"])
     words = REASONS.get(name)
     if words is None:  # from a newer agent
         return _("refused: {why}", why=detail or name)
@@ -38,11 +38,11 @@ def absent(clients: Iterable[tuple[str, str]]) -> list[str]:
     by_reason: dict[str, list[str]] = {}
     for client, reason in clients:
         by_reason.setdefault(in_words(reason, brief=True), []).append(client)
-    found: list[str] = []
+    lines: list[str] = []
     for reason, clients_of in sorted(by_reason.items(), key=lambda item: -len(item[1])):
         listed = names(clients_of)
-        found.append(_("{names}: {reason}", names=listed, reason=reason) if reason else listed)
-    return found
+        lines.append(_("{names}: {reason}", names=listed, reason=reason) if reason else listed)
+    return lines
 
 
 def names(clients: Sequence[str]) -> str:

@@ -7,6 +7,7 @@ import secrets
 from sqlalchemy import delete, func, insert, select, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.reasons import Why
 from murmur.protocol.views.accounts import UserView
 from murmur.protocol.views.roles import Role
 
@@ -33,9 +34,9 @@ class Accounts:
         """Add an account. Raises Conflict if an account or a client has the name."""
         with self._db.write() as t:
             if t.scalar(select(account.c.name).where(account.c.name == name)) is not None:
-                raise Conflict(f"there is a user named {name!r} already")
+                raise Conflict(Why.USER_EXISTS(user=name))
             if _is_clients(t, name.casefold()):
-                raise Conflict(f"there is a client named {name!r}: the audit log could not tell them apart")
+                raise Conflict(Why.NAME_OF_CLIENT(client=name))
             values = {"name": name, "id": secrets.token_hex(8), "role": role, "password": password_phc}
             t.execute(insert(account).values(**values, created_at=t.now))
             t.append("audit", action="account added", account=name, role=role)
@@ -68,7 +69,7 @@ class Accounts:
         with self._db.write() as t:
             ended = end(t, credential.c.account == name)
             if not t.execute(delete(account).where(account.c.name == name)).rowcount:
-                raise NotFound(f"no user named {name!r}")
+                raise NotFound(Why.NO_USER(user=name))
             _keep_an_admin(t)
             t.append("audit", action="account removed", account=name)
             note(t, "user removed", name, by=by)
@@ -90,7 +91,7 @@ class Accounts:
 
 def _change(t: Transaction, name: str, **values: str) -> None:
     if not t.execute(update(account).where(account.c.name == name).values(**values)).rowcount:
-        raise NotFound(f"no user named {name!r}")
+        raise NotFound(Why.NO_USER(user=name))
 
 
 def _is_clients(t: Transaction, name: str) -> bool:
@@ -101,4 +102,4 @@ def _is_clients(t: Transaction, name: str) -> bool:
 
 def _keep_an_admin(t: Transaction) -> None:
     if t.scalar(select(func.count()).select_from(account).where(account.c.role == "admin")) == 0:
-        raise Conflict("this is the last admin: make another user an admin first")
+        raise Conflict(Why.LAST_ADMIN())

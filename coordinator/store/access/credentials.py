@@ -12,6 +12,7 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select, update
 
 from murmur.protocol.errors import NotFound, Unavailable
+from murmur.protocol.reasons import Why
 from murmur.protocol.views.account_names import OPERATOR
 from murmur.protocol.views.accounts import CredentialView
 from murmur.protocol.views.roles import Account, Owner, Role, least
@@ -65,7 +66,7 @@ class Credentials:
             if parent:
                 until = t.scalar(select(credential.c.expires_at).where(named(parent)))
                 if until is None:
-                    raise NotFound("there is no such session or token; it may have ended")
+                    raise NotFound(Why.NO_CREDENTIAL())
                 expires_at = min(expires_at, until)
             if kind == "link" and name is not None:
                 ended += end(t, credential.c.account == name, credential.c.kind == "link")
@@ -107,7 +108,7 @@ class Credentials:
         with self._db.read() as c:
             row = c.execute(_HELD.where(named(id), credential.c.kind != "link")).mappings().first()
         if row is None:
-            raise NotFound("there is no such session or token; it may have ended")
+            raise NotFound(Why.NO_CREDENTIAL())
         return _owner(row)
 
     def valid(self, hashes: Collection[str]) -> set[str]:
@@ -150,7 +151,7 @@ class Credentials:
         """Revoke a token, with those that it created, or end a session, by its `CredentialView.id`. Raises NotFound."""
         with self._db.write() as t:
             if not (ended := _withdraw(t, by, named(id), credential.c.kind != "link")):
-                raise NotFound("there is no such session or token; it may have ended")
+                raise NotFound(Why.NO_CREDENTIAL())
         self.report_ended(ended)
 
     def withdraw_tokens(self, name: str, *, by: str) -> int:

@@ -23,7 +23,7 @@ from .outlines import point_of
 
 _SHOWN = [
     assignment.c[name]
-    for name in ("round", "client", "state", "phase", "step", "steps", "bytes", "reason")
+    for name in ("round", "client", "state", "phase", "step", "steps", "bytes", "reason", "reason_data")
     + ("offered_at", "progress_at", "group_n")
 ]
 _TIMED = [*_SHOWN, *(assignment.c[name] for name in ("phases", "heard_at", "lost_at"))]
@@ -126,6 +126,7 @@ def _round(a: RowMapping, parts: Sequence[RowMapping], *, timed: bool) -> RoundV
         attempt=a["n"],
         state=state,
         reason=a["reason"],
+        reason_data=a["reason_data"],
         opened_at=opened_at,
         closed_at=utc(a["closed_at"]),
         version=a["round"] if state == "committed" and a["kind"] == "train" else None,
@@ -144,6 +145,7 @@ def _part(p: RowMapping, *, counted: bool, timed: bool) -> AssignmentView:
         steps=p["steps"],
         bytes=p["bytes"],
         reason=p["reason"],
+        reason_data=p["reason_data"],
         started_at=utc(p["offered_at"]),
         updated_at=utc(p["progress_at"]),
         group=p["group_n"],

@@ -21,10 +21,11 @@ from sqlalchemy import (
 )
 
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.views import LATE, OVER, Best, Missing, PrivacyView, RunView, SimulationView
+from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, SimulationView
 from murmur.protocol.views.registry import BestVersion
 from murmur.protocol.views.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, falls, place
 
+from ..attempts import NOT_LATE
 from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
 
@@ -146,11 +147,11 @@ def _fits(query: RunQuery) -> list[ColumnElement[bool]]:
 def _cause(c: Connection, run_id: str) -> Missing | None:
     """The first client that the last round of a failed run lost, and why."""
     last = select(func.max(round_.c.n)).where(round_.c.run == run_id).scalar_subquery()
-    lost = (assignment.c.state.in_(("failed", "dropped")), assignment.c.reason != LATE, assignment.c.reason != "")
-    query = select(assignment.c.client, assignment.c.reason).where(assignment.c.run == run_id, *lost)
+    lost = (assignment.c.state.in_(("failed", "dropped")), NOT_LATE, assignment.c.reason != "")
+    query = select(*assignment.c["client", "reason", "reason_data"]).where(assignment.c.run == run_id, *lost)
     when = func.coalesce(assignment.c.lost_at, assignment.c.progress_at)  # of a drop, or of a reported failure
     row = c.execute(query.where(assignment.c.round == last).order_by(assignment.c.attempt, when).limit(1)).first()
-    return Missing(client=row.client, reason=row.reason) if row else None
+    return Missing(client=row.client, reason=row.reason, reason_data=row.reason_data) if row else None
 
 
 def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cause: Missing | None) -> RunView:
@@ -161,6 +162,7 @@ def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cau
         name=r["name"],
         state="paused" if paused else r["state"],
         reason=r["reason"] or (r["held_why"] if paused else ""),
+        reason_data=r["reason_data"],
         paused_by=r["held_by"] if paused else None,
         simulation=SimulationView(**r["simulation"]) if r["simulation"] else None,
         recipe=recipe,

@@ -6,17 +6,18 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
-from murmur.protocol.views import LATE, AssignmentView, Phase, WorldRound
+from murmur.protocol.reasons import Why, stored
+from murmur.protocol.views import AssignmentView, Phase, WorldRound
 
 Fate = Literal["heard", "late", "partial", "stale", "left", "hours", "crashed"]
 REASONS: dict[str, str] = {
     "heard": "",
-    "late": LATE,
-    "partial": "it completed only part of its work, which does not count",
-    "stale": "its update started from a version that is too old",
-    "left": "it left during its work",
-    "hours": "it went offline during its work",
-    "crashed": "it crashed during its work",
+    "late": Why.LATE(),
+    "partial": Why.PARTIAL_WORK(),
+    "stale": Why.STALE_UPDATE(),
+    "left": Why.LEFT(),
+    "hours": Why.WENT_OFFLINE(),
+    "crashed": Why.CRASHED(),
 }
 PHASES = ("downloading", "training", "uploading", "sent")
 
@@ -43,7 +44,7 @@ def _part(client: str, record: Sequence[Any], times: Sequence[datetime]) -> Assi
     return AssignmentView(
         client=client,
         state="counted" if delivered else "dropped",
-        reason=REASONS.get(record[0]) or "",
+        **stored(REASONS.get(record[0], "")),
         bytes=record[1],
         started_at=times[0] if times else None,
         phases=tuple(Phase(name=name, at=at) for name, at in begun),

@@ -104,7 +104,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     about = f"{run.recipe.strategy.name}, {kind(run)}, round {run.round} of {run.rounds}"
     out.print(f"[bold]{run.id}[/]  {about}, {plain(standing(run))}", soft_wrap=True)
     if newest is None:
-        why = headline(run) or told(detail.current.reason if detail.current else "")
+        why = headline(run) or told(detail.current.why if detail.current else "")
         return out.print(
             plain(f"no first model: {why}" if why else "a site is creating the first model"), soft_wrap=True
         )
@@ -127,7 +127,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
             *(_of_world(r) if lived else ()),
             values.get((r.n - 1, "accuracy")),
             values.get((r.n - 1, "loss")),
-            told(r.reason),
+            told(r.why),
         )
         for r in detail.rounds
     )
@@ -138,7 +138,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
         down, up = size(sum(w.down_bytes for w in lived)), size(sum(w.up_bytes for w in lived))
         out.print(f"{took(lived[-1].ends_s)} of simulated time, {down} to the clients, {up} from them")
     if detail.rounds and detail.rounds[-1].groups:
-        rows = ((g.n, g.clients, g.left, g.reason) for g in detail.rounds[-1].groups)
+        rows = ((g.n, g.clients, g.left, told(g.why)) for g in detail.rounds[-1].groups)
         print_table(f"Groups of round {detail.rounds[-1].n}", ("group", "clients", "left", "reason"), rows)
     show_contributors(newest)
 
@@ -191,7 +191,7 @@ def show_contributors(version: VersionView) -> None:
     count = f"{version.contributors} of {asked} clients"
     out.print(f"version {version.n} has updates of {count}: {plain(', '.join(version.who))}", soft_wrap=True)
     if version.missing:
-        rows = ((m.client, in_words(m.reason)) for m in version.missing)
+        rows = ((m.client, in_words(m.why)) for m in version.missing)
         print_table(f"Missing from version {version.n}", ("client", "reason"), rows)
 
 

@@ -18,7 +18,7 @@ from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.recipe_sections import CLIPPED
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
-from murmur.web.run.attention import failure, standing
+from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 
@@ -93,9 +93,9 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
             yield "final evaluation done" if final else f"round {round_n} of {rounds} committed"
         elif data["state"] in ("selecting", "revealing") and data.get("reason"):
             where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"
-            yield f"{where} waits: {plain(told(data['reason']))}"
+            yield f"{where} waits: {plain(told(event.why))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):
-        yield f"[yellow]{plain(data['client'])}[/]: {plain(in_words(data.get('reason', '')))}"
+        yield f"[yellow]{plain(data['client'])}[/]: {plain(in_words(event.why))}"
     elif event.kind == "model" and "client" in data:
         yield f"first model created by {plain(data['client'])}"
     elif event.kind == "model" and "unmoved" in data:
@@ -108,10 +108,9 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
 
 def _pause(event: EventView) -> str:
     """Text for pausing or resuming; empty for any other event. Starting a run names it, resuming does not."""
-    by, reason = plain(event.data.get("by", "")), plain(event.data.get("reason", ""))
+    by, reason = plain(event.data.get("by", "")), plain(told(event.why))
     if event.data.get("state") == "paused":
-        said = reason if reason.startswith((f"paused by {by}", "interrupted")) else f"paused: {reason}"
-        return f"[yellow]{said}[/]"
+        return f"[yellow]{reason}[/]" if event.why.code in NAMES_STATE else f"[yellow]paused: {reason}[/]"
     if event.data.get("state") == "running" and "name" not in event.data:
         return f"resumed by {'the coordinator' if by == 'coordinator' else by}"
     return ""
@@ -180,7 +179,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
 
 
 def _phase(current: RoundView) -> str:
-    said = told(current.reason) if current.state == "selecting" and current.reason else current.state
+    said = told(current.why) if current.state == "selecting" and current.reason else current.state
     what = "first model: " if current.n == 0 else "final evaluation: " if current.kind == "evaluate" else ""
     return what + plain(said)
 

@@ -299,7 +299,7 @@ def test_an_update_that_is_not_finite_never_leaves(double, party):
     party.talk(coordinator)
     found = failure(coordinator, "alpha")
     # 7 of "exact", 40 of "body.bias", then row 3, column 4 of 40 columns
-    assert found.code == "bad_update" and found.detail.startswith("element … of the update is …, in the tensor")
+    assert found.code == "bad_update" and found.detail == "the update contains NaN or infinity: training diverged"
     (asked,) = party.site("alpha").record.assignments(coordinator.assignments["alpha"].run)
     assert f"element {7 + 40 + 3 * 40 + 4} of the update is nan" in asked.why
     assert coordinator.parts["alpha"].received == b""
@@ -442,7 +442,7 @@ def test_a_coordinator_that_goes_back_is_not_followed(double, party, monkeypatch
     monkeypatch.setattr(coordinator, "step", lambda name, after: real(name, "" if after == "roster" else after))
     party.talk(coordinator)
     assert {failure(coordinator, name).code for name in NAMES} == {"peer_error"}
-    assert failure(coordinator, "alpha").detail == "the coordinator said … after …"
+    assert failure(coordinator, "alpha").detail == "the coordinator said X after Y (the site's log has X, Y)"
 
 
 def test_files_of_a_killed_agent_are_deleted(party):

@@ -54,7 +54,7 @@ def test_an_unused_invitation_ends_with_the_client_and_a_later_one_admits_it_aga
 @pytest.mark.parametrize("name", ["operator", "coordinator", "ada"])
 def test_a_client_is_not_named_like_a_user_or_murmur_itself(world: World, name: str):
     world.store.accounts.add("Ada", "admin", None, by="operator")
-    with pytest.raises(Conflict, match="audit log"):
+    with pytest.raises(Conflict, match="choose another name"):
         invite(world, "token", name=name)
 
 

@@ -58,7 +58,7 @@ def test_a_changed_entry_with_a_new_hash_breaks_the_next_one():
     log = chain(3)
     changed = log[1].model_copy(update={"by": "eve"})
     log[1] = changed.model_copy(update={"sha256": changed.digest})
-    assert verify_log(log).wrong == ("entry 3 has another hash for entry 2",)
+    assert verify_log(log).wrong == ("entry 3 has a different hash for entry 2",)
 
 
 def test_a_missing_entry_is_noticed():

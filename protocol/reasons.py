@@ -1,0 +1,311 @@
+"""Reasons as data: one table of codes and English templates, for the code that gives a reason and for its translation.
+
+`Why.NO_CONTACT(s=60, state="keys")` returns a `Reason`: the English text, with its code and values. Decide by the code,
+never by the text. To reword a reason that is stored or sent, move its old template to `EARLIER`. Never rename a code.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from enum import Enum, unique
+from functools import cache, lru_cache
+from typing import Any, Self
+
+Value = str | int | float
+HIDDEN = "…"  # what agents of earlier releases send in place of a value
+
+
+@unique
+class Why(Enum):
+    """The codes of reasons, with their templates. A value named `why` or `what` may be a reason itself."""
+
+    # why a round waits
+    TOO_FEW_ONLINE = "{n} clients are online, {needed} are needed"
+    TOO_FEW_WITH_ALGORITHM = "{n} clients are online with the algorithm {algorithm}, {needed} are needed"
+    TOO_FEW_WITH_TASK = "{n} clients are online with the task {task}, {needed} are needed"
+    TOO_FEW_GROUPS = "{n} of {groups} groups have {fewest} clients online, {needed} groups are needed"
+    NO_CREATOR = "no online client creates first models; their policy forbids it, or their agents are too old"
+    REPEATERS_OFFLINE = "only the same clients can repeat a sum that was partly unmasked; offline: {clients}"
+    UNMASKERS_OFFLINE = "too few clients are online to unmask the sum; offline: {clients}"
+    # why a client is not in a round's result
+    NO_CONTACT = "no contact for {s} s while {state}"
+    NO_PROGRESS = "no progress for {s} s while {state}"
+    LATE = "the round had enough updates before this one arrived"
+    UNSIGNED = "its update counts; enough other clients signed the list of participants first"
+    GROUP_LOST = "its group {n} was {why}"
+    DROPPED = "dropped: {why}"
+    LEFT_OUT = "left out of the sum: {why}"
+    UPDATE_REFUSED = "refused: {why}"
+    SITE_REFUSED = "privacy_refusal:{refusal}: {why}"  # refusal: a key of `refusals.REASONS`
+    SITE_FAILED = "{error}: {why}"  # error: the code of a `MurmurError`
+    PARTIAL_WORK = "it completed only part of its work, which does not count"
+    STALE_UPDATE = "its update started from a version that is too old"
+    LEFT = "it left during its work"
+    WENT_OFFLINE = "it went offline during its work"
+    CRASHED = "it crashed during its work"
+    # why an attempt fails, or a run pauses or ends
+    NOT_CREATED = "the first model was not created"
+    GROUPS_LEFT = "{n} groups left while {state}, {needed} needed"
+    CLIENTS_LEFT = "{n} clients left while {state}, {needed} needed"
+    SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
+    NO_EXAMPLES = "no client trained on any example"
+    STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or the clients' lr"
+    ROUND_FAILED = "round {n} failed {attempts} times (cohort.attempts), the last time because {why}"
+    BUDGET_SPENT = (
+        "the privacy budget is spent: one more sum would bring epsilon to {epsilon} at delta {delta}, dp.budget is "
+        "{budget}"
+    )
+    NO_BETTER_ROUND = "no better {name} in {patience} rounds: {value} at version {n}"
+    NO_BETTER_TEST = "no better {name} in {patience} tests: {value} at version {n}"
+    PAUSED_BY = "paused by {by}"
+    STOPPED_BY = "stopped by {by}"
+    RUN_STOPPED = "the run was stopped by {by}"
+    INTERRUPTED = "interrupted ({what}): continue with murmur simulate --resume {run}"
+    KILLED = "its process was killed"
+    # the coordinator's machine
+    CERTIFICATE_EXPIRES = "the server's certificate expires on {date}: replace {file}"
+    CERTIFICATE_NOT_RENEWED = "the server's certificate expires on {date} and was not renewed: see the log"
+    DISK_FULL = (
+        "the coordinator's disk is full: {what}. Free some space or move the files to a larger disk; nothing is lost, "
+        "and runs continue when there is space"
+    )
+    SPACE_NEEDED = "{what} and {needed} are needed"
+    SPACE_FREE = "{free} are free"
+    QUOTA_USED = "its quota is used up"
+    # why a site refuses or fails
+    CONTRACT_VIOLATED = "the site's data does not meet the task's contract: {problems}"
+    OTHER_DICTIONARY = (
+        "the run has the dictionary {run}, this site has accepted {site}: murmur client map shows the new one"
+    )
+    TASK_NOT_INSTALLED = "the task {task!r} is not installed at this site (installed: {here})"
+    DIVERGED = (
+        "training ended in NaN or infinity ({name!r}): lower train.lr, set train.clip_norm, or look for such values in "
+        "the data"
+    )
+    LOCAL_PART_DIVERGED = "training ended in NaN or infinity ({name!r}), in a part that stays at the site"
+    UPDATE_NOT_FINITE = "element {n} of the update is {value}, in the tensor {name}: training diverged"
+    METRIC_INVALID = "the metric {name!r} has an invalid sum ({total}) or count ({count}): check the task's metrics"
+    ALGORITHM_DIVERGED = "{algorithm}.work returned {name!r} with NaN or infinity in it"
+    DP_REQUIRED = "the run trains without local differential privacy, and this site requires it"
+    EPSILON_LIMITED = "the run trains without local differential privacy, and this site limits epsilon to {epsilon}"
+    EPSILON_EXCEEDED = "this training would bring epsilon to {epsilon} at delta {delta}, and this site allows {allowed}"
+    CREATES_NO_MODELS = "this site does not create first models"
+    SECURE_REQUIRED = "this site needs secure aggregation, and in this round the coordinator would see {what}"
+    SINGLE_UPDATE = "a single update"
+    SINGLE_METRICS = "a single site's metrics"
+    COHORT_READABLE = "{n} clients in the cohort: each could read the other's update"
+    COHORT_TOO_SMALL = "{n} clients in the cohort, this site requires {asked}"
+    SUM_TOO_SMALL = "a sum of {n} updates could be unmasked, this site requires {asked}"
+    THRESHOLD_TOO_LOW = "{n} clients could unmask together, this site requires {asked}"
+    DEGREE_TOO_LOW = "each client masks with {n} others, this site requires {asked}"
+    SUMMED_BEFORE = "{what} was already summed with {n} clients; a sum with others could reveal it"
+    UPDATE_OF_ROUND = "this site's update of round {n}"
+    UPDATE_TO_MODEL = "this site's update to this model"
+    SAME_COMPUTATION = "what this site computes on this model with these settings"
+    RUN_DENIED = "run {run} was denied at this site"
+    SITE_STOPPED = "this site was stopped by its users and joins no round until they resume it"
+    KEY_UNTRUSTED = "{client} takes part with the key {key}, which this site does not trust"
+    NO_CONSENT_ASKED = "no run {run!r} has asked for this site's consent"
+    INVALID_MONTH = "{month!r} is not a month: write it as 2026-11"
+    # the most common errors in recipes
+    SECURE_NEEDS_THREE = "secure aggregation needs cohort.min of 3 or more: with two, each would see the other's update"
+    MIN_ABOVE_SIZE = "cohort.min = {min} is more than cohort.size = {size}"
+    NEEDS_EQUAL_WEIGHTS = '{setting} needs equal weights: set strategy.weighting = "uniform"'
+    NEEDS_COHORT_SIZE = "{setting} divides every sum by a fixed number of clients: set cohort.size"
+    NEEDS_MASKS = "{setting} adds noise under the masks: set secure.on = true"
+    ROUNDS_ABOVE_BUDGET = (
+        "{rounds} rounds with dp.noise_multiplier = {times} would reach epsilon {epsilon} at delta {delta}, above "
+        "dp.budget = {budget}: {fits} rounds would fit"
+    )
+    # why a request is refused
+    NO_RUN = "no run {run!r}"
+    NO_ROUND = "run {run!r} has no round {n}"
+    NO_VERSION = "there is no version {n} of a run {run!r}"
+    VERSION_NEEDED = "the run still needs this version"
+    VERSION_ALIASED = "an alias points or pointed to this version, so its file is kept for rollbacks"
+    FILE_DELETED = "the file of {version} was deleted"
+    NO_RETENTION_RULE = "there is no such retention rule"
+    NO_CLIENT = "no client named {client!r}"
+    NO_MODEL = "no run is named {model!r}, so there is no such model"
+    NO_USER = "no user named {user!r}"
+    NO_INVITATION = "there is no unused invitation for {client!r}"
+    NO_ACCOUNT = "the operator of this machine has no account: add a user for yourself"
+    NO_CREDENTIAL = "there is no such session or token; it may have ended"
+    USER_EXISTS = "a user named {user!r} already exists"
+    CLIENT_EXISTS = "a client named {client!r} is already enrolled"
+    NAME_OF_CLIENT = "there is a client named {client!r}: the audit log could not tell them apart"
+    NAME_OF_USER = "{name!r} is the name of a user or of Murmur itself: choose another name"
+    NAME_RESERVED = "the name {name} is reserved: the audit log uses it for Murmur itself"
+    NAME_INVALID = "a name must have 1 to {n} printable characters and no slashes"
+    WRONG_PASSWORD = "the current password is wrong"
+    TOO_MANY_PASSWORDS = "too many wrong passwords for this name; try again in {s} s"
+    PASSWORD_TOO_SHORT = "a password must have 12 characters or more"
+    LAST_ADMIN = "this is the last admin: make another user an admin first"
+    # errors in an audit log
+    ENTRY_MISPLACED = "entry {n} is in the place of entry {wanted}"
+    ENTRY_UNLINKED = "entry {n} has a different hash for entry {before}"
+    ENTRY_CHANGED = "entry {n} was changed: its hash does not match"
+    ENTRY_DIFFERS = "entry {n} differs from the earlier export"
+    LOG_TRUNCATED = "the log ends at entry {n}, but the earlier export has entry {kept}: its end was cut off"
+    # what an epsilon means, and what it assumes
+    CLIENT_LEVEL = (
+        "Client-level: anyone who sees the models learns little about any one organization's data as a whole. "
+        "Its participation is not secret."
+    )
+    FEW_CLIENTS = (
+        "{why} With {n} clients, the noise in the sum is {times} times the largest update of one client, so a small "
+        'epsilon leaves a model of little use. With few organizations, protect their examples: dp.mode = "local".'
+    )
+    TRUSTED_COORDINATOR = "the coordinator sees the sum without noise and is trusted to add it"
+    ALL_ADD_NOISE = "all clients in a sum add their part of the noise and keep it to themselves"
+    MOST_ADD_NOISE = "all clients in a sum but {n} add their part of the noise and keep it to themselves"
+    CLIENTS_CLIP = "every client runs the agreed software, which clips its update"
+    COORDINATOR_CHECKS = "the coordinator sees single updates; it refuses those above the bound"
+    MODELS_ONLY = "epsilon covers the models, but not the cohort's metrics or who took part"
+    NO_AMPLIFICATION = "epsilon assumes no amplification by sampling"
+    ADD_OR_REMOVE = "neighbours differ in {what}: present or absent"
+    REPLACE = "neighbours differ in {what}: replaced by another"
+    ONE_CLIENT = "one client's whole participation"
+    ONE_EXAMPLE = "one training example"
+    SECRET_SAMPLE = "who was sampled stays secret, also from those who are sampled"
+
+    def __call__(self, **values: Value) -> Reason:
+        """The reason with these values; without any, in its wording of `WITHOUT_VALUES` if it has one."""
+        return Reason(fill(self.template(values), values), self, values)
+
+    def template(self, values: Mapping[str, Value]) -> str:
+        return self.value if values else WITHOUT_VALUES.get(self, self.value)
+
+
+# What a site reports of a reason whose values could reveal its data.
+WITHOUT_VALUES = {
+    Why.DIVERGED: "training ended in NaN or infinity: lower train.lr, set train.clip_norm, or look for such values in "
+    "the data",
+    Why.LOCAL_PART_DIVERGED: "training ended in NaN or infinity, in a part that stays at the site",
+    Why.UPDATE_NOT_FINITE: "the update contains NaN or infinity: training diverged",
+    Why.METRIC_INVALID: "a metric is NaN or infinite, or its count is negative: check the task's metrics",
+    Why.ALGORITHM_DIVERGED: "the algorithm's work returned NaN or infinity",
+    Why.EPSILON_EXCEEDED: "this training would exceed the epsilon that this site allows",
+}
+# Wordings of earlier releases, which databases and older agents still have.
+EARLIER = {
+    "not heard for {s} s while {state}": Why.NO_CONTACT,
+    "the round had enough updates before this one came": Why.LATE,
+    "its update counts; enough others signed the list of participants before it": Why.UNSIGNED,
+    "it got through a part of its work, which does not count": Why.PARTIAL_WORK,
+    "its update began from too old a version": Why.STALE_UPDATE,
+    "it left in the midst of its work": Why.LEFT,
+    "its hours ended in the midst of its work": Why.WENT_OFFLINE,
+    "it crashed in the midst of its work": Why.CRASHED,
+    "while {state}, fewer than {threshold} clients are left that hold shares of {clients}: the sum cannot be "
+    "unmasked": Why.SHARES_LEFT,
+    "no client trained on a single example": Why.NO_EXAMPLES,
+    "round {n} failed {attempts} times (cohort.attempts), at last because {why}": Why.ROUND_FAILED,
+    "the test's {name} has not got better in {patience} tests: {value} at version {n}": Why.NO_BETTER_TEST,
+    "interrupted ({what}): murmur simulate --resume {run} goes on": Why.INTERRUPTED,
+    "the disk of the coordinator's blobs is full: {what}. Free some space or move the blobs to a larger disk; "
+    "nothing is lost, and work goes on where it stopped once there is room": Why.DISK_FULL,
+    "the metric {name!r} came out as {total} over {count}": Why.METRIC_INVALID,
+    "{algorithm}.work gave {name!r} with NaN or infinity in it": Why.ALGORITHM_DIVERGED,
+    "the run trains without local differential privacy, and this site allows its data an epsilon of "
+    "{epsilon}": Why.EPSILON_LIMITED,
+    "with this training the data would have spent an epsilon of {epsilon} at delta {delta}, and this site allows "
+    "{allowed}": Why.EPSILON_EXCEEDED,
+    "this site takes part in secure rounds only, and in this one the coordinator would read "
+    "{what}": Why.SECURE_REQUIRED,
+    "{n} clients in the cohort, this site asks for {asked}": Why.COHORT_TOO_SMALL,
+    "a sum of {n} updates could be read, this site asks for {asked}": Why.SUM_TOO_SMALL,
+    "{n} clients could unmask together, this site asks for {asked}": Why.THRESHOLD_TOO_LOW,
+    "each client masks with {n} others, this site asks for {asked}": Why.DEGREE_TOO_LOW,
+    "{what} was summed over {n} clients; the difference to a sum over others would tell more than "
+    "either": Why.SUMMED_BEFORE,
+    "somebody at this site has said no to run {run}": Why.RUN_DENIED,
+    "this site was stopped by its own people; it takes part in nothing until they resume it": Why.SITE_STOPPED,
+    "this site was stopped by its users and takes part in nothing until they resume it": Why.SITE_STOPPED,
+    "Client-level: whoever sees the models learns little about what any one organization put into them, all of its "
+    "data together. That it took part is no secret.": Why.CLIENT_LEVEL,
+    "it covers the models; the cohort's metrics and who took part are shown as they are": Why.MODELS_ONLY,
+    "sampling is not counted in its favour": Why.NO_AMPLIFICATION,
+}
+NESTED = ("why", "what")
+DEPTH = 4  # of nested reasons that are recognized in a text, which may come from anyone
+_FIELD = re.compile(r"\{(\w+)(!r)?\}")
+_SHAPES = {"why": ".*", "problems": ".*", "error": "[a-z]+(?:_[a-z]+)+", "refusal": r"\w+", "n": r"[\d…]+"}
+
+
+class Reason(str):
+    """The English text of a reason, with its code and values. `code` is None if the text is not in the table."""
+
+    code: Why | None
+    values: Mapping[str, Value]
+
+    def __new__(cls, text: str, code: Why | None = None, values: Mapping[str, Value] | None = None) -> Self:
+        reason = super().__new__(cls, text)
+        reason.code, reason.values = code, values or {}
+        return reason
+
+    @property
+    def data(self) -> dict[str, Any] | None:
+        """Code and values as JSON; nested reasons that have a code are such objects too."""
+        values = {name: v.data or v if isinstance(v, Reason) else v for name, v in self.values.items()}
+        return {"code": self.code.name.lower(), "values": values} if self.code else None
+
+    def chain(self) -> Iterator[Reason]:
+        """This reason, then those within it."""
+        yield self
+        for value in self.values.values():
+            if isinstance(value, Reason):
+                yield from value.chain()
+
+
+def fill(template: str, values: Mapping[str, Value]) -> str:
+    """A template, in any language, with its values."""
+    return template.format_map({name: f"{v:g}" if isinstance(v, float) else v for name, v in values.items()})
+
+
+def stored(text: str) -> dict[str, Any]:
+    """The two fields of a reason in a row, an event or a view."""
+    return {"reason": text, "reason_data": read(text).data}
+
+
+def read(text: str, data: Mapping[str, Any] | None = None) -> Reason:
+    """A reason from its stored data; or else from its text, as in older rows and in messages of agents."""
+    if data:
+        with suppress(KeyError):  # a code or a template of another release
+            reason = _load(data)
+            return Reason(text, reason.code, reason.values)
+    return text if isinstance(text, Reason) else _parse(text, DEPTH)
+
+
+def _load(data: Mapping[str, Any]) -> Reason:
+    values: Mapping[str, Any] = data["values"]
+    return Why[data["code"].upper()](**{n: v if isinstance(v, Value) else _load(v) for n, v in values.items()})
+
+
+@lru_cache(maxsize=1024)
+def _parse(text: str, depth: int) -> Reason:
+    for pattern, code in _patterns() if depth else ():
+        if match := pattern.fullmatch(text):
+            values = {name: _parse(v, depth - 1) if name in NESTED else v for name, v in match.groupdict().items()}
+            hidden = code in WITHOUT_VALUES and {*values.values()} <= {HIDDEN}
+            return Reason(text, code, {} if hidden else values)
+    return Reason(text)
+
+
+@cache
+def _patterns() -> list[tuple[re.Pattern[str], Why]]:
+    """A pattern for every wording. An error's code in front decides first, then the longest fixed text."""
+    wordings = {code.value: code for code in Why} | {text: code for code, text in WITHOUT_VALUES.items()} | EARLIER
+    ordered = sorted(wordings, key=lambda text: (wordings[text] is not Why.SITE_FAILED, -len(_FIELD.sub("", text))))
+    return [(re.compile(_pattern(text), re.DOTALL), wordings[text]) for text in ordered]
+
+
+def _pattern(template: str) -> str:
+    pattern, *fields = _FIELD.split(template)
+    pattern = re.escape(pattern)
+    for name, quoted, after in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
+        shape, quote = (rf"(?<=')[^'\\]*(?=')|{HIDDEN}", "'?") if quoted else (_SHAPES.get(name, "[^:]+?"), "")
+        pattern += f"{quote}(?P<{name}>{shape}){quote}{re.escape(after)}"
+    return pattern
