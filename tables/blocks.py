@@ -15,13 +15,13 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
-from .delimited import Dialect, dialects, plain_lines, reader, top_rows
+from .files.delimited import Dialect, dialects, plain_lines, reader, top_rows
+from .files.formats import format_of
+from .files.limits import check_lines, check_shape
+from .files.text import decode
 from .grid import Row, header_row, is_empty
-from .parquet import is_parquet, open_parquet
 from .read import Format, check_repeated_header, has_units, places, read_table
-from .text import decode
 from .units import stated
-from .workbook import is_workbook
 
 FIRST = 4 << 20  # bytes that decide; smaller files are read at once
 BLOCK = 50_000  # rows
@@ -52,30 +52,26 @@ class Blocks:
 @contextmanager
 def open_blocks(path: Path, names: Sequence[str], told: Format) -> Generator[Blocks]:
     """A table with at least these columns. Raises OperatorError as `read_table`, also while blocks are read."""
-    try:
-        file = path.open("rb")
-    except OSError as error:
-        raise OperatorError(f"cannot read {path}: {error.strerror}") from None
-    with file:
+    file_format = format_of(path)
+    if file_format and file_format.stream:
+        with file_format.stream(path) as rows:
+            head = next(rows)
+            blocks = _blocks(path, chain([head], rows), 0, head, named=False)
+            yield Blocks(header=head, places=places(path, head, names), blocks=blocks)
+        return
+    if file_format or path.stat().st_size < FIRST or told.header is False:
+        yield _whole(path, names, told)
+        return
+    check_lines(path)
+    with path.open("rb") as file:
         first = file.read(FIRST)
-        if is_parquet(first):
-            with open_parquet(path) as rows:
-                head = next(rows)
-                yield Blocks(
-                    header=head,
-                    places=places(path, head, names),
-                    blocks=_blocks(path, chain([head], rows), 0, head, named=False),
-                )
-            return
-        if len(first) < FIRST or is_workbook(first) or told.header is False:
-            yield _whole(path, names, told)
-            return
         text, encoding = decode(_whole_lines(first), told.encoding)
         text, mark = plain_lines(text)
         dialect, rows, at = _dialect(path, text, told.separator or mark, names, told)
         head = list(rows[at])
         while head and not head[-1].strip():
             head.pop()
+        check_shape(path.name, 0, len(head))
         below = [row for row in rows[at + 1 :] if not is_empty(row)]
         named = bool(below) and all(len(row) == len(head) + 1 and row[-1].strip() for row in below)  # R's row names
         file.seek(0)

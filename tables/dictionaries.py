@@ -1,7 +1,8 @@
-"""Dictionaries of other programs as a study's columns: REDCap's CSV and Frictionless Table Schema."""
+"""Dictionaries of other programs as a study's columns: REDCap's CSV, Table Schema, or a proposal from a table."""
 
 from __future__ import annotations
 
+import html
 import json
 import re
 from dataclasses import dataclass, field
@@ -12,12 +13,17 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 
-from .columns import Column, event_of
-from .grid import Written, find
-from .read import read_table
+from .columns import YES_NO, Column, event_of
+from .files.limits import DICTIONARY_BYTES, check_bytes
+from .grid import Written, find, loose
+from .infer import IDENTIFIER, PERSONAL, infer_column
+from .read import Table, read_table
+from .redcap_export import STRUCTURE
 from .units import stated
 from .values import convert
 
+_HTML = re.compile(r"</?(a|br?|center|div|em|font|h\d|hr|i|img|li|ol|p|small|span|strong|su[bp]|t[dhr]|table|ul?|tbody)"
+                   r"(\s[^<>]*=[^<>]*|\s*/?)>", re.IGNORECASE)  # fmt: skip
 _REDCAP = {  # what a downloaded dictionary calls it, and REDCap's API
     "name": ("Variable / Field Name", "field_name"),
     "kind": ("Field Type", "field_type"),
@@ -31,12 +37,17 @@ _REDCAP = {  # what a downloaded dictionary calls it, and REDCap's API
 }
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
+@dataclass(kw_only=True, slots=True)
 class Imported:
-    """left_out: columns that a study can't use, with the reason."""
+    """left_out: columns that a study can't use, with the reason. person: the column with the record's id, if any.
+
+    notes: what was guessed, for a person to check.
+    """
 
     columns: dict[str, Column] = field(default_factory=dict[str, Column])
     left_out: dict[str, str] = field(default_factory=dict[str, str])
+    person: str = ""
+    notes: list[str] = field(default_factory=list[str])
 
     def add(self, name: str, values: dict[str, Any]) -> None:
         """Add a column, or say why it can't be one."""
@@ -52,45 +63,79 @@ class Imported:
 
 
 def import_dictionary(path: Path) -> Imported:
-    """The columns of a dictionary. Identifiers and free text are left out. Raises OperatorError for another file."""
-    return _table_schema(path) if path.suffix.lower() == ".json" else _redcap(path)
+    """The columns of a dictionary, or those proposed for a table. Identifiers and free text are left out.
+
+    Raises OperatorError for a file that can't be read.
+    """
+    if path.suffix.lower() == ".json":
+        return _table_schema(path)
+    table = read_table(path)
+    is_redcap = any(find(table.there, name) for name in _REDCAP["name"])
+    return _redcap(path, table) if is_redcap else _proposed(path, table)
 
 
-def _redcap(path: Path) -> Imported:
-    table, found = read_table(path), Imported()
+def _proposed(path: Path, table: Table) -> Imported:
+    imported = Imported(notes=[f"types, units, ranges and categories are guessed from {path.name}: check each of them"])
+    for at, name in enumerate(table.columns):
+        if not at and IDENTIFIER.search(loose(name)):
+            imported.person, imported.columns[name] = name, Column(type="text")
+            imported.notes.append(f"{name} is taken to identify people")
+        elif IDENTIFIER.search(loose(name)) or PERSONAL.fullmatch(loose(name)) or loose(name) in sum(STRUCTURE, ()):
+            imported.left_out[name] = "it looks like an identifier"
+        elif isinstance(column := infer_column(name, table), str):
+            imported.left_out[name] = column
+        else:
+            imported.add(name, column)
+    return imported
+
+
+def _redcap(path: Path, table: Table) -> Imported:
+    imported = Imported()
     columns: dict[str, list[str]] = {}
     for key, names in _REDCAP.items():
         at = next((places[0] for name in names if (places := find(table.there, name))), None)
         if at is None:
             raise OperatorError(f"{path.name} is not a REDCap data dictionary: it has no column {names[0]!r}")
         columns[key] = [*table.columns.values()][at]
-    for cells in zip(*columns.values(), strict=True):
+    for n, cells in enumerate(zip(*columns.values(), strict=True)):
         one = dict(zip(columns, map(str.strip, cells), strict=True))
-        label = re.sub(r"<[^>]*>", "", one["label"]).strip()
-        if one["identifier"].casefold() == "y":
-            found.left_out[one["name"]] = "it identifies people"
+        label = _text(one["label"])
+        is_plain = one["kind"] == "text" and not one["check"] and not one["identifier"]
+        if n == 0 and (is_plain or IDENTIFIER.search(loose(one["name"]))):  # REDCap's first field is the record's id
+            imported.person, imported.columns[one["name"]] = one["name"], Column(type="text", label=label)
+        elif one["identifier"].casefold() == "y":
+            imported.left_out[one["name"]] = "it identifies people"
         elif one["kind"] == "checkbox":
-            for code, said in _choices(one["choices"]).items():
-                found.add(f"{one['name']}___{code.lower()}", {"type": "yes/no", "label": f"{label}: {said}"})
+            for code, choice in _choices(one["choices"]).items():
+                suffix = re.sub(r"\W", "_", code.lower())
+                imported.add(f"{one['name']}___{suffix}", {"type": "yes/no", "label": f"{label}: {choice}"})
         elif one["kind"] in ("yesno", "truefalse"):
-            found.add(one["name"], {"type": "yes/no", "label": label})
+            imported.add(one["name"], {"type": "yes/no", "label": label})
         elif one["kind"] in ("radio", "dropdown"):
             choices = _choices(one["choices"])
-            found.add(one["name"], {"type": "category", "categories": [*choices], "labels": choices, "label": label})
+            imported.add(one["name"], {"type": "category", "categories": [*choices], "labels": choices, "label": label})
         elif one["check"].startswith(("date_", "datetime_")):
-            found.add(one["name"], {"type": "date", "label": label})
+            imported.add(one["name"], {"type": "date", "label": label})
         elif one["kind"] in ("calc", "slider") or one["check"].startswith(("number", "integer")):
             values = {"type": "whole" if one["check"] == "integer" else "number", "label": label}
-            found.add(one["name"], values | _range(one["low"], one["high"]) | _unit(label, one["note"]))
+            low, high = ("0", "100") if one["kind"] == "slider" else ("", "")
+            imported.add(
+                one["name"], values | _range(one["low"] or low, one["high"] or high) | _unit(label, one["note"])
+            )
         else:
-            found.left_out[one["name"]] = f"it is free text (REDCap's type {one['kind']})"
-    return found
+            imported.left_out[one["name"]] = f"it is free text (REDCap's type {one['kind']})"
+    return imported
+
+
+def _text(label: str) -> str:
+    """Without HTML tags; `<50 or >120` is none."""
+    return html.unescape(_HTML.sub("", label)).strip()
 
 
 def _choices(text: str) -> dict[str, str]:
     """The label of each code in `1, Yes | 2, No`."""
     pairs = (part.partition(",") for part in text.split("|") if part.strip())
-    return {code.strip(): label.strip() for code, _, label in pairs}
+    return {code.strip(): _text(label) for code, _, label in pairs}
 
 
 def _range(low: Any, high: Any) -> dict[str, Any]:
@@ -114,33 +159,67 @@ def _unit(*texts: str) -> dict[str, str]:
 
 def _table_schema(path: Path) -> Imported:
     try:
-        given = json.loads(path.read_bytes())
-        schema = given["resources"][0]["schema"] if "resources" in given else given
-        fields = cast("list[dict[str, Any]]", schema["fields"])
-        names = [str(one["name"] or "") for one in fields]
+        descriptor = _json(path)
+        resources = descriptor.get("resources", [descriptor])
+        schema = resources[0].get("schema", resources[0])
+        if isinstance(schema, str):
+            if "://" in schema or Path(schema).is_absolute() or ".." in Path(schema).parts:
+                raise OperatorError(f"{path.name} has its schema outside its folder: download {schema}, and name that")
+            schema = _json(path.parent / schema)
+        imported = _fields(schema)
+    except (ValueError, KeyError, TypeError, IndexError, AttributeError, RecursionError):
+        raise OperatorError(
+            f'{path.name} is not a Table Schema: it needs a list of "fields", each with a name'
+        ) from None
+    if len(resources) > 1:
+        imported.notes.append(f"{path.name} has {len(resources)} resources: only the first was read")
+    return imported
+
+
+def _json(path: Path) -> Any:
+    try:
+        check_bytes(path.name, path.stat().st_size, DICTIONARY_BYTES)
+        return json.loads(path.read_bytes())
     except OSError as error:
         raise OperatorError(f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, KeyError, TypeError, IndexError) as error:
-        raise OperatorError(f"{path.name} is not a Table Schema: {type(error).__name__} {error}") from None
-    found, everywhere = Imported(), _codes(schema.get("missingValues", []))
-    for name, one in zip(names, fields, strict=True):
-        limits = one.get("constraints", {})
+    except json.JSONDecodeError as error:
+        raise OperatorError(f"{path.name} is not valid JSON: {error}") from None
+
+
+def _fields(schema: dict[str, Any]) -> Imported:
+    imported, key = Imported(), schema.get("primaryKey", [])
+    for one in cast("list[dict[str, Any]]", schema["fields"]):
+        name, kind, limits = str(one["name"] or ""), one.get("type", "string"), one.get("constraints", {})
         categories = _codes(one.get("categories") or limits.get("enum") or [])
         label = str(one.get("title", ""))
-        about = {"label": label, "missing": [*(_codes(one.get("missingValues", [])) or everywhere)]}
-        kind = one.get("type", "string")
-        if categories:
+        about = {"label": label, "missing": [*_codes(one.get("missingValues", schema.get("missingValues", [])))]}
+        if kind == "boolean" and not _is_yes_no(one):
+            no, yes = ([*_codes(one.get(f"{word}Values", [word]))] for word in ("false", "true"))
+            categories = {no[0]: "no", yes[0]: "yes"}
+            imported.notes += [
+                f"{name}: sites with {code!r} must map it to {codes[0]!r}" for codes in (no, yes) for code in codes[1:]
+            ]
+        if key in (name, [name]):
+            imported.left_out[name] = "it is the primary key"
+        elif categories and (kind != "boolean" or not _is_yes_no(one)):
             labels = {code: label for code, label in categories.items() if label != code}
-            found.add(name, {"type": "category", "categories": [*categories], "labels": labels, **about})
+            imported.add(name, {"type": "category", "categories": [*categories], "labels": labels, **about})
         elif kind in ("integer", "number", "year"):
             values = {"type": "number" if kind == "number" else "whole", **about}
             unit = {"unit": str(one["unit"]).strip()} if one.get("unit") else _unit(label)
-            found.add(name, values | _range(limits.get("minimum"), limits.get("maximum")) | unit)
+            low, high = (limits.get(end, limits.get(f"exclusive{end.title()}")) for end in ("minimum", "maximum"))
+            imported.add(name, values | _range(low, high) | unit)
         elif kind in ("boolean", "date", "datetime"):
-            found.add(name, {"type": "yes/no" if kind == "boolean" else "date", **about})
+            imported.add(name, {"type": "yes/no" if kind == "boolean" else "date", **about})
         else:
-            found.left_out[name] = f"it is free text (type {kind}, no categories)"
-    return found
+            imported.left_out[name] = f"it is free text (type {kind}, no categories)"
+    return imported
+
+
+def _is_yes_no(boolean: dict[str, Any]) -> bool:
+    """Whether a field's trueValues and falseValues mean what Murmur reads them as anyway."""
+    pairs = (("trueValues", "yes"), ("falseValues", "no"))
+    return all(YES_NO.get(str(code).casefold()) == answer for key, answer in pairs for code in boolean.get(key, ()))
 
 
 def _codes(given: Any) -> dict[str, str]:

@@ -8,7 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TextIO
 
 _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")  # what spreadsheets take for the begin of a formula
-_NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|\.\d+)(e[+-]?\d+)?", re.IGNORECASE)
+_NUMBER = re.compile(
+    r"[+-]?(\d+[.,]?\d*|[.,]\d+|\d{1,3}([,.'’ \xa0\u202f]\d{3})+([.,]\d*)?)(e[+-]?\d+)? ?%?", re.IGNORECASE
+)
 
 
 def safe(cell: Any) -> str:

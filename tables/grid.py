@@ -6,7 +6,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 TOP = 60  # rows that are searched for the column names: titles and notes may be above them
@@ -25,7 +25,8 @@ class Grid:
     """One way to read a file, or one sheet of it.
 
     rows: from the file's first, also the empty ones. name: of the sheet. doubt: why the rows can't be right, if they
-    can't. separator: of a CSV file.
+    can't. separator: of a CSV file. header: the place of the column names, if the format fixes it.
+    summaries: the numbers of rows with a formula over the rows above. The other fields are as in `Table`.
     """
 
     rows: list[Row]
@@ -33,6 +34,11 @@ class Grid:
     name: str = ""
     doubt: str = ""
     separator: str = ","
+    header: int | None = None
+    summaries: frozenset[int] = frozenset()
+    notes: list[str] = field(default_factory=list[str])
+    labels: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    titles: dict[str, str] = field(default_factory=dict[str, str])
 
 
 def clean(text: str) -> str:

@@ -6,6 +6,7 @@ the names. Ambiguous files are refused, with the row and what to do about it.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -13,13 +14,17 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
-from .database import is_database, query_grid
-from .delimited import Dialect, dialects, grid, plain_lines, top_rows
+from .files.database import is_database, query_grid
+from .files.delimited import Dialect, dialects, grid, plain_lines, top_rows
+from .files.formats import WORKBOOK, format_of
+from .files.limits import check_bytes, check_lines, check_shape
+from .files.text import decode
 from .grid import TOP, Grid, Row, exact, find, header_row, is_empty, is_number, usual_width
-from .parquet import is_parquet, open_parquet
-from .text import decode
 from .units import stated
-from .workbook import is_workbook, sheets
+
+_SUMMARY = re.compile(
+    r"(grand )?totals?|sum(me)?|mean|average|median|sd|gesamt|mittelwert|moyenne|somme|promedio|totale"
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -74,51 +79,55 @@ def read_table(source: Path | str, names: Sequence[str] = (), told: Format = For
     """
     kept = () if whole else names
     if is_database(source):
-        return _read(Path("the query's result"), query_grid(str(source), told.query), 0, kept, "database")
+        return _read(Path("the query's result"), query_grid(str(source), told.query), 0, kept)
     path = Path(source)
     grids, how = _grids(path, names, told)
+    if grids and grids[0].header is not None and told.header is not False:
+        places(path, grids[0].rows[0], names)
+        return _read(path, grids[0], grids[0].header, kept)
+    if not grids:
+        raise OperatorError(f"{path.name} is empty")
     if told.header is False:
-        return _read(path, _most_regular(grids), None, kept, how)
+        return _read(path, _most_regular(grids), None, kept)
     found = [(one, at) for one in grids if (at := header_row(one.rows, names)) is not None]
-    if how == "workbook" and not names:  # a sheet of notes is no table
+    if how == WORKBOOK.name and not names:  # a sheet of notes is no table
         found = [(one, at) for one, at in found if not all(map(is_empty, one.rows[at + 1 :]))] or found
     if not found and names:
         raise _no_header(path, grids, names)
     if not found:
         if told.header:
             raise OperatorError(f"{path.name}: none of the first {TOP} rows looks like column names")
-        return _read(path, _most_regular(grids), None, kept, how)
-    if how == "workbook" and len(found) > 1:
+        return _read(path, _most_regular(grids), None, kept)
+    if how == WORKBOOK.name and len(found) > 1:
         which = ", ".join(one.described for one, _ in found)
         raise OperatorError(f"{path.name}: several sheets have these columns: {which}. Choose one with sheet = …")
     one, at = min(found, key=lambda pair: _oddness(*pair, names))
-    return _read(path, one, at, kept, how)
+    return _read(path, one, at, kept)
 
 
 def sheet_names(path: Path) -> list[str]:
     """The sheets of a workbook that look like tables; none for other files."""
-    grids, how = _grids(path, (), Format())
-    heads = [(one, header_row(one.rows, ())) for one in grids if how == "workbook"]
+    grids = _grids(path, (), Format())[0] if format_of(path) == WORKBOOK else []
+    heads = [(one, header_row(one.rows, ())) for one in grids]
     return [one.name for one, at in heads if at is not None and not all(map(is_empty, one.rows[at + 1 :]))]
 
 
 def _grids(path: Path, names: Sequence[str], told: Format) -> tuple[list[Grid], str]:
     """The ways to read a file that may be right, and what it is."""
-    try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise OperatorError(f"cannot read {path}: {error.strerror}") from None
-    if is_workbook(data):
-        return [one for one in sheets(path, told.sheet) if not all(map(is_empty, one.rows))], "workbook"
-    if is_parquet(data):
-        with open_parquet(path) as rows:
-            return [Grid(rows=[*rows], described="Parquet")], "parquet"
-    text, encoding = decode(data, told.encoding)
+    file_format = format_of(path)
+    check_bytes(path.name, path.stat().st_size)
+    if file_format:
+        return [
+            one for one in file_format.grids(path, told.sheet) if not all(map(is_empty, one.rows))
+        ], file_format.name
+    check_lines(path)
+    text, encoding = decode(path.read_bytes(), told.encoding)
     if not text.strip():
         raise OperatorError(f"{path.name} is empty")
     text, mark = plain_lines(text)
     tried = dialects(text, told.separator or mark)
     tops = [(dialect, top_rows(text, dialect)) for dialect in tried]
+    check_shape(path.name, 0, max((len(row) for d, top in tops if d.separator != " " for row in top[:1]), default=0))
     if names and told.header is not False:
         fitting = [d for d, top in tops if header_row(top, names) is not None]
         if not fitting:
@@ -171,13 +180,14 @@ def _no_header(path: Path, grids: list[Grid], names: Sequence[str]) -> OperatorE
     return OperatorError(f"{path.name} has no column {', '.join(map(repr, absent))}; it has {there[:500] or 'none'}")
 
 
-def _read(path: Path, one: Grid, at: int | None, names: Sequence[str], how: str) -> Table:
+def _read(path: Path, one: Grid, at: int | None, names: Sequence[str]) -> Table:
     if one.doubt:
         raise OperatorError(f"{path.name}, {one.doubt}")
-    notes: list[str] = []
+    notes = [*one.notes]
     head = one.rows[at] if at is not None else [str(i + 1) for i in range(usual_width(one.rows))]
     while head and not head[-1].strip():
         head = head[:-1]
+    check_shape(path.name, len(one.rows), len(head))
     first = 0 if at is None else at + 1
     filled = [(number, row) for number, row in enumerate(one.rows[first:], first + 1) if not is_empty(row)]
     if not filled:
@@ -187,6 +197,9 @@ def _read(path: Path, one: Grid, at: int | None, names: Sequence[str], how: str)
     if empty := filled[-1][0] - first - len(filled):
         notes.append(f"{empty} empty row{'s were' if empty > 1 else ' was'} left out")
     filled = _aligned(path, head, filled, notes)
+    if one.header is None and (summaries := _summaries(filled, one.summaries)):
+        notes += [f"row {number} summarizes the rows above: it was left out" for number, _ in filled[-summaries:]]
+        filled = filled[:-summaries]
     if at is not None:
         check_repeated_header(path, head, filled)
     where, units = places(path, head, names), dict[str, str]()
@@ -203,7 +216,26 @@ def _read(path: Path, one: Grid, at: int | None, names: Sequence[str], how: str)
         notes=notes,
         units=units,
         separator=one.separator,
+        labels={name: one.labels[name] for name in where if one.labels.get(name)},
+        titles=one.titles,
     )
+
+
+def _summaries(rows: list[tuple[int, Row]], formulas: frozenset[int]) -> int:
+    """How many of the last rows are totals or means: by a formula, or by such a word below identifiers or numbers."""
+    for count, (number, row) in enumerate(reversed(rows[2:][-10:])):
+        at = next((at for at, cell in enumerate(row) if cell.strip()), 0)
+        if number in formulas:
+            continue
+        if not _SUMMARY.fullmatch(exact(row[at]).rstrip(":")):
+            return count
+        above = [cell for _, other in rows[: -count - 1] if (cell := exact(other[at])) and not _SUMMARY.fullmatch(cell)]
+        are_ids = len({*above}) == len(above) and all(re.search(r"\d", cell) for cell in above)
+        if not are_ids and sum(map(is_number, above)) < 0.9 * len(above):
+            return count  # a category such as Total or Average
+        if any(exact(other[at]) == exact(row[at]) for _, other in rows[: -count - 1]):
+            return count
+    return len(rows[2:][-10:])
 
 
 def has_units(first: Row, second: Row) -> bool:

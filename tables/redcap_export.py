@@ -22,7 +22,7 @@ MISSING_CODES = (
     "msk",
     "np",
 )  # of REDCap's list of missing data codes
-_STRUCTURE = (  # names in a raw export, and in one with labels
+STRUCTURE = (  # names in a raw export, and in one with labels
     ("redcap event name", "event name"),
     ("redcap repeat instrument", "repeat instrument"),
     ("redcap repeat instance", "repeat instance"),
@@ -69,8 +69,8 @@ class Records:
 def records(whole: Table) -> Records | None:
     """None unless the table is an export with events or repeating forms. Its first column is the record's id."""
     keys = {loose(key): key for key in whole.columns}
-    columns = [next((whole.columns[keys[name]] for name in names if name in keys), None) for names in _STRUCTURE]
-    if not any(columns) or loose(next(iter(whole.columns))) in sum(_STRUCTURE, ()):
+    columns = [next((whole.columns[keys[name]] for name in names if name in keys), None) for names in STRUCTURE]
+    if not any(columns) or loose(next(iter(whole.columns))) in sum(STRUCTURE, ()):
         return None
     events, forms, instances = ([cell.strip() for cell in cells or [""] * len(whole)] for cells in columns)
     rows = defaultdict[str | int, list[int]](list)

@@ -17,7 +17,7 @@ from murmur.protocol.system import toml
 from murmur.protocol.system.files import whole_file
 
 from .columns import Column, Source
-from .database import is_database
+from .files.database import is_database
 from .read import Format, Table, places, read_table
 from .redcap_export import select
 from .units import conversion, in_name

@@ -13,7 +13,7 @@ from murmur.protocol.errors import OperatorError
 
 from .check import CLEAR_UNITS, examples, other_units
 from .columns import Column, Source
-from .database import is_database
+from .files.database import is_database
 from .grid import clean, exact, find
 from .read import Table, read_table, sheet_names
 from .redcap_export import MISSING_CODES, empty_forms, records

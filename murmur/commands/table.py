@@ -29,7 +29,7 @@ def _group() -> None:
 
 @table.command()
 def show(
-    file: Annotated[Path, typer.Argument(help="CSV, .xlsx, .xls, .ods or Parquet")],
+    file: Annotated[Path, typer.Argument(help="CSV, workbook, Parquet, SPSS, Stata or SAS")],
     map_: Annotated[
         Path | None, typer.Option("--map", help="map.toml: show the study's columns, in its units and codes")
     ] = None,

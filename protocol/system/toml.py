@@ -13,11 +13,15 @@ from typing import Any
 
 from ..errors import OperatorError
 
+MAX_BYTES = 16 << 20  # a dictionary of 20,000 columns has about 3 MB
+MAX_DEPTH = 32  # of lists and tables in each other; recipes need about 5
+
 
 def read(path: Path, *, missing: str, what: str = "") -> dict[str, Any]:
     """Read a file. missing: the message if there is no such file."""
     try:
-        return parse(path.read_bytes())
+        with path.open("rb") as file:
+            return parse(file.read(MAX_BYTES + 1))
     except FileNotFoundError:
         raise OperatorError(missing) from None
     except OSError as error:
@@ -28,15 +32,28 @@ def read(path: Path, *, missing: str, what: str = "") -> dict[str, Any]:
 
 def parse(text: str | bytes) -> dict[str, Any]:
     """The values of a TOML text; raises ValueError if it is invalid."""
+    if len(text) > MAX_BYTES:
+        raise ValueError(f"it exceeds the limit of {MAX_BYTES >> 20} MB")
     text = (decode(text) if isinstance(text, bytes) else text).removeprefix("\ufeff")
     try:
-        return tomllib.loads(text)
+        values = tomllib.loads(text)
+        _check_depth(values, 0)
+        return values
+    except RecursionError:
+        raise ValueError(f"lists or tables are nested more than {MAX_DEPTH} deep") from None
     except tomllib.TOMLDecodeError as error:
         if place := re.search(r"at line (\d+), column (\d+)", str(error)):
             found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
             if not found.isascii():  # a no-break space or a curly quote looks right
                 error.args = (f"{error}: {unicodedata.name(found, ascii(found)).lower()} is not allowed here",)
         raise
+
+
+def _check_depth(given: Any, depth: int) -> None:
+    if depth > MAX_DEPTH:
+        raise RecursionError
+    for inner in given.values() if isinstance(given, dict) else given if isinstance(given, list) else ():
+        _check_depth(inner, depth + 1)
 
 
 def decode(data: bytes, errors: str = "strict") -> str:

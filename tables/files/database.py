@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from murmur.protocol.errors import OperatorError
 
-from .grid import Grid
+from ..grid import Grid
+from .limits import check_shape
 from .workbook import text
 
 
@@ -16,7 +17,6 @@ def is_database(table: object) -> bool:
 def query_grid(url: str, query: str) -> Grid:
     """All rows as text, the column names first. Raises OperatorError without the URL's password."""
     from sqlalchemy import create_engine, make_url
-    from sqlalchemy import text as sql
     from sqlalchemy.exc import SQLAlchemyError
 
     if not query:
@@ -28,13 +28,16 @@ def query_grid(url: str, query: str) -> Grid:
         raise OperatorError(f"the URL of the database is not valid: {error}") from None
     try:
         with engine.connect() as connection:
-            found = connection.execute(sql(query))
-            if not found.returns_rows:
+            result = connection.execution_options(no_parameters=True).exec_driver_sql(query.replace("\\:", ":"))
+            if not result.returns_rows:
                 raise OperatorError("the query returns no table: use a SELECT")
-            rows = [[*found.keys()], *([text(cell) for cell in row] for row in found)]
+            rows = [[*result.keys()]]
+            for row in result:
+                check_shape("the query's result", len(rows), len(row))
+                rows.append([text(cell) for cell in row])
     except SQLAlchemyError as error:
-        said = str(getattr(error, "orig", None) or error).strip().splitlines()[0]
-        raise OperatorError(f"{shown}: {said}") from None
+        reason = str(getattr(error, "orig", None) or error).strip().splitlines()[0]
+        raise OperatorError(f"{shown}: {reason}") from None
     finally:
         engine.dispose()
-    return Grid(rows=rows, described=f"query of {shown}")
+    return Grid(rows=rows, described=f"query of {shown}", header=0)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
-from .grid import TOP, Grid, Row, usual_width
+from ..grid import TOP, Grid, Row, usual_width
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars", " ": "spaces"}
 _SAMPLE = 1 << 20  # characters in which quotes and escapes are looked for
@@ -50,25 +50,35 @@ def top_rows(text: str, dialect: Dialect, most: int = TOP) -> list[Row]:
 
 def grid(text: str, dialect: Dialect) -> Grid | None:
     """All rows in this dialect; None if a quoted cell never ends."""
+    valid = True
     try:
         rows = list(_rows(text, dialect, strict=True))
     except csv.Error as error:
         if "end of data" in str(error):
             return None
         try:
-            rows = list(_rows(text, dialect))  # text after a closing quote, as in "5" tall"
+            rows, valid = list(_rows(text, dialect)), False  # text after a closing quote, as in "5" tall"
         except csv.Error:
             return None
-    doubt = _swallowed(rows) if len(rows) < text.count("\n") else ""
+    doubt = _swallowed(rows, dialect.separator, valid=valid) if len(rows) < text.count("\n") else ""
     return Grid(rows=rows, described=dialect.described, doubt=doubt, separator=dialect.separator)
 
 
-def _swallowed(rows: list[Row]) -> str:
-    """A cell that contains the rows after it, because its quotation mark was never closed."""
+def _swallowed(rows: list[Row], separator: str, *, valid: bool) -> str:
+    """A cell that contains the rows after it, because its quotation mark was never closed.
+
+    In a valid file, such a cell has exactly the separators of the rows that it spans, and is not prose.
+    """
     width = usual_width(rows)
     for number, row in enumerate(rows, 1):
         for cell in row:
-            if "\n" in cell and width > 2 and any(cell.split("\n")[1].count(s) >= width - 2 for s in ",;\t|"):
+            if "\n" not in cell or width <= 2:
+                continue
+            if valid and len(row) == width:
+                swallows = cell.count(separator) == cell.count("\n") * (width - 1) > cell.count(separator + " ")
+            else:
+                swallows = cell.split("\n")[1].count(separator) >= width - 2
+            if swallows:
                 return f"row {number} has a cell of {cell.count(chr(10)) + 1} lines: is a quotation mark missing?"
     return ""
 

@@ -1,0 +1,1 @@
+"""File formats and databases, each read as rows of text."""

@@ -1,0 +1,156 @@
+"""Files as hospitals have them: formatted workbooks, labelled files, dictionaries, and files beyond the limits."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import zipfile
+from contextlib import closing
+from pathlib import Path
+
+import openpyxl
+import pytest
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
+from murmur.tables.check import check_site
+from murmur.tables.columns import Column
+from murmur.tables.dictionaries import import_dictionary
+from murmur.tables.files import limits
+from murmur.tables.read import Format, read_table
+from murmur.tables.study import Mapping, Study
+from murmur.tables.suggest import propose
+
+from .test_study import REDCAP
+
+LABELLED = Path(__file__).parent / "patients.sav"  # sex: 1 female, 2 male; weight: 999 is missing
+
+
+def test_a_workbook_is_read_as_it_is_shown(tmp_path: Path):
+    book = openpyxl.Workbook()
+    sheet = book.active
+    for row in (["age", "ef", "rate"], [50, 0.55, 5], [None, 0.07, 6], [61, 0.6, 7], ["=AVERAGE(A2:A4)", "all"]):
+        sheet.append(row)
+    for row in (2, 3, 4):
+        sheet.cell(row, 2).number_format, sheet.cell(row, 3).number_format = "0%", '0"%"'
+    sheet.merge_cells("A2:A3")
+    sheet.row_dimensions[4].hidden = True
+    book.save(tmp_path / "named.xls")
+    table = read_table(tmp_path / "named.xls")
+    assert table.columns == {"age": ["50", "50", "61"], "ef": ["55%", "7%", "60%"], "rate": ["5", "6", "7"]}
+    assert [note.split(":")[0] for note in table.notes] == [
+        "1 merged ranges",
+        "1 hidden rows are included, the first is row 4",
+        "row 5 summarizes the rows above",
+    ]
+
+
+def test_errors_and_percentages_of_an_opendocument_file(tmp_path: Path):
+    cells = (
+        'office:value-type="string"><text:p>ef</text:p>',
+        'office:value-type="percentage" office:value="0.55"><text:p>55%</text:p>',
+        'office:value-type="string" office:string-value="" calcext:value-type="error"><text:p>#DIV/0!</text:p>',
+        'office:value-type="float" office:value="3"><text:p>3</text:p>',
+    )
+    rows = "".join(f"<table:table-row><table:table-cell {cell}</table:table-cell></table:table-row>" for cell in cells)
+    with zipfile.ZipFile(tmp_path / "t.ods", "w") as file:
+        file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        file.writestr("META-INF/manifest.xml", "<manifest/>")
+        file.writestr("content.xml", f'<a><table:table table:name="a">{rows}</table:table></a>')
+    assert read_table(tmp_path / "t.ods").columns == {"ef": ["55%", "#DIV/0!", "3"]}
+
+
+@pytest.mark.parametrize(
+    ("text", "rows"),
+    [
+        ("id,age\n1,50\n2,60\n3,70\nMean,60\nSD,10\n", 3),
+        ("knee,age\nPartial,50\nPartial,60\nNone,70\nTotal,60\n", 4),
+        ("knee,age\nPartial,50\nNone,70\nTotal,60\n", 3),
+        ('id,age,sex,note\n1,50,f,"Seen.\nOn aspirin, ramipril, statin, insulin"\n2,60,m,\n', 2),
+    ],
+)
+def test_only_summaries_are_left_out(tmp_path: Path, text: str, rows: int):
+    (tmp_path / "t.csv").write_text(text)
+    assert len(read_table(tmp_path / "t.csv")) == rows
+
+
+def test_a_parquet_files_path_is_no_pattern_and_its_floats_keep_their_digits(tmp_path: Path):
+    import duckdb
+
+    (folder := tmp_path / "weight=2").mkdir()
+    with duckdb.connect() as connection:
+        for name, weight in (("t1", 60), ("t[1]", 99.9)):
+            connection.execute(f"COPY (SELECT {weight}::FLOAT AS weight) TO '{tmp_path}/new' (FORMAT parquet)")
+            (tmp_path / "new").rename(folder / name)
+    assert read_table(folder / "t[1]").columns == {"weight": ["99.9"]}
+
+
+def test_a_query_is_sent_as_it_is(tmp_path: Path):
+    with closing(sqlite3.connect(tmp_path / "t.db")):
+        table = read_table(f"sqlite:///{tmp_path}/t.db", (), Format(query="SELECT '%:test' AS code"))
+    assert table.columns == {"code": ["%:test"]}
+
+
+def test_a_files_own_labels_and_missing_values_count():
+    sex = {"categories": [1, 2], "labels": {"1": "Male", "2": "Female"}}
+    study = Study.model_validate({"name": "s", "columns": {"sex": sex, "weight": {}}})
+    mapping = Mapping(table=str(LABELLED))
+    sex, weight = check_site(mapping, study)[1]
+    assert sex.level == "red" and "in the file, 1 means 'female'" in sex.said
+    assert weight.values == [61.5, None, 80]
+    proposed = mapping.model_copy(update={"columns": propose(study, mapping)[2].columns})
+    assert check_site(proposed, study)[1][0].values == ["2", "1", "1"]
+
+
+def test_a_dictionary_is_proposed_from_a_table(tmp_path: Path):
+    assert import_dictionary(LABELLED).columns == {
+        "sex": Column(type="category", categories=("1", "2"), labels={"1": "female", "2": "male"}),
+        "weight": Column(unit="kg", range=(0, 1000), label="Weight (kg)"),
+    }
+    rows = [f"{n},P{n},{40 + n},{'yes' if n % 2 else 'no'},{'ab'[n % 2]},2024-01-1{n},text {n}" for n in range(6)]
+    (tmp_path / "t.csv").write_text("\n".join(["patient_id,name,age,ill,arm,seen,note", *rows]))
+    imported = import_dictionary(tmp_path / "t.csv")
+    assert [column.type for column in imported.columns.values()] == ["text", "whole", "yes/no", "category", "date"]
+    assert (imported.person, [*imported.left_out]) == ("patient_id", ["name", "note"])
+
+
+def test_redcaps_record_id_sliders_and_negative_codes(tmp_path: Path):
+    fields = 'record_id,text,ID,,,,,,\npain,slider,<b>Rate</b> <50 or >120,,,,,,\nh,checkbox,H,"1, A | -1, B",,,,,\n'
+    (tmp_path / "d.csv").write_text(REDCAP.partition("\n")[0] + "\n" + fields)
+    imported = import_dictionary(tmp_path / "d.csv")
+    assert (imported.person, [*imported.columns]) == ("record_id", ["record_id", "pain", "h___1", "h____1"])
+    assert imported.columns["pain"] == Column(range=(0, 100), label="Rate <50 or >120")
+
+
+def test_a_data_package_is_read_as_its_specification_says(tmp_path: Path):
+    fields = [
+        {"name": "patient", "type": "integer"},
+        {"name": "weight", "type": "number", "missingValues": [""]},
+        {"name": "ill", "type": "boolean", "trueValues": ["1"], "falseValues": ["2"]},
+    ]
+    (tmp_path / "s.json").write_text(json.dumps({"fields": fields, "missingValues": ["99"], "primaryKey": ["patient"]}))
+    (tmp_path / "p.json").write_text(json.dumps({"resources": [{"schema": "s.json"}]}))
+    weight, ill = import_dictionary(tmp_path / "p.json").columns.values()
+    assert (weight.missing, ill.missing, ill.categories, ill.event) == ((), ("99",), ("2", "1"), "1")
+
+
+def test_files_beyond_the_limits_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "wide.csv").write_text("a," * limits.COLUMNS + "b\n1,2\n")
+    (tmp_path / "long.csv").write_text("a\n" + "x" * limits.LINE_BYTES)
+    book = openpyxl.Workbook()
+    book.active["A1"] = book.active["XFD1000000"] = "x"
+    book.save(tmp_path / "sparse.xlsx")
+    for name, message in (("wide.csv", "20,001 columns"), ("long.csv", "line 2 exceeds"), ("sparse.xlsx", "cells")):
+        with pytest.raises(OperatorError, match=message):
+            read_table(tmp_path / name)
+    monkeypatch.setattr(limits, "FILE_BYTES", 1 << 20)
+    with pytest.raises(OperatorError, match="has 8 MB, the limit is 1 MB"):
+        read_table(tmp_path / "long.csv")
+
+
+@pytest.mark.parametrize(
+    "text", ["a = " + "[" * 40 + "]" * 40, "a = " + "[" * 5000 + "]" * 5000, "a." * 99 + "b = 1"], ids=len
+)
+def test_deeply_nested_toml_is_refused(text: str):
+    with pytest.raises(ValueError, match="nested more than 32 deep"):
+        toml.parse(text)
