@@ -53,6 +53,7 @@ from murmur.protocol.views.budgets import RunBudget
 from murmur.protocol.views.registry import AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Role
 from murmur.protocol.views.run_lists import MOST, PAGE, RunPage, RunQuery, State
+from murmur.study import PublishedStudy
 
 V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0
@@ -429,13 +430,23 @@ class Client:
         """The current dictionaries of studies."""
         return self._many(StudyView, "/studies")
 
-    def study(self, name: str) -> StudyView:
-        """Get the current dictionary and the releases of a study."""
-        return StudyView.model_validate(self._json("GET", f"/studies/{quote(name, safe='')}"))
+    def study(self, name: str) -> PublishedStudy:
+        """Get a study, to see its sites and to run its analyses.
 
-    def publish_study(self, name: str, values: dict[str, Any]) -> StudyView:
+        Args:
+            name: The name in the study's dictionary.
+
+        Returns:
+            The current dictionary and the releases, with methods such as `status`, `stats` and `fit`.
+
+        Raises:
+            NotFound: No study with this name is published.
+        """
+        return PublishedStudy.of(self, self._json("GET", f"/studies/{quote(name, safe='')}"))
+
+    def publish_study(self, name: str, values: dict[str, Any]) -> PublishedStudy:
         """Publish a study's dictionary. `values` has the contents of `study.toml`."""
-        return StudyView.model_validate(self._json("PUT", f"/studies/{quote(name, safe='')}", json=values))
+        return PublishedStudy.of(self, self._json("PUT", f"/studies/{quote(name, safe='')}", json=values))
 
     def release_study(self, name: str, sites: list[str]) -> StudyView:
         """Freeze the list of sites for a study's further runs."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,9 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.columns import Column
 from murmur.tables.study import Study
 from murmur.tables.values import Value
+
+from .families import Family
+from .result import modelled_event
 
 # N = rows, P = terms
 
@@ -44,12 +47,16 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Design:
-    """terms: the constant first. time: the column with the time until the outcome, for Cox regression."""
+    """terms: the constant first. time: the column with the time until the outcome, for Cox regression.
 
+    unused: the categories that have no term and are not the reference, by column.
+    """
+
+    family: Family
     outcome: Term
     terms: tuple[Term, ...]
-    binary: bool
     time: str = ""
+    unused: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -57,9 +64,16 @@ class Design:
         named = [*(t.column for t in self.terms), self.time, self.outcome.column]
         return tuple(dict.fromkeys(name for name in named if name))
 
-    def by_column(self, counts: Sequence[float]) -> dict[str, int]:
-        """(P + 1,) counts of the terms and the outcome, by the study's columns."""
-        return {term.column: int(n) for term, n in zip((*self.terms, self.outcome), counts, strict=True) if term.column}
+    def references(self, study: Study) -> dict[str, str]:
+        """The reference category of each column that has categories: its first used one."""
+        names = dict.fromkeys(term.column for term in self.terms if term.category)
+        return {n: next(c for c in study.columns[n].categories if c not in self.unused.get(n, ())) for n in names}
+
+    def without(self, unused: Mapping[str, Sequence[str]], study: Study) -> Design:
+        """The design without these categories."""
+        references = replace(self, unused=unused).references(study)
+        kept = (t for t in self.terms if t.category not in (references.get(t.column), *unused.get(t.column, ())))
+        return replace(self, terms=tuple(kept), unused=unused)
 
     def inputs(self, columns: Mapping[str, Array], rows: int) -> Array:
         """(N, P), with NaN for what is missing. columns: as `encoded` gives them."""
@@ -71,8 +85,23 @@ class Design:
         return self.inputs(columns, len(outcome)), outcome
 
 
-def parse(formula: str, study: Study, family: str = "") -> Design:
-    """The design of a formula. family: with poisson, the outcome is a count and is not scaled. Raises OperatorError."""
+def parse(formula: str, study: Study, family: Family) -> Design:
+    """The design of a formula. study: a run's dictionary, as `plan` makes it. Raises OperatorError."""
+    outcome, names = formula_columns(formula, study)
+    column = study.columns[outcome]
+    if family.binary != bool(column.categories):
+        raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome}: omit --family")
+    if family.binary:
+        event = modelled_event(study, outcome)
+        explained = Term(outcome, event, column.categories.index(event))
+    else:
+        explained = _terms(outcome, column)[0] if family.gaussian else Term(outcome)
+    terms = (Term(""), *(term for name in names for term in _terms(name, study.columns[name])))
+    return Design(family, explained, terms, _time(study, names) if family.timed else "")
+
+
+def formula_columns(formula: str, study: Study) -> tuple[str, list[str]]:
+    """The outcome of a formula, and the columns that explain it. Raises OperatorError."""
     left, tilde, right = formula.partition("~")
     outcome, names = left.strip(), [part.strip() for part in right.split("+")]
     if not tilde or not outcome or not all(names):
@@ -85,21 +114,16 @@ def parse(formula: str, study: Study, family: str = "") -> Design:
             raise OperatorError(f"{name} identifies people, so no formula may use it")
     if len({outcome, *names}) <= len(names):
         raise OperatorError(f"{formula!r} names a column twice")
-    terms = (Term(""), *(term for name in names for term in _terms(name, study.columns[name])))
-    explained = study.columns[outcome]
-    binary = len(explained.categories) == 2
-    if explained.categories and not binary:
-        raise OperatorError(f"{outcome} has {len(explained.categories)} categories: an outcome is a number or has two")
-    if family == "poisson":
-        return Design(Term(outcome), terms, binary)
-    if family == "cox":
-        return Design(_terms(outcome, explained)[0], terms, binary, time=_time(study, names))
-    return Design(_terms(outcome, explained)[0], terms, binary)
+    if len(categories := study.columns[outcome].categories) > 2:
+        raise OperatorError(f"{outcome} has {len(categories)} categories: an outcome is a number or has two")
+    for name in names:
+        _terms(name, study.columns[name])
+    return outcome, names
 
 
 def _time(study: Study, names: list[str]) -> str:
     if not study.time:
-        raise OperatorError(f"{study.name} has no time column: set time = …, above [columns] in study.toml")
+        raise OperatorError(f"{study.name} has no time column: set time = … in study.toml, or use --time")
     if study.columns[study.time].type not in ("number", "whole") or study.time in names:
         raise OperatorError(f"{study.time} has to be a number that is not among the terms")
     return study.time

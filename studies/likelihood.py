@@ -27,27 +27,34 @@ class Likelihood(NamedTuple):
     information: Tensor
     extreme: Tensor
 
-
-def likelihood(family: str, x: Tensor, y: Tensor, weights: Tensor) -> Likelihood:
-    """Of a linear, logistic or poisson model with its usual link. x: (N, P). y: (N,)."""
-    eta, extreme = x @ weights, torch.tensor(0)
-    if family == "logistic":
-        mean = eta.sigmoid()
-        variance = mean * (-eta).sigmoid()
-        deviance = -2 * torch.nn.functional.logsigmoid(eta * (2 * y - 1)).sum()
-    elif family == "poisson":
-        if ((y < 0) | (y > 1e7)).any():
-            raise OperatorError("a Poisson regression needs counts from 0 to 10 million: use --family linear")
-        eta, extreme = eta.clamp(max=MOST_LOG_RATE), (eta > MOST_LOG_RATE).sum()
-        mean = variance = eta.exp()
-        deviance = 2 * (torch.xlogy(y, y) - y * eta - (y - mean)).sum()
-    else:
-        mean, variance, deviance = eta, torch.ones_like(eta), (y - eta).square().sum()
-    return Likelihood(deviance, x.T @ (y - mean), (x * variance[:, None]).T @ x, extreme)
+    def of_terms(self, places: list[int]) -> Likelihood:
+        """Of the model that has only these terms."""
+        return self._replace(score=self.score[places], information=self.information[places][:, places])
 
 
-def partial_likelihood(x: Tensor, time: Tensor, event: Tensor, weights: Tensor) -> Likelihood:
-    """Of a Cox model. Each site is a stratum with its own baseline hazard, so no sum contains the time of an event.
+def linear(x: Tensor, y: Tensor, weights: Tensor) -> Likelihood:
+    """x: (N, P). y: (N,)."""
+    residual = y - x @ weights
+    return _glm(x, residual, torch.ones_like(y), residual.square().sum())
+
+
+def logistic(x: Tensor, y: Tensor, weights: Tensor) -> Likelihood:
+    eta = x @ weights
+    deviance = -2 * torch.nn.functional.logsigmoid(eta * (2 * y - 1)).sum()
+    return _glm(x, y - eta.sigmoid(), eta.sigmoid() * (-eta).sigmoid(), deviance)
+
+
+def poisson(x: Tensor, y: Tensor, weights: Tensor) -> Likelihood:
+    if ((y < 0) | (y > 1e7)).any():
+        raise OperatorError("a Poisson regression needs counts from 0 to 10 million: use --family linear")
+    eta = x @ weights
+    eta, extreme = eta.clamp(max=MOST_LOG_RATE), int((eta > MOST_LOG_RATE).sum())
+    mean = eta.exp()
+    return _glm(x, y - mean, mean, 2 * (torch.xlogy(y, y) - y * eta - (y - mean)).sum(), extreme)
+
+
+def cox(x: Tensor, event: Tensor, weights: Tensor, time: Tensor) -> Likelihood:
+    """The partial likelihood. Each site is a stratum with its own baseline hazard, so no sum contains an event's time.
 
     x: (N, P), the constant first. time: (N,) until the event or the end of observation. event: (N,), 1 if it happened.
     Ties: Efron 1977, "The Efficiency of Cox's Likelihood Function for Censored Data",
@@ -77,3 +84,8 @@ def partial_likelihood(x: Tensor, time: Tensor, event: Tensor, weights: Tensor) 
     information[0, 0] = len(x)  # the baseline replaces the constant, whose weight stays 0
     deviance = -2 * (eta[events] - at_risk.log()).sum()
     return Likelihood(deviance, x[events].sum(0) - mean.sum(0), information, extreme)
+
+
+def _glm(x: Tensor, residual: Tensor, variance: Tensor, deviance: Tensor, extreme: int = 0) -> Likelihood:
+    """Of a generalized linear model with its canonical link."""
+    return Likelihood(deviance, x.T @ residual, (x * variance[:, None]).T @ x, torch.tensor(extreme))

@@ -42,19 +42,19 @@ class Newton:
         """The weights to try next, or the estimate."""
         return self._state["weights"] + self.move
 
-    def step(self, weights: Tensor, found: Likelihood, dispersion: float) -> Verdict:
+    def step(self, weights: Tensor, summed: Likelihood, dispersion: float) -> Verdict:
         """Take a step from these weights, or shorten the one that led to them if they fit worse than the last.
 
         dispersion: the variance of the residuals in a linear regression, otherwise 1.
         """
-        state, deviance = self._state, float(found.deviance)
-        if found.extreme or deviance > state.get("deviance", torch.inf) + NOISE * (1 + deviance):
+        state, deviance = self._state, float(summed.deviance)
+        if summed.extreme or deviance > state.get("deviance", torch.inf) + NOISE * (1 + deviance):
             state["move"] = self.move * SHORTER
             return Verdict.CONTINUE
-        move, singular = torch.linalg.solve_ex(found.information, found.score)
+        move, singular = torch.linalg.solve_ex(summed.information, summed.score)
         if singular:
             return Verdict.INFINITE
-        decrement = float(found.score @ move) / dispersion
+        decrement = float(summed.score @ move) / dispersion
         stalled = decrement > SLOW * state.get("decrement", torch.inf)
         state.update(weights=weights, deviance=deviance, decrement=decrement, move=move)
         if abs(decrement) <= (ROUNDED if stalled else CONVERGED):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TextIO
 
@@ -12,22 +12,22 @@ import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
 from murmur.tables.blocks import RowBlock, open_blocks
 from murmur.tables.columns import Column, Source
 from murmur.tables.export import write_rows
 from murmur.tables.study import Mapping as TableMapping
-from murmur.tables.study import Study, check_units
+from murmur.tables.study import Study, check_units, read_study
 from murmur.tables.values import Value, convert
 
 from .bins import binned
-from .design import Array, encoded, parse
+from .design import Array, Design, encoded, parse
+from .families import family_named
 from .plan import RISK_MODELS
-from .result import dictionary_text, read_result
+from .result import dictionary_text
 
 # N = rows
-
-CALLED = {"logistic": "risk", "poisson": "expected", "linear": "predicted"}
 
 
 class FittedModel(Protocol):
@@ -43,6 +43,11 @@ class FittedModel(Protocol):
         """That it needs."""
         ...
 
+    @property
+    def unused(self) -> Mapping[str, Sequence[str]]:
+        """The categories that it has no estimate for, by column. They count as missing."""
+        ...
+
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         """(N,) predictions, NaN where a needed value is missing. columns: as `encoded` gives them."""
         ...
@@ -52,17 +57,14 @@ class FittedModel(Protocol):
 class RegressionModel:
     name: str
     columns: tuple[str, ...]
-    result: dict[str, Any]
-    study: Study
-    weights: Array
+    unused: Mapping[str, Sequence[str]]
+    design: Design
+    inverse_link: Callable[[Tensor], Tensor]
+    weights: Tensor
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        family = self.result["family"]
-        design = parse(self.result["formula"], self.study, family)
-        eta = design.inputs(columns, len(next(iter(columns.values())))) @ self.weights
-        if family == "logistic":
-            return 1 / (1 + np.exp(-eta))
-        return np.exp(eta) if family == "poisson" else eta * design.outcome.width + design.outcome.centre
+        inputs, outcome = self.design.inputs(columns, len(columns[self.columns[0]])), self.design.outcome
+        return self.inverse_link(torch.from_numpy(inputs) @ self.weights).numpy() * outcome.width + outcome.centre
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,7 @@ class BinnedModel:
     columns: tuple[str, ...]
     kind: RiskModel
     version: Mapping[str, Tensor]
+    unused: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         unused = np.full(len(columns[self.columns[0]]), np.nan)
@@ -82,19 +85,21 @@ class BinnedModel:
 
 def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     """The model of a version's tensors, and its dictionary. Raises OperatorError if it predicts nothing."""
-    result, study = read_result(version)
-    if result["kind"] in RISK_MODELS:
-        kind = RISK_MODELS[result["kind"]](dictionary=dictionary_text(study))
-        needed = tuple(name for name in kind.columns if name not in result.get("left_out", ()))
+    result = read_result(version)
+    study = read_study(result.dictionary, "the model")
+    if isinstance(result, RiskFit):
+        kind = RISK_MODELS[result.kind](dictionary=dictionary_text(study))
+        needed = tuple(name for name in kind.columns if name not in result.left_out)
         return BinnedModel("risk", needed, kind, version if "used" in version else _upgraded(version, kind)), study
-    if result["kind"] != "regression":
-        raise OperatorError(f"this version has {result['kind']}, which can't predict: use one from murmur study fit")
-    if result["family"] == "cox":
-        raise OperatorError("a Cox regression can't predict for new patients: fit a logistic regression")
-    design = parse(result["formula"], study, result["family"])
-    needed = tuple(name for name in design.columns if name != design.outcome.column)
-    weights = np.asarray(version["weights"], np.float64)
-    return RegressionModel(CALLED[result["family"]], needed, result, study, weights), study
+    if not isinstance(result, Fit):
+        raise OperatorError(f"this version has {result.kind}, which can't predict: use one from murmur study fit")
+    family = family_named(result.family)
+    if not family.inverse_link:
+        raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
+    design = parse(result.formula, study, family)
+    needed = tuple(name for name in design.columns if name != result.outcome)
+    weights = version["weights"].double()
+    return RegressionModel(family.prediction, needed, result.unused, design, family.inverse_link, weights), study
 
 
 def write_predictions(
@@ -119,15 +124,17 @@ def write_predictions(
             for name, there in named.items():
                 cells = [row[table.places[there]] for row in block.rows]
                 values, sources[name] = _values(name, study.columns[name], cells, block, sources[name])
+                if unused := model.unused.get(name):
+                    values = [None if value in unused else value for value in values]
                 columns[name] = encoded(study.columns[name], values)
             if not rows:
                 mark = "," if separator == ";" and all(one.decimal != "." for one in sources.values()) else "."
                 if not all(cell.isascii() for row in (table.header, *block.rows) for cell in row):
                     file.write("\ufeff")  # without a byte order mark, Excel does not read UTF-8
                 write_rows(file, [header], separator)
-            found = model(columns)
-            write_rows(file, _rows(found, columns, block, mark), separator)
-            rows, unpredicted = rows + len(found), unpredicted + int(np.isnan(found).sum())
+            predictions = model(columns)
+            write_rows(file, _rows(predictions, columns, block, mark), separator)
+            rows, unpredicted = rows + len(predictions), unpredicted + int(np.isnan(predictions).sum())
     if not rows:
         write_rows(file, [header], separator)
     return rows, unpredicted
@@ -139,9 +146,9 @@ def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tenso
     return {**version, "edges": (low + (version["edges"] + 1) / 2 * (high - low)).float(), "used": torch.ones(len(low))}
 
 
-def _rows(found: Array, columns: Mapping[str, Array], block: RowBlock, mark: str) -> Iterator[Sequence[Any]]:
+def _rows(predictions: Array, columns: Mapping[str, Array], block: RowBlock, mark: str) -> Iterator[Sequence[Any]]:
     unknown = {name: mask.tolist() for name, column in columns.items() if (mask := np.isnan(column)).any()}
-    for at, (row, value) in enumerate(zip(block.rows, found.tolist(), strict=True)):
+    for at, (row, value) in enumerate(zip(block.rows, predictions.tolist(), strict=True)):
         lacking = ", ".join(name for name, missing in unknown.items() if missing[at])
         yield [*row, f"{value:.6g}".replace(".", mark) if value == value else "", lacking]
 

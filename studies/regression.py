@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import FEWEST_SITES
+from murmur.protocol.study_results import RESULT, Fit
 from murmur.studies import precise_sums
-from murmur.studies.design import Design, Term, parse
-from murmur.studies.likelihood import Likelihood, likelihood, partial_likelihood
+from murmur.studies.design import Design, parse
+from murmur.studies.estimable import check_terms, spread, unused_categories
+from murmur.studies.families import family_named
+from murmur.studies.likelihood import Likelihood
 from murmur.studies.newton import Newton, Verdict
-from murmur.studies.report import Fit, Fitted, report
-from murmur.studies.result import read_dictionary, written
-from murmur.studies.site import ENOUGH_PEOPLE, has_enough, study_columns
+from murmur.studies.report import estimates
+from murmur.studies.result import outcome_fields, read_dictionary, written
+from murmur.studies.site import ENOUGH_PEOPLE, count_people, study_columns
+from murmur.tables.study import Study
 
 # N = rows, P = terms
 
 MOST_ROUNDS = 40
-DISTINCT = 1e-9  # share of a term's sum of squares that other terms must leave, for results that are exact to 1e-6
-LEAST_RESIDUALS = 1e-9  # the same for the sum of squared residuals of a scaled outcome
+LEAST_RESIDUALS = 1e-9  # sum of squared residuals of a scaled outcome, for results that are exact to 1e-6
+
+# The constant is never missing, so its place in `missing` carries these counts, one per round. A further sum would
+# shut out the agents of earlier releases, which send 0 there.
+EMPTY_SITES, REPEATED_ROWS, MISSING_TIMES = "counts/empty_sites", "counts/repeated_rows", "counts/missing_times"
 
 
 class Regression(Algorithm):
@@ -29,7 +38,7 @@ class Regression(Algorithm):
     formula: as in "ill ~ age + sex". study: SHA-256 of the dictionary that sites must have accepted. dictionary: its
     columns in the formula, as JSON. family: linear, logistic, poisson or cox. most: of a site's sums.
     Versions have `weights` (P,) for scaled columns, `counts/rows` that are complete, and `counts/missing` (P + 1,).
-    The last one also has `result`, a `report.Fit` as JSON.
+    The last one also has `result`, a `Fit` as JSON.
     """
 
     kind = "regression"
@@ -41,18 +50,22 @@ class Regression(Algorithm):
     weighting = "sum"
 
     @property
+    def about(self) -> Study:
+        return read_dictionary(self.dictionary)
+
+    @property
     def design(self) -> Design:
-        return parse(self.formula, read_dictionary(self.dictionary), self.family)
+        return parse(self.formula, self.about, family_named(self.family))
 
     def ask(self, server: Server) -> Ask | None:
         server.model = server.model or Tensors(weights=torch.zeros(len(self.design.terms), dtype=torch.float64))
-        return None if "result" in server.model else Ask()
+        return None if RESULT in server.model else Ask()
 
     def sends(self, model: Tensors) -> dict[str, Sent]:
         size = len(model["weights"])
         parts: dict[str, tuple[int, ...]] = {"deviance": (), "score": (size,), "information": (size, size)}
         counts: dict[str, tuple[int, ...]] = {"extreme": (), "rows": (), "sites": (), "missing": (size + 1,)}
-        if self.family != "linear":
+        if not self.design.family.gaussian:
             counts["events"] = ()
         return precise_sums.declare(parts, self.most) | {name: Sent(shape, self.most) for name, shape in counts.items()}
 
@@ -61,113 +74,112 @@ class Regression(Algorithm):
         columns = study_columns(site, design.columns, self.study)
         inputs, outcome = map(torch.from_numpy, design.rows(columns))
         unknown = torch.cat([inputs, outcome[:, None]], 1).isnan()
-        time = torch.from_numpy(columns[design.time]) if design.time else None
-        if time is not None:
-            unknown[:, -1] |= time.isnan()
-        complete = ~unknown.any(1)
-        x, y, weights = inputs[complete], outcome[complete], site.before["weights"]
-        if time is None:
-            found = likelihood(self.family, x, y, weights)
-        else:
-            found = partial_likelihood(x, time[complete], y, weights)
-        enough = torch.tensor(has_enough(columns, complete.numpy()))
-        sums = precise_sums.split(deviance=found.deviance, score=found.score, information=found.information)
-        sums |= Tensors(extreme=found.extreme, rows=complete.sum(), missing=unknown.sum(0), sites=enough)
-        if self.family != "linear":
+        times = [torch.from_numpy(columns[design.time])] if design.time else []
+        no_time = times[0].isnan() if times else torch.zeros(len(outcome), dtype=torch.bool)
+        if times and (times[0] < 0).any():
+            raise OperatorError(f"{design.time} has negative times: correct them, or declare them as missing codes")
+        complete = ~(unknown.any(1) | no_time)
+        x, y, people = inputs[complete], outcome[complete], count_people(columns, complete.numpy())
+        own = design.family.likelihood(x, y, site.before["weights"], *(time[complete] for time in times))
+        counts = {EMPTY_SITES: not people, REPEATED_ROWS: len(y) - people, MISSING_TIMES: int(no_time.sum())}
+        missing = unknown.sum(0)
+        missing[0] = counts.get(self._next_count(site.before), 0)
+        sums = precise_sums.split(deviance=own.deviance, score=own.score, information=own.information)
+        sums |= Tensors(extreme=own.extreme, rows=complete.sum(), missing=missing)
+        sums["sites"] = torch.tensor(people >= ENOUGH_PEOPLE)
+        if not design.family.gaussian:
             sums["events"] = y.sum()
         return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
-        total, weights = precise_sums.join(mean), server.model["weights"]
-        found = Likelihood(*(total[name] for name in Likelihood._fields))
+        total, whole, model = precise_sums.join(mean), self.design, server.model
+        summed = Likelihood(*(total[name] for name in Likelihood._fields))
+        if count := self._next_count(model):
+            model[count] = total["missing"][0].clone()
         if server.round == 1:
-            self._check(total, found)
-            server.model |= total.only("rows", "missing").prefixed("counts/")
-            server.state["spread"] = _variation(found.information).sqrt()
-        if server.round == 1 and self.family == "poisson":  # a step from a mean of 1 can be far too long
-            server.model["weights"] = torch.cat([(total["events"] / total["rows"]).log()[None], weights[1:]])
+            model |= total.only("rows", "missing").prefixed("counts/")
+            server.state["unused"] = unused_categories(whole, self.about, summed.information)
+        design = whole.without(server.state.get("unused", {}), self.about)
+        places = [whole.terms.index(term) for term in design.terms]  # the other weights stay 0
+        summed, weights = summed.of_terms(places), model["weights"].clone()
+        if server.round == 1:
+            _check_counts(design, total)
+            check_terms(design, self.about, summed)
+            server.state["spread"] = spread(summed.information)
+        if server.round == 1 and design.family.start:
+            weights[0] = design.family.start(total["events"] / total["rows"])
+            model["weights"] = weights
             return
-        newton = Newton(server.state)
-        verdict = newton.step(weights, found, self._dispersion(total, found))
+        newton, dispersion = Newton(server.state), _dispersion(design, summed, int(total["rows"]))
+        verdict = newton.step(weights[places], summed, dispersion)
         if verdict is Verdict.INFINITE:
-            column = self.design.terms[1 + int((newton.move * server.state["spread"])[1:].abs().argmax())].column
+            column = design.terms[1 + int((newton.move * server.state["spread"])[1:].abs().argmax())].column
             raise OperatorError(
                 f"{column} separates the outcomes, so there is no estimate: leave it out, or merge categories"
             )
-        server.model["weights"] = newton.weights
-        if verdict is Verdict.CONVERGED:
-            server.model |= written(self._fit(server, total, found), self.dictionary)
+        weights[places] = newton.weights
+        model["weights"] = weights
+        if verdict is Verdict.CONVERGED and not self._next_count(model):
+            covariance = torch.linalg.inv(summed.information) * dispersion
+            model |= written(self._fit(server, total, design, newton.weights, covariance))
         elif server.round >= MOST_ROUNDS:
             raise OperatorError(f"the regression has not converged in {MOST_ROUNDS} rounds: use fewer terms")
 
-    def _fit(self, server: Server, total: Tensors, found: Likelihood) -> Fit:
-        model = {name: total[name] for name in ("rows", "missing")}
-        model |= {"events": total["events"]} if self.design.binary else {}
-        model |= {"weights": server.model["weights"], "deviance": found.deviance}
-        model |= {"covariance": torch.linalg.inv(found.information)}
-        about = Fitted(self.formula, self.family, sha256=self.study, sites=len(server.asked))
-        return report(self.design, read_dictionary(self.dictionary), about, model)
+    def missing(self, counts: Tensor, model: Mapping[str, Tensor]) -> dict[str, int]:
+        """The rows in which each column is missing. counts: (P + 1,), of the terms and the outcome."""
+        design = self.design
+        terms = zip((*design.terms, design.outcome), counts.tolist(), strict=True)
+        times = {design.time: int(model[MISSING_TIMES])} if MISSING_TIMES in model else {}
+        return {term.column: int(n) for term, n in terms if term.column} | times
 
-    def _dispersion(self, total: Tensors, found: Likelihood) -> float:
-        if self.family != "linear":
-            return 1.0
-        if found.deviance < LEAST_RESIDUALS:
-            raise OperatorError(
-                f"{self.design.outcome.column} follows exactly from the terms, or its values fill too little of its "
-                "range: leave out a term, or narrow the range in the study"
-            )
-        return float(found.deviance) / (int(total["rows"]) - len(found.score))
+    def _next_count(self, model: Tensors) -> str:
+        """The count that the round after this version carries; empty if all are known."""
+        wanted = (MISSING_TIMES,) * family_named(self.family).timed + (EMPTY_SITES, REPEATED_ROWS)
+        return next((name for name in wanted if name not in model), "")
 
-    def _check(self, total: Tensors, found: Likelihood) -> None:
-        """Check before fitting: enough rows, no term determined by others, none that determines the outcome."""
-        terms, rows = self.design.terms, int(total["rows"])
-        if (sites := int(total["sites"])) < FEWEST_SITES:
-            raise OperatorError(
-                f"only {sites} sites have {ENOUGH_PEOPLE} or more complete rows, and {FEWEST_SITES} are needed: leave "
-                "out terms that many sites lack"
-            )
-        if rows < 3 * len(terms):
-            raise OperatorError(f"only {rows} rows are complete, too few for {len(terms)} terms: leave out terms")
-        if self.family == "cox" and (events := int(total["events"])) < 3 * len(terms):
-            raise OperatorError(f"{events} events are too few for {len(terms)} terms: leave out terms")
-        _check_independence(terms, found.information)
-        if self.family in ("logistic", "poisson"):
-            self._check_categories(found)
-
-    def _check_categories(self, found: Likelihood) -> None:
-        """A category without events, or with only events, has an infinite coefficient.
-
-        All weights are 0 in the first round, so each row has the mean 1 / 2, or 1 in a Poisson regression.
-        """
-        logistic, terms = self.family == "logistic", self.design.terms
-        rows_P = found.information[0] * (4 if logistic else 1)
-        counts_P2 = torch.stack([rows_P, found.score + rows_P / (2 if logistic else 1)], 1)  # rows and events
-        groups = {"the outcome is the same in all rows": counts_P2[0]}
-        for name, column in read_dictionary(self.dictionary).columns.items():
-            if places := [at for at, term in enumerate(terms) if term.column == name and term.category]:
-                groups |= {f"{terms[at].name} determines the outcome": counts_P2[at] for at in places}
-                reference = counts_P2[0] - counts_P2[places].sum(0)
-                groups[f"{name}: {column.categories[0]} determines the outcome"] = reference
-        for what, (rows, events) in groups.items():
-            if events < 1e-6 or (logistic and rows - events < 1e-6):
-                raise OperatorError(f"{what}, so there is no estimate: leave it out, or merge categories")
+    def _fit(self, server: Server, total: Tensors, design: Design, weights: Tensor, covariance: Tensor) -> Fit:
+        study, model, rows = self.about, server.model, int(total["rows"])
+        return Fit(
+            kind=self.kind,
+            study=self.study,
+            dictionary=study.values,
+            formula=self.formula,
+            family=self.family,
+            effect=design.family.effect,
+            **outcome_fields(study, design.outcome.column),
+            events=int(total["events"]) if design.family.binary else None,
+            time=design.time or None,
+            references=design.references(study),
+            unused={name: [*codes] for name, codes in design.unused.items()},
+            sites=len(server.asked) - int(model[EMPTY_SITES]),
+            empty_sites=int(model[EMPTY_SITES]),
+            rows=rows,
+            people=rows - int(model[REPEATED_ROWS]),
+            missing=self.missing(total["missing"], model),
+            deviance=float(total["deviance"]) * design.outcome.width**2,
+            estimates=estimates(design, study, weights.numpy(), covariance.numpy(), rows - len(weights)),
+        )
 
 
-def _variation(information: Tensor) -> Tensor:
-    """(P,): each term's sum of squares around its mean."""
-    return (information.diagonal() - information[0].square() / information[0, 0]).clamp(min=0)
+def _dispersion(design: Design, summed: Likelihood, rows: int) -> float:
+    if not design.family.gaussian:
+        return 1.0
+    if summed.deviance < LEAST_RESIDUALS:
+        raise OperatorError(
+            f"{design.outcome.column} follows exactly from the terms, or its values fill too little of its range: "
+            "leave out a term, or narrow the range in the study"
+        )
+    return float(summed.deviance) / (rows - len(design.terms))
 
 
-def _check_independence(terms: tuple[Term, ...], information: Tensor) -> None:
-    variation = _variation(information)
-    for at, term in enumerate(terms[1:], 1):
-        own, others = information[at, at], information[:at, at]
-        if variation[at] <= DISTINCT * own.clamp(min=1):
-            if term.category:
-                raise OperatorError(f"{term.name} is in all rows or in none: leave it out, or merge categories")
-            raise OperatorError(
-                f"{term.name} is constant, or its values fill too little of its range: leave it out, or narrow the "
-                "range in the study"
-            )
-        if own - others @ torch.linalg.solve(information[:at, :at], others) <= DISTINCT * own:
-            raise OperatorError(f"{term.name} follows from the terms before it: leave it out")
+def _check_counts(design: Design, total: Tensors) -> None:
+    terms, rows = len(design.terms), int(total["rows"])
+    if (sites := int(total["sites"])) < FEWEST_SITES:
+        raise OperatorError(
+            f"only {sites} sites have {ENOUGH_PEOPLE} or more complete rows, and {FEWEST_SITES} are needed: leave "
+            "out terms that many sites lack"
+        )
+    if rows < 3 * terms:
+        raise OperatorError(f"only {rows} rows are complete, too few for {terms} terms: leave out terms")
+    if design.family.timed and (events := int(total["events"])) < 3 * terms:
+        raise OperatorError(f"{events} events are too few for {terms} terms: leave out terms")

@@ -2,120 +2,40 @@
 
 from __future__ import annotations
 
-import io
 import math
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any
 
 import numpy as np
 
-from murmur.tables.export import write_rows
+from murmur.protocol.study_results import Estimate, Fit
 from murmur.tables.study import Study
 
 from .design import Array, Design, Term
+from .families import family_named
 
 LEVEL = 0.95
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Estimate:
-    """One term, with 95 % confidence intervals. ratio: of odds, of rates or of hazards; none in linear regression.
+def estimates(design: Design, study: Study, weights: Array, covariance: Array, freedom: int) -> list[Estimate]:
+    """The terms in the dictionary's units.
 
-    column: empty for the constant. label: for people, for example "Sex: Male" or "Age, per year".
-    """
-
-    term: str
-    unit: str
-    coefficient: float
-    error: float
-    p: float
-    low: float
-    high: float
-    ratio: float | None = None
-    ratio_low: float | None = None
-    ratio_high: float | None = None
-    column: str
-    label: str
-
-    @property
-    def effect(self) -> tuple[float, float, float]:
-        """What people compare: the ratio if there is one, else the coefficient, and the ends of its interval."""
-        if self.ratio is None or self.ratio_low is None or self.ratio_high is None:
-            return self.coefficient, self.low, self.high
-        return self.ratio, self.ratio_low, self.ratio_high
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Fit:
-    """study: SHA-256 of the dictionary. rows: that were complete and used, of so many sites. events: in these rows.
-
-    missing: rows in which each column is missing.
-    """
-
-    study: str
-    formula: str
-    family: str
-    sites: int
-    estimates: list[Estimate]
-    rows: int
-    missing: dict[str, int]
-    deviance: float
-    events: int | None = None
-    kind: str = "regression"
-
-    @classmethod
-    def read(cls, values: Mapping[str, Any]) -> Fit:
-        """From the result of a version."""
-        given: dict[str, Any] = {**values, "estimates": [Estimate(**one) for one in values["estimates"]]}
-        return cls(**given)
-
-    def csv(self) -> str:
-        text = io.StringIO()
-        rows = [list(asdict(estimate).values()) for estimate in self.estimates]
-        write_rows(text, [[*Estimate.__dataclass_fields__], *rows])
-        return text.getvalue()
-
-
-@dataclass(frozen=True, slots=True)
-class Fitted:
-    """What was fitted, to which dictionary, over how many sites."""
-
-    formula: str
-    family: str
-    sha256: str
-    sites: int
-
-
-def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]) -> Fit:
-    """The result of `Regression` in the units of the dictionary.
-
-    study: the columns in the formula. model: weights (P,), covariance (P, P) without the dispersion, deviance, rows,
-    and missing (P + 1,): the rows that lack each term and the outcome.
+    weights (P,), covariance (P, P): for scaled columns. freedom: the residual degrees of freedom.
     """
     from scipy import special  # scipy.stats takes a second to import
 
-    family = about.family
-    found: dict[str, Array] = {name: np.asarray(tensor, np.float64) for name, tensor in model.items()}
-    rows, size = int(found["rows"]), len(design.terms)
-    back, shift = _unscaled(design), np.zeros(size)
-    covariance, deviance, spread = found["covariance"], float(found["deviance"]), 1.0
+    back, gaussian = _unscaled(design), design.family.gaussian
+    weights, errors = back @ weights, np.sqrt(np.diag(back @ covariance @ back.T))
     cdf, quantile = special.ndtr, special.ndtri
-    if family == "linear":
-        spread, shift[0] = design.outcome.width, design.outcome.centre
-        covariance = covariance * deviance / (rows - size)
-        deviance *= spread**2
-        cdf, quantile = partial(special.stdtr, rows - size), partial(special.stdtrit, rows - size)
-    weights = spread * (back @ found["weights"]) + shift
-    errors = spread * np.sqrt(np.diag(back @ covariance @ back.T))
-    reach = float(quantile((1 + LEVEL) / 2))
-    estimates: list[Estimate] = []
+    if gaussian:
+        weights, errors = weights * design.outcome.width, errors * design.outcome.width
+        weights[0] += design.outcome.centre
+        cdf, quantile = partial(special.stdtr, freedom), partial(special.stdtrit, freedom)
+    reach, terms = float(quantile((1 + LEVEL) / 2)), list[Estimate]()
     for term, weight, error in zip(design.terms, weights.tolist(), errors.tolist(), strict=True):
         low, high = weight - reach * error, weight + reach * error
-        has_ratio = family != "linear" and bool(term.column)
+        has_ratio = not gaussian and bool(term.column)
         ratio, ratio_low, ratio_high = map(_exp, (weight, low, high)) if has_ratio else (None, None, None)
-        estimates.append(
+        terms.append(
             Estimate(
                 term=term.name,
                 column=term.column,
@@ -131,19 +51,22 @@ def report(design: Design, study: Study, about: Fitted, model: Mapping[str, Any]
                 ratio_high=ratio_high,
             )
         )
-    if design.time:
-        del estimates[0]  # each site has a baseline of its own instead of a constant
-    return Fit(
-        study=about.sha256,
-        formula=about.formula,
-        family=family,
-        sites=about.sites,
-        estimates=estimates,
-        rows=rows,
-        missing=design.by_column(found["missing"].tolist()),
-        deviance=deviance,
-        events=int(found["events"]) if "events" in found else None,
+    return terms[1:] if design.family.timed else terms
+
+
+def paragraph(fit: Fit) -> str:
+    """A regression in the words of a paper's results section."""
+    family = family_named(fit.family)
+    effects = "; ".join(f"{one.label} {one.text}" for one in fit.estimates if one.column)
+    sentences = (
+        f"A {family.title} regression for {fit.target} was fitted to {fit.rows} complete rows from {fit.sites} sites"
+        + (f" with {fit.events} events." if fit.event else "."),
+        *(note for note, (key, _) in zip(fit.notes, fit.note_values(), strict=True) if key not in ("rows", "event")),
+        family.method,
+        "Only masked sums over all sites were shared (Murmur, federated Newton's method).",
+        f"{family.effect.capitalize()}s with 95 % confidence intervals: {effects}.",
     )
+    return " ".join(filter(None, sentences))
 
 
 def per(unit: str) -> str:

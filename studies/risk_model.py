@@ -15,12 +15,13 @@ from torch import Tensor
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import FEWEST_SITES
+from murmur.protocol.study_results import RESULT, RiskFit
 from murmur.tables.columns import Column
 from murmur.tables.study import Study
 
 from .bins import CELLS, binned, cells_of, edges_of
 from .design import Array
-from .result import RESULT, read_dictionary, written
+from .result import modelled_event, outcome_fields, read_dictionary, written
 from .site import ENOUGH_PEOPLE, PEOPLE, has_enough, study_columns
 
 # N = rows, K = columns
@@ -117,19 +118,20 @@ class RiskModel(Algorithm, ABC):
 
     def work(self, site: Site) -> Tensors:
         model, step, seed = site.before.to("cpu"), _step(site.before), crc32(site.client.encode())
-        found = study_columns(site, [*self.about.columns], self.study)
-        known = ~np.isnan(found[self.about.outcome])
-        held_out = drawn(len(known), HELD_OUT * self.hold_out, seed)[found[PEOPLE]]
+        values = study_columns(site, [*self.about.columns], self.study)
+        known = ~np.isnan(values[self.about.outcome])
+        held_out = drawn(len(known), HELD_OUT * self.hold_out, seed)[values[PEOPLE]]
         chosen = known & (~held_out if step < self.steps else held_out)
-        outcomes = torch.from_numpy(found[self.about.outcome][chosen])
+        event = self.about.columns[self.about.outcome].categories.index(modelled_event(self.about, self.about.outcome))
+        outcomes = torch.from_numpy(values[self.about.outcome][chosen] == event).double()
         if step < 0:
             return Tensors(
-                cells=torch.stack([cells_of(column, found[name][chosen]) for name, column in self.columns.items()]),
-                sites=torch.tensor([has_enough(found, chosen & ~np.isnan(found[name])) for name in self.columns]),
+                cells=torch.stack([cells_of(column, values[name][chosen]) for name, column in self.columns.items()]),
+                sites=torch.tensor([has_enough(values, chosen & ~np.isnan(values[name])) for name in self.columns]),
                 rows=torch.tensor(len(outcomes)),
                 events=outcomes.sum(),
             )
-        bins = binned(model, [found[name][chosen] for name in self.columns])
+        bins = binned(model, [values[name][chosen] for name in self.columns])
         if step < self.steps:
             return self.sums(model, Rows(bins, outcomes, seed), step)
         cells = (self.log_odds(model, bins).sigmoid() * SCORES).long().clamp(max=SCORES - 1)
@@ -142,7 +144,7 @@ class RiskModel(Algorithm, ABC):
         elif step < self.steps:
             self.improve(server, mean, step)
         else:
-            server.model |= written(self._result(server, mean["scores"]), self.dictionary)
+            server.model |= written(self._result(server, mean["scores"]))
             server.state.clear()
         server.model[f"{DONE}{step + 1}"] = torch.zeros(0)
 
@@ -162,18 +164,20 @@ class RiskModel(Algorithm, ABC):
         )
         server.model |= self.initial(server)
 
-    def _result(self, server: Server, scores: Tensor) -> dict[str, Any]:
-        return {
-            "kind": self.kind,
-            "study": self.study,
-            "sites": len(server.asked),
-            "rows": server.state["rows"],
-            "events": server.state["events"],
-            "auc": area(scores),
-            "tested": int(scores.sum()),
-            "left_out": [name for name, used in zip(self.columns, server.model["used"], strict=True) if not used],
+    def _result(self, server: Server, scores: Tensor) -> RiskFit:
+        return RiskFit(
+            kind=self.kind,
+            study=self.study,
+            dictionary=self.about.values,
+            sites=len(server.asked),
+            rows=server.state["rows"],
+            events=server.state["events"],
+            auc=area(scores),
+            tested=int(scores.sum()),
+            left_out=[name for name, used in zip(self.columns, server.model["used"], strict=True) if not used],
+            **outcome_fields(self.about, self.about.outcome),
             **self.findings(server),
-        }
+        )
 
 
 def drawn(rows: int, share: float, *seed: int) -> Array:

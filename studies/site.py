@@ -12,7 +12,9 @@ from torch.utils.data import Dataset
 from murmur import Site
 from murmur.protocol.data_contract import refuse_data
 from murmur.protocol.errors import OperatorError
-from murmur.tables.check import Level, check_table
+from murmur.protocol.studies import SiteStatus
+from murmur.tables.check import Level, check_site, check_table
+from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, load_mapping, load_study, read_columns
 from murmur.tables.values import Value
 
@@ -71,27 +73,42 @@ def study_columns(site: Site, names: Sequence[str], study: str) -> dict[str, Arr
     return table.columns(names, study=study, anew=site.round == 1)
 
 
+def count_people(columns: Mapping[str, Array], rows: Array) -> int:
+    """The number of different people in these rows, a mask."""
+    return len(np.unique(columns[PEOPLE][rows]))
+
+
 def has_enough(columns: Mapping[str, Array], rows: Array) -> bool:
-    """Whether these rows, a mask, come from enough different people for this site to count."""
-    return len(np.unique(columns[PEOPLE][rows])) >= ENOUGH_PEOPLE
+    """Whether these rows come from enough different people for this site to count."""
+    return count_people(columns, rows) >= ENOUGH_PEOPLE
 
 
-def site_values(mapping: Path, names: Sequence[str], *, study: str = "") -> tuple[Study, dict[str, Sequence[Value]]]:
+def site_status(path: Path) -> SiteStatus:
+    """How the table of a mapping on this machine fits its study. Raises OperatorError if it can't be read."""
+    columns = check_site(*_load(path))[1]
+    red, yellow = (tuple(c.name for c in columns if c.level == level) for level in (Level.RED, Level.YELLOW))
+    return SiteStatus(site=str(path), online=True, red=red, yellow=yellow)
+
+
+def site_values(path: Path, names: Sequence[str], *, study: str = "") -> tuple[Study, dict[str, Sequence[Value]]]:
     """The study that a site has accepted, and columns of its table in the study's units and codes. Raises as above."""
-    found = load_mapping(mapping)
-    if not found.table or not found.study:
-        raise OperatorError(f"{mapping} needs the paths study = … and table = …, above [columns]")
-    dictionary = load_study(Path(found.study))
+    mapping, dictionary = _load(path)
     if study and dictionary.sha256 != study:
-        raise OperatorError(f"{mapping} is for another version of the study: check the table again")
+        raise OperatorError(f"{path} is for another version of the study: check the table again")
     if dictionary.person in names:
         raise OperatorError(f"{dictionary.person} identifies people, so no run may use it")
     names = [*names, dictionary.person] if dictionary.person else names
-    part = dictionary.part(names)
-    checked = check_table(read_columns(found.table, found, names), part, found)
+    checked = check_table(read_columns(mapping.table, mapping, names), dictionary.part(names), mapping)
     red = [column for column in checked if column.level == Level.RED]
-    refuse_data({f"{column.name}: does not fit the study": f"{mapping}: {column.said}" for column in red})
+    refuse_data({f"{column.name}: does not fit the study": f"{path}: {column.said}" for column in red})
     return dictionary, {column.name: column.values for column in checked}
+
+
+def _load(path: Path) -> tuple[TableMapping, Study]:
+    mapping = load_mapping(path)
+    if not mapping.table or not mapping.study:
+        raise OperatorError(f"{path} needs the paths study = … and table = …, above [columns]")
+    return mapping, load_study(Path(mapping.study))
 
 
 def _people(identifiers: Sequence[Value]) -> Array:

@@ -1,4 +1,4 @@
-"""Counts, means, quartiles and histograms of all columns of a study from two masked sums."""
+"""Counts, means, quartiles and histograms of all columns of a study from two or three masked sums."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.studies import FEWEST_SITES
+from murmur.protocol.study_results import RESULT, Summary
 from murmur.studies import precise_sums
 from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
@@ -17,7 +18,8 @@ from murmur.studies.site import has_enough, study_columns
 from murmur.tables.columns import Column
 from murmur.tables.study import Study
 
-# N = rows, K = columns, C = cells of a column, B = bars of a histogram, O = categories of the outcome
+# N = rows, K = columns, C = cells of a column, B = bars of a histogram, O = categories of the outcome,
+# Q = quartiles
 
 CELLS, BARS = 64, 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
@@ -30,7 +32,7 @@ class Statistics(Algorithm):
     """Describe all columns of a dictionary.
 
     study: SHA-256 of the dictionary that sites must have accepted. dictionary: the columns to describe, as JSON:
-    numbers with a range, and categories. The last version has the `result`: see `describe.described`. Counts below 5
+    numbers with a range, and categories. The last version has the `result`, a `Summary` as JSON. Counts below 5
     are hidden, and so is another one where the total would tell them, and a column that fewer than three sites know.
     """
 
@@ -46,7 +48,7 @@ class Statistics(Algorithm):
 
     def ask(self, server: Server) -> Ask | None:
         server.model = server.model or Tensors(start=torch.zeros(()))
-        return None if "result" in server.model else Ask()
+        return None if RESULT in server.model and not server.state else Ask()
 
     def sends(self, model: Tensors) -> dict[str, Sent]:
         about = self.about
@@ -61,9 +63,9 @@ class Statistics(Algorithm):
 
     def work(self, site: Site) -> Tensors:
         about = self.about
-        found = study_columns(site, [*about.columns], self.study)
+        encoded = study_columns(site, [*about.columns], self.study)
         values = torch.stack(
-            [torch.from_numpy(scaled(column, found[name])) for name, column in about.columns.items()], 1
+            [torch.from_numpy(scaled(column, encoded[name])) for name, column in about.columns.items()], 1
         )
         if not _is_first(site.before):
             around = site.before["around"]
@@ -74,13 +76,13 @@ class Statistics(Algorithm):
         sums = Tensors(
             total=torch.tensor(len(values)),
             known=known.sum(0),
-            sites=torch.tensor([has_enough(found, rows) for rows in known.numpy().T]),
+            sites=torch.tensor([has_enough(encoded, rows) for rows in known.numpy().T]),
             coarse=torch.stack([count_cells(BORDERS, _places(column)) for column in values.T]),
             **precise_sums.split(sum=filled.sum(0), squares=filled.square().sum(0)),
             cells=torch.stack([_counts(column[known[:, k]]) for k, column in enumerate(cells)]),
         )
         if outcomes := _outcomes(about):
-            outcome = torch.from_numpy(found[about.outcome])
+            outcome = torch.from_numpy(encoded[about.outcome])
             of_each = [
                 [_counts(column[known[:, k] & (outcome == o)]) for o in range(outcomes)]
                 for k, column in enumerate(cells)
@@ -89,44 +91,63 @@ class Statistics(Algorithm):
         return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
-        if server.round == 1:
-            server.state["first"] = precise_sums.join(mean)
-            around = torch.stack([_quartile_cells(cells) for cells in mean["coarse"]])
-            around[mean["sites"] < FEWEST_SITES] = HIDDEN  # no cell, so nothing is sent
-            server.model = Tensors({**server.model, "around": around})
-            return
-        first: Tensors = server.state["first"]
-        server.state.clear()
-        found = self._published(first, server.model["around"], mean["fine"])
-        result = described(self.about, found, study_sha256=self.study, sites=len(server.asked))
-        server.model = Tensors({**server.model, **written(result, self.dictionary)})
+        """The first sum finds a cell next to each quartile, the second its value there, and the third its neighbour.
 
-    def _published(self, first: Tensors, around: Tensor, fine: Tensor) -> Tensors:
+        A run of an earlier release ends after the second, so that one also has a result: that value, type 1.
+        """
+        state, model = server.state, server.model
+        if server.round == 1:
+            state["first"] = first = precise_sums.join(mean)
+            server.model = Tensors({**model, "around": _cells_at(first, _ranks(first)[0])})
+            return
+        first: Tensors = state["first"]
+        near, far, weight = _ranks(first)
+        if server.round == 2:
+            state["near"] = _values_at(first, near, mean["fine"])
+        near_KQ2, around = state["near"], _cells_at(first, far)
+        if finished := torch.equal(around, model["around"]):
+            far_KQ2 = _values_at(first, far, mean["fine"])
+            state.clear()
+        else:
+            far_KQ2, weight = near_KQ2, weight * 0
+        pairs = ((near_KQ2, 1 - weight), (far_KQ2, weight))
+        neighbours = torch.stack([torch.cat([values, share[..., None]], 2) for values, share in pairs], 2)
+        result = Summary(
+            kind=self.kind,
+            study=self.study,
+            dictionary=self.about.values,
+            sites=len(server.asked),
+            rows=int(first["total"]),
+            columns=described(self.about, self._published(first, neighbours)),
+            quartile_type=7 if finished else 1,
+        )
+        server.model = Tensors({**model, "around": around, **written(result)})
+
+    def _published(self, first: Tensors, neighbours: Tensor) -> Tensors:
+        """neighbours: (K, Q, 2, 3), the value, largest error and weight of both neighbours of each quartile."""
         known, cells = first["known"], first["cells"]
         average = first["sum"] / known.clamp(min=1)
         spread = ((first["squares"] - known * average.square()) / (known - 1).clamp(min=1)).clamp(min=0).sqrt()
-        quartiles = torch.stack([_quartiles(*column) for column in zip(first["coarse"], around, fine, strict=True)])
         numbers = torch.tensor([not column.categories for column in self.about.columns.values()])
-        found = Tensors(
+        published = Tensors(
             known=known,
             mean=average,
             deviation=spread,
-            quartiles=quartiles[:, 0],
-            precision=quartiles[:, 1],
+            neighbours=neighbours,
             bars=torch.stack([_hide(row) for row in cells.reshape(len(known), BARS, -1).sum(2)]),
             categories=torch.stack([_hide(row) for row in cells]),
         )
         if "by_outcome" in first:
-            found["by_outcome"] = torch.stack([_hide_rows(table) for table in first["by_outcome"]])
+            published["by_outcome"] = torch.stack([_hide_rows(table) for table in first["by_outcome"]])
             if first["sites"][[*self.about.columns].index(self.about.outcome)] < FEWEST_SITES:
-                found["by_outcome"][:] = HIDDEN
-        for name, tensor in found.items():
+                published["by_outcome"][:] = HIDDEN
+        for name, tensor in published.items():
             tensor[first["sites"] < FEWEST_SITES] = HIDDEN
             if name in ("categories", "by_outcome"):
                 tensor[numbers] = HIDDEN
             elif name != "known":
                 tensor[~numbers] = HIDDEN
-        return Tensors(total=first["total"], **found)
+        return published
 
 
 def _is_first(model: Tensors) -> bool:
@@ -164,21 +185,31 @@ def _divided(cell: int) -> Array:
     return np.linspace(BORDERS[cell], BORDERS[cell + 1], CELLS + 1)
 
 
-def _quartile_cells(cells: Tensor) -> Tensor:
-    """(3,): the cell that contains each quartile."""
-    ranks = torch.tensor(QUARTILES, dtype=torch.float64) * cells.sum()
-    return torch.searchsorted(cells.cumsum(0), ranks).clamp(max=len(cells) - 1).double()
+def _ranks(first: Tensors) -> tuple[Tensor, Tensor, Tensor]:
+    """(K, Q) each: the ranks of the two values between which a quartile lies, from 1, and the second one's weight.
+
+    The first is the quartile of type 1, and their weighted mean that of type 7, the default of R and NumPy.
+    Source: Hyndman and Fan 1996, "Sample Quantiles in Statistical Packages", doi:10.2307/2684934.
+    """
+    rows, shares = first["coarse"].sum(1, keepdim=True), torch.tensor(QUARTILES, dtype=torch.float64)
+    near, exact = (rows * shares).ceil(), (rows - 1) * shares + 1
+    return near, near + (exact - near).sign(), (exact - near).abs()
 
 
-def _quartiles(cells: Tensor, around: Tensor, fine: Tensor) -> Tensor:
-    """(2, 3): the quartiles, from -1 to 1, and their largest errors."""
-    found: list[tuple[float, float]] = []
-    for share, cell, inner in zip(QUARTILES, around.long().tolist(), fine, strict=True):
-        rank = share * float(cells.sum()) - float(cells[: max(cell, 0)].sum())
-        at = int(torch.searchsorted(inner.cumsum(0), torch.tensor(rank, dtype=inner.dtype)).clamp(max=CELLS - 1))
-        start, end = _divided(cell)[at : at + 2].tolist()
-        found.append((start + end - 1, end - start))
-    return torch.tensor(found, dtype=torch.float64).T
+def _cells_at(first: Tensors, ranks: Tensor) -> Tensor:
+    """(K, Q): the cell with the value of each rank; none for a hidden column, so that nothing is sent."""
+    cells = torch.searchsorted(first["coarse"].cumsum(1), ranks).clamp(max=len(BORDERS) - 2).double()
+    return torch.where(first["sites"][:, None] < FEWEST_SITES, HIDDEN, cells)
+
+
+def _values_at(first: Tensors, ranks: Tensor, fine: Tensor) -> Tensor:
+    """(K, Q, 2): the value of each rank, from -1 to 1, and its largest error. fine: (K, Q, C), counts in its cell."""
+    cells, coarse = _cells_at(first, ranks).long().clamp(min=0), first["coarse"]
+    inside = ranks - (coarse.cumsum(1) - coarse).gather(1, cells)
+    parts = torch.searchsorted(fine.cumsum(2), inside[..., None])[..., 0].clamp(max=CELLS - 1)
+    borders = torch.from_numpy(BORDERS)
+    width = (borders[cells + 1] - borders[cells]) / CELLS
+    return torch.stack([2 * (borders[cells] + (parts + 0.5) * width) - 1, width], 2)
 
 
 def _hide(counts: Tensor) -> Tensor:

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from murmur import Server, Tensors
 from murmur.studies.bins import BINS
-from murmur.studies.forest import descend, grown, score
 from murmur.studies.risk_model import RiskModel, Rows, Shapes, drawn
+from murmur.studies.tree_tensors import descend, grown, score
 
 # T = trees that grow together, C = columns of a tree
 

@@ -14,9 +14,9 @@ from typing import Any
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.study_results import RiskFit, read_result
 
 from .bins import MISSING, NEVER, sizes
-from .result import dictionary_text, read_result
 
 NO_PARENT = 2**31 - 1
 FORMAT = (2, 1, 0)  # the version of xgboost whose format this is
@@ -24,12 +24,12 @@ FORMAT = (2, 1, 0)  # the version of xgboost whose format this is
 
 def xgboost_json(version: Mapping[str, Tensor]) -> str:
     """The file's text. Raises OperatorError for a version that has neither trees nor curves."""
-    result, study = read_result(version)
-    if "cover" not in version:
+    result = read_result(version)
+    if not isinstance(result, RiskFit) or "cover" not in version:
         raise OperatorError("this result has no xgboost file: run murmur study fit with --trees or --curves")
-    names = [name for name in study.columns if name != study.outcome]
+    names = [name for name in result.dictionary["columns"] if name != result.outcome]
     lists = {name: tensor.tolist() for name, tensor in version.items()}
-    if result["kind"] == "trees":
+    if result.kind == "trees":
         roots = [_tree(lists, tree, 0) for tree in range(len(lists["value"]))]
     else:
         roots = [_curve(lists, column, size) for column, size in enumerate(sizes(version["edges"]))]
@@ -40,7 +40,7 @@ def xgboost_json(version: Mapping[str, Tensor]) -> str:
         "trees": [{"id": n, **_arrays(root, len(names))} for n, root in enumerate(roots)],
     }
     learner = {
-        "attributes": {"dictionary": dictionary_text(study)},
+        "attributes": {"dictionary": json.dumps(result.dictionary, ensure_ascii=False), "event": result.target},
         "feature_names": names,
         "feature_types": ["float"] * len(names),
         "gradient_booster": {"name": "gbtree", "model": model},

@@ -161,23 +161,23 @@ class Demo:
 
     def _study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
         """What `murmur study publish`, `stats` and `fit` do."""
-        from murmur.commands.study.runs import start, tensors_of
-        from murmur.commands.study.show import OutputFiles, show_result
+        from murmur.commands.study.show import show_result
         from murmur.studies import plan
+        from murmur.study_results import RegressionResult
         from murmur.tables.study import load_study
 
-        study = load_study(example / "data" / "study.toml")
-        client.publish_study(study.name, study.values)
-        files = OutputFiles(csv=self.folder / "regression.csv", plot=self.folder / "forest.svg")
+        dictionary, plot = load_study(example / "data" / "study.toml"), self.folder / "forest.svg"
+        study = client.publish_study(dictionary.name, dictionary.values)
         with redirect_stdout(sys.stderr if as_json else sys.stdout):
-            for analysis, wanted in ((plan.statistics(study), OutputFiles()), (plan.regression(study, FORMULA), files)):
-                run_id = start(client, study.name, analysis)
+            for analysis in (plan.statistics(dictionary), plan.regression(dictionary, FORMULA)):
+                run_id = study.start(analysis)
                 out.print(f"\n[bold]{analysis.kind.capitalize()} from masked sums[/]")
                 self._follow(children, client, run_id, Console(quiet=True))
-                version = tensors_of(client, run_id)
-                wanted.write(version)
-                show_result(version)
-            out.print(f"forest plot: {plain(files.plot)}\n\n[bold]Training a PyTorch model[/]", soft_wrap=True)
+                show_result(result := study.result(run_id))
+                if isinstance(result, RegressionResult):
+                    result.to_csv(self.folder / "regression.csv")
+                    result.plot(plot)
+            out.print(f"forest plot: {plain(plot)}\n\n[bold]Training a PyTorch model[/]", soft_wrap=True)
 
     def _follow(self, children: Children, client: Client, run_id: str, screen: Console) -> None:
         from murmur.commands.run.watch import follow

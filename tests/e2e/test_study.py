@@ -86,6 +86,9 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
             assert murmur("client", "model", "pull", version, "--dir", "va").code == 0
             assert json.loads(murmur("study", "result", "model.safetensors", "--json").out) == fitted
 
+        with Client(find_access(sites.data)) as client:
+            assert client.study("heart").fit(formula).to_dict() == fitted
+
         changed = STUDY.replace("240", "230")
         Path("heart.toml").write_text(changed)
         sites.told("study", "publish", "heart.toml")
@@ -96,6 +99,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert refused.code == 1 and "has accepted an earlier dictionary" in refused.err
 
         with Client(find_access(sites.data)) as client:
+            assert client.study("heart").result().to_dict() == fitted
             before, new = client.runs()[0].recipe, client.study("heart").sha256  # asked past the command's own check
             options = before.strategy.options | {"study": new}
             strategy = before.strategy.model_copy(update={"options": options})

@@ -11,8 +11,8 @@ import pytest
 from murmur.aggregation.algorithm.files import write_tensors
 from murmur.simulation import simulate
 from murmur.studies.plan import regression, statistics
-from murmur.studies.result import read_result
 from murmur.studies.site import StudySite
+from murmur.study_results import load_result
 from murmur.tables import blocks
 from murmur.tables.study import load_study
 
@@ -61,9 +61,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def risk(folder: Path, age: float, crp: float, sex: str) -> float:
     """By hand, from the coefficients that the result has."""
-    from murmur.aggregation.algorithm.files import read_tensors
-
-    result, _ = read_result(read_tensors(folder / "fit.safetensors"))
+    result = load_result(folder / "fit.safetensors").to_dict()
     constant, of_age, of_crp, of_man = (one["coefficient"] for one in result["estimates"])
     return 1 / (1 + math.exp(-(constant + of_age * age + of_crp * crp + of_man * (sex == "m"))))
 

@@ -134,7 +134,7 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
         (LEVELS, COUNT, ["a,1", "b,2", "c,0"] * 4, "poisson", "x: c determines the outcome"),
         (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "the outcome is the same in all rows"),
         (LEVELS, COUNT, ["a,1", "b,2", "c,-1"] * 4, "poisson", "needs counts"),
-        (LEVELS, NUMBER, ["a,1", "b,2", "b,3"] * 4, "auto", "x: c is in all rows or in none"),
+        (LEVELS, NUMBER, ["a,1", "a,2", "a,3"] * 4, "auto", "x: b is in all rows or in none"),
         (NUMBER, NUMBER, [f"{n},{2 * n}" for n in range(20)], "auto", "y follows exactly from the terms"),
         ("{ range = [0, 1e9] }", NUMBER, [f"{n},{n % 3}" for n in range(20)], "auto", "narrow the range"),
     ],

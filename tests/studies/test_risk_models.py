@@ -15,11 +15,11 @@ import torch
 
 from murmur.aggregation.algorithm.files import write_tensors
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.study_results import read_result
 from murmur.simulation import simulate
 from murmur.studies.bins import NEVER
 from murmur.studies.plan import most_sums, risk_model
 from murmur.studies.predict import load_model
-from murmur.studies.result import read_result
 from murmur.studies.site import StudySite, site_values
 from murmur.tables.study import load_study
 
@@ -68,14 +68,14 @@ def fitted(folder: Path, kind: str, *, visits: int = 1, **options: Any) -> dict[
 def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     version = fitted(tmp_path, kind)
-    result, _ = read_result(version)
+    result = read_result(version).to_dict()
     assert result["auc"] > 0.9 and result["rows"] + result["tested"] == 1200
     assert result["left_out"] == ["rare"] and (version["edges"][3] == NEVER).all()
     write_tensors(Path("model.safetensors"), version)
     edge = int(version["edges"][1, 12])
     Path("new.csv").write_text(f"crp,age,ward\n90,25,a\n90,70,a\n10,95,b\n,{edge},\n")
     done = murmur("predict", "model.safetensors", "new.csv", "--out", "risk.csv")
-    assert done.out == "risk.csv has 4 rows\n", done.err
+    assert done.out == "risk.csv has 4 rows\nThe model predicts the risk of ill = yes.\n", done.err
     rows = [*csv.DictReader(Path("risk.csv").read_text().splitlines())]
     young, well, old, _ = risks = [float(row["risk"]) for row in rows]
     assert well < 0.5 < min(young, old) and rows[3]["missing"] == "crp, ward"
@@ -94,13 +94,13 @@ def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monk
 
 def test_curves_recover_from_long_steps_and_ignore_a_rare_category(tmp_path: Path):
     version = fitted(tmp_path, "curves", rate=40.0)
-    result, _ = read_result(version)
+    result = read_result(version).to_dict()
     assert result["auc"] > 0.9 and version["curve"].abs().max() < 20
     assert dict(result["curves"]["ward"])["c"] == 0
 
 
 def test_limits_and_held_out_rows_count_people(tmp_path: Path):
-    assert read_result(fitted(tmp_path, "curves", visits=20, rounds=1))[0]["tested"] % 20 == 0
+    assert read_result(fitted(tmp_path, "curves", visits=20, rounds=1)).to_dict()["tested"] % 20 == 0
     with pytest.raises(OperatorError, match="10 or more people"):
         fitted(tmp_path, "curves", visits=50)
     with pytest.raises(OperatorError, match="id identifies people"):

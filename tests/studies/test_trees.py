@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from murmur.studies.bins import BINS, MISSING, NEVER, cells_of, edges_of, rounded
-from murmur.studies.forest import grown
 from murmur.studies.risk_model import area
+from murmur.studies.tree_tensors import grown
 from murmur.tables.columns import Column
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+import textwrap
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from murmur.protocol.study_results import Estimate, Fit
+
 from ..svg import INKS, axis, log_ticks
 
-TOP, FOOT = 34, 34  # pixels
+TOP, FOOT, LINE, CHARACTER = 34, 34, 16, 6.5  # pixels; a line of the notes, and the usual width of a digit
 WIDEST = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
 
 
@@ -30,43 +33,33 @@ class Shape:
 
 
 WIDE = Shape(
-    width=780, left=250, plot=330, row=26, name_y=17, numbers_x=594, numbers_y=17, interval_y=13, characters=34
+    width=780, left=250, plot=290, row=26, name_y=17, numbers_x=554, numbers_y=17, interval_y=13, characters=34
 )
 NARROW = Shape(
     width=320, left=20, plot=280, row=62, name_y=16, numbers_x=12, numbers_y=33, interval_y=47, characters=42
 )
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Row:
-    """low, high: the ends of the interval. said: at the right, for example numbers and p-value."""
-
-    name: str
-    value: float
-    low: float
-    high: float
-    said: str = ""
-
-
-def forest(
-    rows: Sequence[Row], *, title: str, axis_label: str, ratios: bool, headed: bool = True, shape: Shape = WIDE
-) -> Markup:
-    """ratios: on a logarithmic axis around 1, else around 0. headed: with the title in the picture."""
-    shown = [r for r in rows if all(map(math.isfinite, (r.value, r.low, r.high)))]
-    neutral = 1.0 if ratios else 0.0
-    ends = [end for r in shown for end in (r.low, r.high)] + [neutral]
+def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
+    """The plot of all terms but the constant. headed: with the formula above and the result's notes below."""
+    shown, title = [one for one in fit.estimates if one.column], fit.formula
+    ratios = any(one.ratio is not None for one in shown)  # on a logarithmic axis around 1, else around 0
+    neutral, axis_label = float(ratios), f"{fit.effect}, 95 % confidence interval"
+    notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
+    ends = [end for one in shown for end in one.effect[1:]] + [neutral]
     scale = [_scale(end, ratios) for end in ends]
     low, high = min(scale), max(scale)
     if high - low < 1e-9:
         low, high = low - 1, high + 1
     low, high = low - 0.03 * (high - low), high + 0.03 * (high - low)
     top = TOP if headed else 8
-    width, height = shape.width, top + shape.row * len(shown) + FOOT
+    width = max(shape.width, *(shape.numbers_x + int(CHARACTER * len(one.text)) for one in shown))
+    bottom = top + shape.row * len(shown)
+    height = bottom + FOOT + LINE * (len(notes) + headed)
 
     def at(value: float) -> float:
         return shape.left + shape.plot * (_scale(value, ratios) - low) / (high - low)
 
-    bottom = height - FOOT
     out = [
         Markup(
             '<svg xmlns="http://www.w3.org/2000/svg" class="forest" role="img" aria-label="{title}" '
@@ -84,7 +77,7 @@ def forest(
             Markup(
                 '<line class="rule" x1="{x}" x2="{x}" y1="{t}" y2="{b}" stroke="#dfe6e6"/>'
                 '<text class="tick" x="{x}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{v}</text>'
-            ).format(x=x, t=top, b=bottom, y=bottom + 14, v=f"{10**tick if ratios else tick:.3g}")
+            ).format(x=x, t=top, b=bottom, y=bottom + 14, v=f"{10**tick if ratios else tick:g}")
         )
     out.append(
         Markup(
@@ -95,16 +88,20 @@ def forest(
     )
     for n, row in enumerate(shown):
         out.append(_row(row, top + shape.row * n, at, shape))
+    for n, line in enumerate(notes, 1):
+        note = Markup('<text class="tick" x="12" y="{y}" font-size="12" fill="#51676a">{line}</text>')
+        out.append(note.format(y=bottom + FOOT + LINE * n, line=line))
     return Markup("").join([*out, Markup("</svg>")])
 
 
-def _row(row: Row, top: int, at: Callable[[float], float], shape: Shape) -> Markup:
-    name = row.name if len(row.name) <= shape.characters else row.name[: shape.characters - 1] + "…"
+def _row(row: Estimate, top: int, at: Callable[[float], float], shape: Shape) -> Markup:
+    value, low, high = row.effect
+    name = row.label if len(row.label) <= shape.characters else row.label[: shape.characters - 1] + "…"
     return Markup(
-        '<text class="said" x="12" y="{name_y}" fill="#14282a">{name}<title>{row.name}</title></text>'
+        '<text class="said" x="12" y="{name_y}" fill="#14282a">{name}<title>{row.label}</title></text>'
         '<line class="interval" x1="{l:.1f}" x2="{r:.1f}" y1="{y}" y2="{y}" stroke="{ink}" stroke-width="2"/>'
         '<rect class="estimate" x="{sx:.1f}" y="{sy}" width="9" height="9" fill="{ink}"/>'
-        '<text class="said" x="{shape.numbers_x}" y="{numbers_y}" fill="#14282a">{row.said}</text>'
+        '<text class="said" x="{shape.numbers_x}" y="{numbers_y}" fill="#14282a">{row.text}</text>'
     ).format(
         row=row,
         shape=shape,
@@ -112,9 +109,9 @@ def _row(row: Row, top: int, at: Callable[[float], float], shape: Shape) -> Mark
         name_y=top + shape.name_y,
         numbers_y=top + shape.numbers_y,
         y=top + shape.interval_y,
-        l=at(row.low),
-        r=at(row.high),
-        sx=at(row.value) - 4.5,
+        l=at(low),
+        r=at(high),
+        sx=at(value) - 4.5,
         sy=top + shape.interval_y - 4.5,
         ink=INKS["a"],
     )

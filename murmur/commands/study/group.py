@@ -14,6 +14,7 @@ from murmur.options import Json
 from murmur.output import exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
+    from murmur.study import Analyses
     from murmur.tables.columns import Column
     from murmur.tables.study import Study
 
@@ -36,11 +37,11 @@ def new(
     if file.exists():
         fail(f"{file} exists: name another file, or delete it")
     with exit_on_error():
-        found = import_dictionary(from_)
-        columns = {name: _with_unit(name, column) if ask else column for name, column in found.columns.items()}
+        imported = import_dictionary(from_)
+        columns = {name: _with_unit(name, column) if ask else column for name, column in imported.columns.items()}
         made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome)
         file.write_text(study_text(made), encoding="utf-8")
-    for name, why in found.left_out.items():
+    for name, why in imported.left_out.items():
         out.print(f"left out: {plain(name)}, {plain(why)}")
     for name, lack in _lacks(made).items():
         out.print(f"{plain(name)} has no {lack}: add it in {plain(file)}", soft_wrap=True)
@@ -61,19 +62,19 @@ def check(file: Annotated[Path, typer.Argument(help="study.toml")], json_: Json 
     from murmur.tables.study import load_study
 
     with exit_on_error():
-        found = load_study(file)
-    lacks = _lacks(found)
+        about = load_study(file)
+    lacks = _lacks(about)
     if json_:
-        print_json({"name": found.name, "sha256": found.sha256, "columns": [*found.columns], "lacks": lacks})
+        print_json({"name": about.name, "sha256": about.sha256, "columns": [*about.columns], "lacks": lacks})
         return
-    rows = [[name, c.type, c.unit, _allowed(c), lacks.get(name, "")] for name, c in found.columns.items()]
-    print_table(f"{found.name}, {found.sha256[:12]}", ["column", "type", "unit", "values", "missing"], rows)
-    if not found.outcome:
+    rows = [[name, c.type, c.unit, _allowed(c), lacks.get(name, "")] for name, c in about.columns.items()]
+    print_table(f"{about.name}, {about.sha256[:12]}", ["column", "type", "unit", "values", "missing"], rows)
+    if not about.outcome:
         out.print("no outcome is named: set outcome = … above [columns]")
 
 
 class Family(StrEnum):
-    """auto: as `studies.plan.regression` chooses."""
+    """The names of `studies.families.FAMILIES`, which imports torch."""
 
     AUTO = "auto"
     LINEAR = "linear"
@@ -102,12 +103,12 @@ def publish(file: Annotated[Path, typer.Argument(help="study.toml")], data: Data
     from murmur.tables.study import load_study
 
     with exit_on_error(), connected(data) as client:
-        found = load_study(file)
-        view = client.publish_study(found.name, found.values)
+        about = load_study(file)
+        view = client.publish_study(about.name, about.values)
     if json_:
         return print_json(view.model_dump(mode="json", exclude={"values"}))
     out.print(f"[bold]{plain(view.name)}[/] is published, with the dictionary {view.sha256[:12]}")
-    for name, lack in _lacks(found).items():
+    for name, lack in _lacks(about).items():
         out.print(f"{plain(name)} has no {lack}: a table in another unit can't be detected", soft_wrap=True)
     out.print(f"Invite sites with murmur coordinator invite; then: murmur study status {plain(view.name)}")
 
@@ -115,23 +116,24 @@ def publish(file: Annotated[Path, typer.Argument(help="study.toml")], data: Data
 @study.command()
 def status(target: Target, data: Data = None, json_: Json = False) -> None:
     """Show which sites are ready for a study, and its runs. It never shows a site's values."""
+    from murmur.commands.study.runs import name_of
     from murmur.commands.study.status import show_status
 
     with exit_on_error(), connected(data) as client:
-        show_status(client, target, as_json=json_)
+        show_status(client.study(name_of(target)), as_json=json_)
 
 
 @study.command()
 def release(target: Target, site: Sites = None, data: Data = None, json_: Json = False) -> None:
     """Freeze the list of sites for further results. Sites join or leave in groups of three or more."""
-    from murmur.commands.study import releases
     from murmur.commands.study.runs import name_of
+    from murmur.commands.study.status import described
 
     with exit_on_error(), connected(data) as client:
-        made = releases.release(client, name_of(target), site or ())
+        made = client.study(name_of(target)).release(site or ())
     if json_:
         return print_json(made.model_dump(mode="json"))
-    out.print(plain(releases.described(made)), soft_wrap=True)
+    out.print(plain(described(made)), soft_wrap=True)
 
 
 @study.command()
@@ -146,17 +148,17 @@ def stats(
     """Describe the columns of a study from masked sums over its sites."""
     from murmur.commands.study.runs import answer
     from murmur.commands.study.show import show_result
-    from murmur.studies.describe import describable
-    from murmur.studies.plan import Analysis, statistics
+    from murmur.studies.plan import Analysis, describable, statistics
 
-    def plan(about: Study) -> Analysis:
+    def plan(study: Analyses) -> Analysis:
+        about = study.dictionary()
         if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not json_:
             out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
-        return statistics(about)
+        return statistics(about, study.unfit_columns())
 
     with exit_on_error():
-        if version := answer(target, plan, maps or (), watch=watch, timeout_s=timeout, data=data, as_json=json_):
-            show_result(version, as_json=json_)
+        if summary := answer(target, plan, maps or (), watch=watch, timeout_s=timeout, data=data, as_json=json_):
+            show_result(summary, as_json=json_)
 
 
 @study.command()
@@ -169,6 +171,8 @@ def fit(
     family: Annotated[
         Family, typer.Option(help="poisson for counts, cox for the time until the outcome")
     ] = Family.AUTO,
+    event: Annotated[str, typer.Option(help="category of the outcome to model \\[default: the dictionary's]")] = "",
+    time: Annotated[str, typer.Option(help="column with the time until the outcome \\[default: the study's]")] = "",
     trees: Annotated[bool, typer.Option("--trees", help="boosted trees instead of a regression")] = False,
     curves: Annotated[bool, typer.Option("--curves", help="additive curves instead of a regression")] = False,
     network: Annotated[bool, typer.Option("--network", help="a small neural network instead of a regression")] = False,
@@ -183,30 +187,32 @@ def fit(
     json_: Json = False,
 ) -> None:
     """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
-    from murmur.commands.study.runs import answer
-    from murmur.commands.study.show import OutputFiles, show_result
+    from murmur.commands.study.runs import answer, write_files
+    from murmur.commands.study.show import show_result
     from murmur.studies.plan import Analysis, regression, risk_model
+    from murmur.study_results import check_files
 
     if formula.endswith(".toml"):  # the formula was omitted
         formula, maps = "", [Path(formula), *(maps or ())]
     kinds = [kind for kind, chosen in (("curves", curves), ("trees", trees), ("network", network)) if chosen]
-    if len(kinds) + (family != Family.AUTO) > 1:
-        fail("use only one of --curves, --trees, --network and --family")
+    if len(kinds) + (family != Family.AUTO or bool(time)) > 1:
+        fail("use only one of --curves, --trees, --network and --family or --time")
     if not formula and not kinds:
         fail("give a formula, for example 'ill ~ age + sex', or use --curves, --trees or --network")
 
-    def plan(about: Study) -> Analysis:
+    def plan(study: Analyses) -> Analysis:
+        about = study.dictionary()
         if kinds:
-            return risk_model(about, kinds[0], formula, hold_out=hold_out)
-        return regression(about, formula, family.value)
+            return risk_model(about, kinds[0], formula, hold_out=hold_out, event=event, unfit=study.unfit_columns())
+        return regression(about, formula, family.value, event=event, time=time)
 
-    files, watch = OutputFiles(csv, plot, save), watch or bool(csv or plot or save)
+    watch = watch or bool(csv or plot or save)
     with exit_on_error():
-        files.check(kinds[0] if kinds else "regression")
-        version = answer(target, plan, maps or (), name=name, watch=watch, timeout_s=timeout, data=data, as_json=json_)
-        if version:
-            files.write(version)
-            show_result(version, as_json=json_)
+        check_files(kinds[0] if kinds else "regression", csv=csv, plot=plot, save=save)
+        model = answer(target, plan, maps or (), name=name, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if model:
+            write_files(model, csv=csv, plot=plot, save=save)
+            show_result(model, as_json=json_)
 
 
 @study.command()
@@ -219,23 +225,23 @@ def result(
     json_: Json = False,
 ) -> None:
     """Show the result of an earlier run."""
-    from murmur.commands.study.runs import load_version
-    from murmur.commands.study.show import OutputFiles, show_result
+    from murmur.commands.study.runs import find_result, write_files
+    from murmur.commands.study.show import show_result
 
     with exit_on_error():
-        tensors = load_version(version, data)
-        OutputFiles(csv, plot, save).write(tensors)
-        show_result(tensors, as_json=json_)
+        earlier = find_result(version, data)
+        write_files(earlier, csv=csv, plot=plot, save=save)
+        show_result(earlier, as_json=json_)
 
 
-def _lacks(found: Study) -> dict[str, str]:
+def _lacks(about: Study) -> dict[str, str]:
     """Without a unit and a range, a table in another unit can't be told from a right one."""
-    numbers = {name: c for name, c in found.columns.items() if c.type in ("number", "whole")}
-    said = {
+    numbers = {name: c for name, c in about.columns.items() if c.type in ("number", "whole")}
+    gaps = {
         name: ", ".join(word for word, there in (("unit", c.unit), ("range", c.range)) if not there)
         for name, c in numbers.items()
     }
-    return {name: text for name, text in said.items() if text}
+    return {name: text for name, text in gaps.items() if text}
 
 
 def _allowed(column: Column) -> str:

@@ -1,80 +1,101 @@
-"""A study's result on the terminal, as JSON, and as files."""
+"""A study's result on the terminal."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING
+from murmur.output import out, plain, print_json, print_table
+from murmur.protocol.study_results import RISK_TITLES, WARNINGS, ColumnSummary
+from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult
 
-from murmur.output import print_json
-from murmur.protocol.errors import OperatorError
-
-from .fit import picture, show_regression, show_risk_model
-from .stats import show_stats
-
-if TYPE_CHECKING:
-    from torch import Tensor
+BARS = "▁▂▃▄▅▆▇█"
 
 
-@dataclass(frozen=True, slots=True)
-class OutputFiles:
-    """The files that a command's options ask for."""
-
-    csv: Path | None = None
-    plot: Path | None = None
-    save: Path | None = None
-
-    def check(self, kind: str) -> None:
-        """Raise OperatorError if a file can't be written for this kind of result. Call it before a long run."""
-        if self.csv and kind not in ("regression", "curves"):
-            raise OperatorError("--csv is for regressions and curves")
-        if self.plot and kind != "regression":
-            raise OperatorError("--plot is for regressions; the study's page shows the other results")
-        if self.plot and self.plot.suffix.lower() != ".svg":
-            raise OperatorError(
-                f"the forest plot is an SVG file, which Word and browsers open: use {self.plot.stem}.svg"
-            )
-        suffixes = (".safetensors", ".json") if kind in ("trees", "curves") else (".safetensors",)
-        if self.save and self.save.suffix not in suffixes:
-            raise OperatorError("--save writes .safetensors for murmur predict, or trees and curves as xgboost's .json")
-        for path in (self.csv, self.plot, self.save):
-            if path and not path.parent.is_dir():
-                raise OperatorError(f"there is no folder {path.parent}")
-
-    def write(self, version: dict[str, Tensor]) -> None:
-        from murmur.aggregation.algorithm.files import write_tensors
-        from murmur.studies.report import Fit
-        from murmur.studies.result import read_result
-        from murmur.studies.xgboost_file import xgboost_json
-        from murmur.tables.export import write_rows
-
-        found, _ = read_result(version)
-        self.check(found["kind"])
-        if self.csv and found["kind"] == "curves":
-            points = [(name, *point) for name, curve in found["curves"].items() for point in curve]
-            with self.csv.open("w", encoding="utf-8", newline="") as file:
-                write_rows(file, [("column", "value", "log_odds"), ("", "constant", float(version["base"])), *points])
-        elif self.csv:
-            self.csv.write_text(Fit.read(found).csv(), encoding="utf-8")
-        if self.plot:
-            self.plot.write_text(picture(Fit.read(found)), encoding="utf-8")
-        if self.save and self.save.suffix == ".json":
-            self.save.write_text(xgboost_json(version), encoding="utf-8")
-        elif self.save:
-            write_tensors(self.save, version)
-
-
-def show_result(version: dict[str, Tensor], *, as_json: bool = False) -> None:
-    """Print a version's result of any kind."""
-    from murmur.studies.report import Fit
-    from murmur.studies.result import read_result
-
-    found, study = read_result(version)
+def show_result(result: StudyResult, *, as_json: bool = False) -> None:
+    """Print a result of any kind, with its notes."""
     if as_json:
-        print_json(found)
-    elif found["kind"] == "statistics":
-        show_stats(found, study)
-    elif found["kind"] == "regression":
-        show_regression(Fit.read(found), study)
+        return print_json(result.to_dict())
+    if isinstance(result, StatisticsResult):
+        _statistics(result)
+    elif isinstance(result, RegressionResult):
+        _regression(result)
     else:
-        show_risk_model(found, study)
+        _risk_model(result)
+    for note, (key, _) in zip(result.notes, result.note_values(), strict=True):
+        if key != "rows":  # the title has them
+            out.print(plain(note), soft_wrap=True, style="yellow" if key in WARNINGS else None)
+    if isinstance(result, RegressionResult):
+        out.print(f"\nFor a paper: {plain(result.paragraph)}", soft_wrap=True)
+
+
+def _statistics(result: StatisticsResult) -> None:
+    units = {name: column.get("unit") for name, column in result.dictionary["columns"].items()}
+    print_table(
+        f"{result.rows} rows from {result.sites} sites",
+        ["column", "missing", "mean ± deviation, or shares", "quartiles", ""],
+        [[f"{n}, {units[n]}" if units[n] else n, *_cells(c, result.rows)] for n, c in result.columns.items()],
+    )
+    rows = [(name, *row) for name, column in result.columns.items() for row in column.by_outcome.items()]
+    if rows:
+        print_table(
+            f"Rows by {plain(result.dictionary['outcome'])}",
+            ["column", "", *map(plain, rows[0][2])],
+            [[name, code, *("hidden" if n is None else n for n in counts.values())] for name, code, counts in rows],
+        )
+
+
+def _cells(column: ColumnSummary, rows: int) -> list[str]:
+    if column.hidden:
+        return ["", column.hidden, "", ""]
+    missing = f"{1 - column.known / rows:.0%}"
+    if column.counts:
+        shares = [f"{code} {'hidden' if n is None else f'{n / column.known:.0%}'}" for code, n in column.counts.items()]
+        return [missing, ", ".join(shares), "", ""]
+    most = max((n or 0 for n in column.histogram), default=0) or 1
+    bars = "".join("·" if n is None else " " if n == 0 else BARS[min(7, n * 8 // most)] for n in column.histogram)
+    quartiles = ", ".join(f"{value:g}" for value in column.quartiles)
+    return [missing, " ± ".join(column.moment_texts), quartiles, bars]
+
+
+def _regression(fit: RegressionResult) -> None:
+    from murmur.studies.report import per
+
+    ratios, rows = any(one.ratio is not None for one in fit.estimates), list[list[str]]()
+    for one in fit.estimates:
+        value, low, high = one.effect_texts
+        rows.append(
+            [
+                f"{one.term}, {per(one.unit)}" if one.unit else one.term,
+                value if one.ratio is None else f"{one.coefficient:.4g}",
+                f"{one.error:.3g}",
+                "<0.001" if one.p < 0.001 else f"{one.p:.3f}",
+                *["" if one.ratio is None else value] * ratios,
+                f"{low} to {high}",
+            ]
+        )
+    print_table(
+        f"{plain(fit.formula)}: {fit.family} regression, {fit.rows} complete rows from {fit.sites} sites",
+        ["term", "coefficient", "error", "p", *[fit.effect] * ratios, "95 % interval"],
+        rows,
+    )
+
+
+def _risk_model(model: RiskModelResult) -> None:
+    title = f"{RISK_TITLES[model.kind]} for {plain(model.target)}: {model.rows} rows from {model.sites} sites"
+    rows = [
+        [name, f"{share:.0%}", _curve(model, name) if model.curves else BARS[-1] * round(share * 40)]
+        for name, share in sorted(model.importance.items(), key=lambda one: -one[1])
+        if name not in model.left_out
+    ]
+    if rows:
+        return print_table(title, ["column", "importance", "added to the log-odds" if model.curves else ""], rows)
+    out.print(f"[bold]{title}[/]", soft_wrap=True)
+
+
+def _curve(model: RiskModelResult, name: str) -> str:
+    """Categories with their effects; a number's curve as a sparkline between its ends."""
+    texts = [f"{label}: {effect:+.2f}" for label, effect in model.curves[name]]
+    effects = [effect for label, effect in model.curves[name] if label != "missing"]
+    if "categories" in model.dictionary["columns"][name] or len(effects) < 3:
+        return ", ".join(texts)
+    low, span = min(effects), max(effects) - min(effects) or 1
+    line = "".join(BARS[round((effect - low) / span * 7)] for effect in effects[:: 1 + len(effects) // 16])
+    return f"{texts[0]} {line} {', '.join(texts[len(effects) - 1 :])}"

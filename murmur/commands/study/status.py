@@ -1,46 +1,48 @@
-"""`murmur study status`: which sites are ready, told by their agents without a value."""
+"""`murmur study status`: which sites are ready, as their agents report it without any value."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.studies import ANALYSIS
-
-from .releases import described, earlier_runs, late_sites, obstacles, state_of
-from .runs import name_of
+from murmur.protocol.studies import ANALYSIS, FEWEST_SITES, Release
 
 if TYPE_CHECKING:
-    from murmur.client import Client
+    from murmur.study import PublishedStudy
 
 
-def show_status(client: Client, target: str, *, as_json: bool) -> None:
-    view = client.study(name_of(target))
-    runs = earlier_runs(client, view.name)
-    clients, rows = client.clients(), list[dict[str, Any]]()
-    sites = obstacles(clients, view)
-    for site in (site for site in clients if site.id in sites):
-        found, why = state_of(site, view), sites[site.id]
-        yellow = [*found.yellow] if found else []
-        rows.append({"site": site.id, "online": site.online, "ready": not why, "why": why, "yellow": yellow})
+def show_status(study: PublishedStudy, *, as_json: bool) -> None:
+    sites, runs = study.status(), study.runs()
     if as_json:
-        about = {
-            "study": view.name,
-            "sha256": view.sha256,
-            "sites": rows,
-            **view.model_dump(mode="json", include={"releases"}),
-        }
-        return print_json({**about, "runs": [run.id for run in runs]})
+        rows = [site.model_dump(exclude={"obstacle"}) | {"ready": site.ready, "why": site.why()} for site in sites]
+        about = {"study": study.name, "sha256": study.sha256, "sites": rows, "runs": [run.id for run in runs]}
+        return print_json(about | study.model_dump(mode="json", include={"releases"}))
     print_table(
-        f"{plain(view.name)}, {view.sha256[:12]}: {sum(bool(row['ready']) for row in rows)} sites are ready",
-        ["site", "online", "", "columns to check"],
-        [[r["site"], r["online"], r["why"] or "ready", ", ".join(map(str, r["yellow"]))] for r in rows],
+        f"{plain(study.name)}, {study.sha256[:12]}: {sum(site.ready for site in sites)} sites are ready",
+        ["site", "online", "", "yellow: to check or confirm"],
+        [[site.site, site.online, site.why() or "ready", ", ".join(site.yellow)] for site in sites],
     )
-    if view.releases:
-        out.print(plain(described(view.releases[-1])), soft_wrap=True)
-        if later := sorted(sites.keys() - {*view.releases[-1].sites}):
-            out.print(plain(late_sites(later, view)), soft_wrap=True)
+    if any(site.red and not site.obstacle for site in sites):
+        out.print("A site takes part in all analyses that don't need a column that doesn't fit there.", soft_wrap=True)
+    for line in release_lines(study):
+        out.print(plain(line), soft_wrap=True)
     for run in runs[:10]:
         question = run.recipe.strategy.options.get("formula", run.recipe.strategy.name.removeprefix(ANALYSIS))
-        release = view.release_of(run.recipe.cohort.clients) or "-"
+        release = study.release_of(run.recipe.cohort.clients) or "-"
         out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")
+
+
+def described(release: Release) -> str:
+    return f"release {release.n}: all results are sums over {', '.join(release.sites)}"
+
+
+def release_lines(study: PublishedStudy) -> list[str]:
+    """The current release, and why later sites are left out."""
+    lines = [described(release) for release in study.releases[-1:]]
+    if late := study.late_sites(study.status()):
+        lines.append(
+            f"not in release {study.releases[-1].n}: {', '.join(late)}. A result with one more site, minus a result "
+            f"without it, would reveal that site's sums. {FEWEST_SITES} or more new sites can join together: murmur "
+            f"study release {study.name}"
+        )
+    return lines

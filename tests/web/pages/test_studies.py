@@ -29,6 +29,9 @@ VALUES = {
     },
 }
 ESTIMATE = {
+    "term": "chol",
+    "unit": "mmol/L",
+    "error": 0.05,
     "p": 0.004,
     "coefficient": 0.2,
     "low": 0.1,
@@ -38,6 +41,7 @@ ESTIMATE = {
 }
 FIT = {
     "kind": "regression", "family": "logistic", "formula": "ill ~ chol", "rows": 718, "sites": 3,
+    "events": 380, "missing": {"chol": 79}, "deviance": 900.0,
     "estimates": [ESTIMATE | {"ratio": 1.24, "ratio_low": 1.1, "ratio_high": 1.38}],
 }  # fmt: skip
 STATISTICS = {
@@ -64,10 +68,16 @@ def study(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         view = console.client_views[name]
         info = {"studies": {"heart": {"sha256": sha256 * 64, "red": red, "yellow": ["ill"]}}}
         console.client_views[name] = view.model_copy(update={"state": "active", "info": info})
+    cohort = {"min": 3, "clients": [*told]}
     (before, *_), files = console.details.values(), dict[str, Path]()
     for n, result in enumerate((STATISTICS, FIT, TREES, CURVES)):
         recipe = Recipe.model_validate(
-            {"name": "heart", "task": "heart", "strategy": {"name": f"study.{result['kind']}"}}
+            {
+                "name": "heart",
+                "task": "heart",
+                "cohort": cohort,
+                "strategy": {"name": f"study.{result['kind']}"},
+            }
         )
         run = before.run.model_copy(update={"id": f"heart-{n}", "name": "heart", "recipe": recipe, "state": "finished"})
         console.details[run.id] = before.model_copy(update={"run": run})
@@ -89,12 +99,14 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
     page = viewer.get("/studies/heart").text
     said = text_of(page)
     for text in (
-        "1.24 (1.1 to 1.38), p = 0.004",
-        "area under the ROC curve 0.798",
+        "1.24 (1.10 to 1.38), p = 0.004",
+        "Event: ill = sick, 380 events.",
+        "Sites still have to check or confirm these columns: ill (",
+        "area under the ROC curve is 0.798",
         "va ready",
-        "cleveland does not fit: chol",
+        "cleveland doesn&#39;t fit: chol",
         "hungarian has accepted an earlier dictionary",
-        "Mean 6.384, standard deviation 1.51 Quartiles 5.4, 6.2, 7.2 Missing 10%",
+        "Mean 6.38, standard deviation 1.51 Quartiles 5.4, 6.2, 7.2 Missing 10%",
         "no hidden, sick 49%",
         "hidden: too few sites know it",
     ):
@@ -123,4 +135,4 @@ def test_results_keep_their_units_and_late_sites_are_named(viewer: TestClient, s
     release = Release(n=1, sites=("cleveland", "hungarian", "switzerland"), by="ada", created_at=START)
     console.study_views = [study.model_copy(update={"values": values, "releases": (release,)})]
     said = text_of(viewer.get("/studies/heart").text)
-    assert "mmol/L Mean 6.384" in said and "Not in the release: va." in said
+    assert "mmol/L Mean 6.38" in said and re.search(r"Not in the release: [^.]*va", said)

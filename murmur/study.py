@@ -1,0 +1,320 @@
+"""Run a study's analyses from Python: on a coordinator, or over tables on this machine."""
+
+from __future__ import annotations
+
+import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from pydantic import PrivateAttr
+
+from murmur.protocol.errors import NotFound, OperatorError
+from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.studies import ANALYSIS, FEWEST_SITES, Release, SiteStatus, StudyView, site_statuses
+from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, download, result_of
+
+if TYPE_CHECKING:
+    from murmur import Client
+    from murmur.protocol.study_results import RiskKind
+    from murmur.protocol.views import RunView
+    from murmur.studies.plan import Analysis
+    from murmur.tables.study import Study
+
+R = TypeVar("R", bound=StudyResult)
+
+
+class Analyses(ABC):
+    """The analyses of a study. Each one waits for its result."""
+
+    @abstractmethod
+    def dictionary(self) -> Study:
+        """Return the study's current dictionary."""
+
+    @abstractmethod
+    def status(self) -> list[SiteStatus]:
+        """Return for each site whether it is ready, and its red and yellow columns."""
+
+    @abstractmethod
+    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+        """Run an analysis from `murmur.studies.plan`, and return its result."""
+
+    def unfit_columns(self) -> set[str]:
+        """Return the columns that a site lacks or that don't fit there. Analyses of all columns leave them out."""
+        return {name for site in self.status() for name in site.red}
+
+    def stats(self, *, timeout_s: float | None = None) -> StatisticsResult:
+        """Describe all columns that have a range or categories.
+
+        Args:
+            timeout_s: How long to wait for a coordinator's run; by default without limit.
+
+        Returns:
+            Counts, means, quartiles and histograms by column.
+
+        Raises:
+            OperatorError: A site is not ready, or the run failed.
+            TimeoutError: The run has not ended in time. It continues.
+        """
+        from murmur.studies.plan import statistics
+
+        analysis = statistics(self.dictionary(), self.unfit_columns())
+        return _narrowed(self.run(analysis, timeout_s=timeout_s), StatisticsResult)
+
+    def fit(
+        self,
+        formula: str,
+        *,
+        family: str = "auto",
+        event: str = "",
+        time: str = "",
+        name: str = "",
+        timeout_s: float | None = None,
+    ) -> RegressionResult:
+        """Fit a regression to the complete rows of all sites.
+
+        Args:
+            formula: For example `"ill ~ age + sex"`.
+            family: `linear`, `logistic`, `poisson` or `cox`. `auto` is Cox if the outcome has a time, logistic if it
+                has two categories, and linear otherwise.
+            event: The outcome's category to model, by code or label; by default the dictionary's.
+            time: The column with the time until the outcome; by default the study's `time`, for its `event`.
+            name: The model's name on the coordinator; by default the study's.
+            timeout_s: How long to wait for a coordinator's run; by default without limit.
+
+        Returns:
+            The estimates, and what they are based on.
+
+        Raises:
+            OperatorError: The formula is invalid, the event is in doubt, a site is not ready, or there is no estimate.
+            TimeoutError: The run has not ended in time. It continues.
+
+        Example:
+            ```python
+            fit = Client().study("heart").fit("ill ~ age + sex")
+            print(fit.paragraph)
+            ```
+        """
+        from murmur.studies.plan import regression
+
+        analysis = regression(self.dictionary(), formula, family, event=event, time=time)
+        return _narrowed(self.run(analysis, name=name, timeout_s=timeout_s), RegressionResult)
+
+    def fit_risk_model(
+        self,
+        kind: RiskKind,
+        formula: str = "",
+        *,
+        event: str = "",
+        hold_out: bool = True,
+        name: str = "",
+        timeout_s: float | None = None,
+    ) -> RiskModelResult:
+        """Learn the risk of an outcome with two categories, also from rows with missing values.
+
+        Args:
+            kind: `curves`, `trees` or `network`.
+            formula: The outcome and the columns to use; by default the study's outcome and all other columns.
+            event: The outcome's category to model, by code or label; by default the dictionary's.
+            hold_out: Whether to test the model on a fifth of the people.
+            name: The model's name on the coordinator; by default the study's, followed by the kind.
+            timeout_s: How long to wait for a coordinator's run; by default without limit.
+
+        Returns:
+            The model, with its area under the ROC curve and the importance of its columns.
+
+        Raises:
+            OperatorError: The outcome is unsuitable, a site is not ready, or there are too few rows.
+            TimeoutError: The run has not ended in time. It continues.
+        """
+        from murmur.studies.plan import risk_model
+
+        unfit = self.unfit_columns()
+        analysis = risk_model(self.dictionary(), kind, formula, hold_out=hold_out, event=event, unfit=unfit)
+        return _narrowed(self.run(analysis, name=name, timeout_s=timeout_s), RiskModelResult)
+
+
+class LocalStudy(Analyses):
+    """A study over tables on this machine, each as a separate site. The results equal those of a coordinator.
+
+    Args:
+        study: The path of `study.toml`.
+        maps: The path of each table's `map.toml`.
+
+    Raises:
+        OperatorError: There are fewer than three tables.
+    """
+
+    def __init__(self, study: str | Path, maps: Sequence[str | Path]) -> None:
+        if len(maps) < FEWEST_SITES:
+            raise OperatorError(
+                f"{len(maps)} sites are too few: with fewer than {FEWEST_SITES}, a site could learn another's sums"
+            )
+        self._study, self._maps = Path(study), [*map(Path, maps)]
+
+    def dictionary(self) -> Study:
+        from murmur.tables.study import load_study
+
+        return load_study(self._study)
+
+    def status(self) -> list[SiteStatus]:
+        from murmur.studies.site import site_status
+
+        return [*map(site_status, self._maps)]
+
+    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+        from murmur.simulation import simulate
+        from murmur.studies.plan import most_sums
+        from murmur.studies.site import StudySite
+
+        sites = {f"site-{number}": StudySite(path) for number, path in enumerate(self._maps, 1)}
+        history = simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="real", progress=False)
+        return result_of(history.state_dict()).with_checks(self.status())
+
+
+class PublishedStudy(StudyView, Analyses):
+    """A study on a coordinator, from `Client.study`. Its attributes are of that moment; its methods ask again."""
+
+    _client: Client = PrivateAttr()
+
+    @classmethod
+    def of(cls, client: Client, view: object) -> PublishedStudy:
+        study = cls.model_validate(view)
+        study._client = client
+        return study
+
+    def dictionary(self) -> Study:
+        from murmur.tables.study import read_study
+
+        return read_study(self._client.study(self.name).values, self.name)
+
+    def status(self) -> list[SiteStatus]:
+        return site_statuses(self._client.clients(), self._client.study(self.name))
+
+    def unfit_columns(self) -> set[str]:
+        releases = self._client.study(self.name).releases
+        return {name for site in self.status() if not releases or site.site in releases[-1].sites for name in site.red}
+
+    def runs(self) -> list[RunView]:
+        """Return the runs of the study's analyses, the newest first."""
+        return [run for run in self._client.runs(task=self.name) if run.recipe.strategy.name.startswith(ANALYSIS)]
+
+    def release(self, sites: Sequence[str] = ()) -> Release:
+        """Freeze the list of sites for further results.
+
+        Args:
+            sites: The sites; by default all that are ready. Those that you name may have red columns.
+
+        Returns:
+            The new release.
+
+        Raises:
+            OperatorError: A named site can't take part, or fewer than three are ready.
+            Conflict: Results of this release and earlier ones would reveal the sums of one or two sites.
+        """
+        self._releases()
+        statuses = self.status()
+        self._check_ready(sites, statuses, ())
+        chosen = [*sites] or [site.site for site in statuses if site.ready]
+        if len(chosen) < FEWEST_SITES:
+            raise OperatorError(
+                f"{len(chosen)} sites are ready, {FEWEST_SITES} are needed: murmur study status {self.name} shows "
+                "what is missing"
+            )
+        return self._client.release_study(self.name, chosen).releases[-1]
+
+    def start(self, analysis: Analysis, *, name: str = "") -> str:
+        """Start an analysis without waiting. The first one freezes the list of sites.
+
+        Args:
+            analysis: From `murmur.studies.plan`.
+            name: The model's name; by default the study's, and for other kinds than regressions also the kind.
+
+        Returns:
+            The run's id, for `result`.
+
+        Raises:
+            OperatorError: A site is not ready, or lacks a column that the analysis needs.
+        """
+        from murmur.aggregation.algorithm.declared import options_of
+        from murmur.protocol.tensors import Layout, write_file
+        from murmur.studies.plan import most_sums
+
+        sites = self._cohort({*analysis.about.columns, self.dictionary().person})
+        recipe = {
+            "name": name or (self.name if analysis.kind == "regression" else f"{self.name}-{analysis.kind}"),
+            "task": self.name,
+            "rounds": most_sums(analysis),
+            "metrics": [],
+            "cohort": {"min": len(sites), "clients": sites},
+            "strategy": {"name": ANALYSIS + analysis.kind, "options": options_of(analysis)},
+        }
+        with tempfile.TemporaryDirectory() as folder:
+            model = Path(folder) / "model.safetensors"
+            write_file(model, {}, Layout(()))
+            return self._client.start_run(parse_recipe(recipe), model)
+
+    def result(self, run: str = "", *, timeout_s: float | None = None) -> StudyResult:
+        """Wait for a run to end, and return its result.
+
+        Args:
+            run: The run's id; by default that of the newest finished analysis.
+            timeout_s: How long to wait; by default without limit.
+
+        Returns:
+            The statistics, regression or risk model.
+
+        Raises:
+            NotFound: There is no such run.
+            OperatorError: The run failed or was stopped.
+            TimeoutError: The run has not ended in time. It continues.
+        """
+        from murmur.web.run.attention import standing
+
+        if not (run := run or next((one.id for one in self.runs() if one.state == "finished"), "")):
+            raise NotFound(f"{self.name} has no result yet")
+        if not (view := self._client.run(run, rounds=0).run).over:
+            for _ in self._client.watch(run, timeout_s=timeout_s):
+                pass
+            view = self._client.run(run, rounds=0).run
+        if view.state != "finished":
+            raise OperatorError(f"{run} {standing(view)}")
+        result = result_of(download(self._client, self._client.versions(run, limit=1)[0].sha256))
+        return result.with_checks([site for site in self.status() if site.site in view.recipe.cohort.clients])
+
+    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+        return self.result(self.start(analysis, name=name), timeout_s=timeout_s)
+
+    def _cohort(self, columns: Collection[str]) -> tuple[str, ...]:
+        """The sites of a run that needs these columns."""
+        releases, statuses = self._releases(), self.status()
+        if releases:
+            self._check_ready(releases[-1].sites, statuses, columns)
+            return releases[-1].sites
+        waiting = [site.site for site in statuses if site.why(columns)]
+        if waiting and len(statuses) - len(waiting) >= FEWEST_SITES:
+            raise OperatorError(
+                f"not ready: {', '.join(waiting)}. The first run freezes the list of sites, and a single site can't "
+                f"join later. Wait, or continue without them: murmur study release {self.name}"
+            )
+        return self.release([site.site for site in statuses if site.site not in waiting]).sites
+
+    def _releases(self) -> tuple[Release, ...]:
+        """If the study has results but no release, as after an upgrade, their sites become release 1."""
+        releases = self._client.study(self.name).releases
+        for run in () if releases else self.runs():
+            if run.version and run.recipe.cohort.clients:
+                return self._client.release_study(self.name, [*run.recipe.cohort.clients]).releases
+        return releases
+
+    def _check_ready(self, sites: Sequence[str], statuses: Sequence[SiteStatus], columns: Collection[str]) -> None:
+        obstacles = {site.site: site.why(columns) for site in statuses}
+        for site in sites:
+            if why := obstacles.get(site, "does not take part"):
+                raise OperatorError(f"{site}: {why}. See murmur study status {self.name}")
+
+
+def _narrowed(result: StudyResult, kind: type[R]) -> R:
+    assert isinstance(result, kind), "an analysis has a result of its own kind"
+    return result

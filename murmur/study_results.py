@@ -1,0 +1,197 @@
+"""A study's results with their models: save them, export them, and predict for new rows."""
+
+from __future__ import annotations
+
+import io
+import tempfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import PrivateAttr
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.study_results import RISK_TITLES, Estimate, Fit, Model, Result, RiskFit, Summary, read_result
+from murmur.protocol.system.files import whole_file
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from murmur import Client
+
+
+class SavedResult(Result):
+    """A result with the tensors of its version."""
+
+    _tensors: dict[str, Tensor] = PrivateAttr()
+
+    def save(self, path: str | Path) -> None:
+        """Write the result with its model and dictionary.
+
+        Args:
+            path: A `.safetensors` file for `load_result` and `murmur predict`, or for trees and curves a `.json` file
+                for xgboost and shap.
+
+        Raises:
+            OperatorError: This kind of result has no such format.
+        """
+        from murmur.aggregation.algorithm.files import write_tensors
+        from murmur.studies.xgboost_file import xgboost_json
+
+        check_files(self.kind, save=(path := Path(path)))
+        if path.suffix == ".json":
+            path.write_text(xgboost_json(self._tensors), encoding="utf-8")
+        else:
+            write_tensors(path, self._tensors)
+
+
+class SavedModel(SavedResult, Model):
+    """A regression or a risk model."""
+
+    def predict(self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None) -> tuple[int, int]:
+        """Write a table's rows with a prediction of `target`, and the names of their missing values.
+
+        Args:
+            table: The table with new rows. It stays on this machine.
+            out: The CSV file to write.
+            mapping: A `map.toml`. Without it, the table must have the study's names, units and codes.
+
+        Returns:
+            The number of rows, and of those without a prediction.
+
+        Raises:
+            OperatorError: The table doesn't fit the dictionary, or this is a Cox regression.
+        """
+        from murmur.studies.predict import load_model, write_predictions
+        from murmur.tables.study import Mapping, load_mapping
+
+        table, out = Path(table), Path(out)
+        if out.suffix.lower() in (".xlsx", ".xls", ".ods", ".parquet") or out.resolve() == table.resolve():
+            raise OperatorError("--out needs a .csv file other than the table, for example risk.csv")
+        model, study = load_model(self._tensors)
+        with whole_file(out) as file:
+            text = io.TextIOWrapper(file, encoding="utf-8", newline="")
+            counts = write_predictions(model, study, table, load_mapping(Path(mapping)) if mapping else Mapping(), text)
+            text.detach()  # flushes
+        return counts
+
+    def _write_csv(self, path: str | Path, header: Sequence[str], rows: Iterable[Sequence[Any]], *keys: str) -> None:
+        """Each row also says what was modelled, so that it can be copied alone."""
+        from murmur.tables.export import write_rows
+
+        check_files(self.kind, csv=Path(path))
+        keys = ("outcome", "event", "event_label", "events", "rows", "sites", *keys)
+        about = [*(getattr(self, key) for key in keys), " ".join(self.notes)]
+        with Path(path).open("w", encoding="utf-8", newline="") as file:
+            write_rows(file, [[*header, *keys, "notes"], *([*row, *about] for row in rows)])
+
+
+class StatisticsResult(SavedResult, Summary):
+    """The statistics of a study's columns; see `Summary` for its attributes."""
+
+    def _repr_html_(self) -> str:
+        rows = [
+            (name, column.known, column.mean, column.deviation, column.hidden or column.quartiles or column.counts)
+            for name, column in self.columns.items()
+        ]
+        header = ("column", "known", "mean", "deviation", "quartiles or counts")
+        return _table(self, f"{self.rows} rows from {self.sites} sites", header, rows)
+
+
+class RegressionResult(SavedModel, Fit):
+    """A fitted regression; see `Fit` for its attributes."""
+
+    @property
+    def paragraph(self) -> str:
+        """The method and the estimates in the words of a paper."""
+        from murmur.studies.report import paragraph
+
+        return paragraph(self)
+
+    def to_csv(self, path: str | Path) -> None:
+        """Write a row for each term."""
+        rows = [[*one.model_dump().values(), self.references.get(one.column)] for one in self.estimates]
+        self._write_csv(path, [*Estimate.model_fields, "reference"], rows, "people", "time", "effect")
+
+    def plot(self, path: str | Path) -> None:
+        """Write a forest plot to an `.svg` file."""
+        check_files(self.kind, plot=Path(path))
+        Path(path).write_text(self._repr_svg_(), encoding="utf-8")
+
+    def _repr_svg_(self) -> str:
+        from murmur.web.charts.forest import forest
+
+        return str(forest(self))
+
+
+class RiskModelResult(SavedModel, RiskFit):
+    """Fitted curves, trees or a network; see `RiskFit` for its attributes."""
+
+    def to_csv(self, path: str | Path) -> None:
+        """Write a row for each bin of the curves. Raises OperatorError for trees and networks."""
+        points = [(name, *point) for name, curve in self.curves.items() for point in curve]
+        self._write_csv(
+            path, ("column", "value", "log_odds"), [("", "constant", float(self._tensors["base"])), *points]
+        )
+
+    def _repr_html_(self) -> str:
+        return _table(self, RISK_TITLES[self.kind], ("column", "importance"), [*self.importance.items()])
+
+
+StudyResult = StatisticsResult | RegressionResult | RiskModelResult
+
+
+def load_result(path: str | Path) -> StudyResult:
+    """Read a result that was saved or pulled.
+
+    Args:
+        path: A `.safetensors` file.
+
+    Returns:
+        The statistics, regression or risk model.
+
+    Raises:
+        OperatorError: The file has no result of a study.
+    """
+    from murmur.aggregation.algorithm.files import read_tensors
+
+    return result_of(read_tensors(Path(path)))
+
+
+def result_of(tensors: dict[str, Tensor]) -> StudyResult:
+    """The result in a version's tensors. Raises OperatorError if there is none."""
+    values = read_result(tensors)
+    kind = {Summary: StatisticsResult, Fit: RegressionResult, RiskFit: RiskModelResult}[type(values)]
+    result = kind(**{name: getattr(values, name) for name in values.model_fields_set})
+    result._tensors = tensors  # pyright: ignore[reportPrivateUsage]  # pydantic takes no private attributes as arguments
+    return result
+
+
+def download(client: Client, sha256: str) -> dict[str, Tensor]:
+    """The tensors of a coordinator's version."""
+    from murmur.aggregation.algorithm.files import read_tensors
+
+    with tempfile.TemporaryDirectory() as folder:
+        client.pull(sha256, file := Path(folder) / "version.safetensors")
+        return read_tensors(file)
+
+
+def check_files(kind: str, *, csv: Path | None = None, plot: Path | None = None, save: Path | None = None) -> None:
+    """Raise OperatorError if a file can't be written for this kind of result."""
+    if csv and kind not in ("regression", "curves"):
+        raise OperatorError("--csv is for regressions and curves")
+    if plot and kind != "regression":
+        raise OperatorError("--plot is for regressions; the study's page shows the other results")
+    if plot and plot.suffix.lower() != ".svg":
+        raise OperatorError(f"the forest plot is an SVG file, which Word and browsers open: use {plot.stem}.svg")
+    if save and save.suffix not in (".safetensors", ".json" if kind in ("trees", "curves") else None):
+        raise OperatorError("--save writes .safetensors for murmur predict, or trees and curves as xgboost's .json")
+    for path in (csv, plot, save):
+        if path and not path.parent.is_dir():
+            raise OperatorError(f"there is no folder {path.parent}")
+
+
+def _table(result: Result, title: str, header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+    from murmur.web.charts.notebook import table
+
+    return table(" ".join([f"{title}.", *result.notes]), header, rows)

@@ -1,0 +1,345 @@
+"""The results of a study's analyses as typed objects, and the texts that terminal, plots and pages share."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from .errors import OperatorError
+from .studies import SiteStatus
+
+RESULT, DICTIONARY = "result", "dictionary"  # tensors of a run's last version: JSON as bytes
+FEW_ROWS = 10  # per term of a regression
+
+# What a result says about itself. Pages translate these.
+NOTES = {
+    "event": "Event: {event}, {events} events.",
+    "time": "Time: {time}.",
+    "references": "Reference categories: {categories}.",
+    "rows": "{rows} rows from {sites} sites.",
+    "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
+    "empty_sites": "Sites without a complete row: {empty} of {asked}.",
+    "missing": "Rows with missing values were left out (missing: {columns}).",
+    "unused": "Categories without usable rows have no estimate: {categories}.",
+    "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
+    "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
+    "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
+    "quartiles": "Quartiles follow Hyndman and Fan's type {type}.",
+    "unfit": "Left out, because they don't fit at every site: {columns}.",
+    "to_check": "Sites still have to check or confirm these columns: {columns}.",
+}
+WARNINGS = ("unfit", "to_check")  # notes that need someone's action
+Note = tuple[str, dict[str, Any]]  # a key of NOTES, and its values
+
+
+class _Values(BaseModel):
+    model_config = ConfigDict(frozen=True)
+
+
+class Result(_Values):
+    """What all results have.
+
+    Attributes:
+        kind: `statistics`, `regression`, `curves`, `trees` or `network`.
+        study: SHA-256 of the study's dictionary.
+        sites: The number of sites that contributed.
+        rows: The number of rows that were used.
+        to_check: The result's columns that are yellow at a site, with these sites.
+        unfit: The columns that were left out because they are red at a site, with these sites.
+        dictionary: The part of the dictionary that the run used, as JSON has study.toml.
+    """
+
+    kind: str
+    study: str = ""
+    sites: int
+    rows: int
+    to_check: dict[str, list[str]] = {}
+    unfit: dict[str, list[str]] = {}
+    dictionary: dict[str, Any] = Field(exclude=True, repr=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the result as `--json` prints it."""
+        return self.model_dump(mode="json", exclude_unset=True)
+
+    @property
+    def notes(self) -> list[str]:
+        """Sentences that say what was computed from which rows, and what to check."""
+        return [NOTES[key].format(**values) for key, values in self.note_values()]
+
+    def note_values(self) -> Iterator[Note]:
+        for key, columns in (("unfit", self.unfit), ("to_check", self.to_check)):
+            if columns:
+                yield key, {"columns": ", ".join(f"{name} ({', '.join(sites)})" for name, sites in columns.items())}
+
+    def with_checks(self, sites: Sequence[SiteStatus]) -> Self:
+        """The result with the yellow and red columns of its sites."""
+        checks: dict[str, dict[str, list[str]]] = {}
+        used = self.dictionary["columns"]
+        for site in sites:
+            unfit = [name for name in site.red if name not in used and self.kind != "regression"]
+            for key, names in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
+                for name in names:
+                    checks.setdefault(key, {}).setdefault(name, []).append(site.site)
+        return self.model_copy(update=checks)
+
+    def label(self, column: str, category: str = "") -> str:
+        """The label of a column or of one of its categories; without one, its name or code."""
+        about = self.dictionary["columns"][column]
+        return about.get("labels", {}).get(category, category) if category else about.get("label") or column
+
+    def heading(self, column: str) -> str:
+        """A column's label with its unit."""
+        return ", ".join(filter(None, (self.label(column), self.dictionary["columns"][column].get("unit"))))
+
+    def _equals(self, column: str, category: str) -> str:
+        return f"{self.label(column)} = {self.label(column, category)}"
+
+
+class ColumnSummary(_Values):
+    """The statistics of one column. A count of None is hidden, because it is small or would reveal a small one.
+
+    Attributes:
+        hidden: Why the column has no statistics; otherwise empty.
+        known: The number of rows with a value.
+        counts: The rows in each category.
+        by_outcome: The rows in each category, by the outcome's categories.
+        mean: The mean of a number.
+        deviation: Its sample standard deviation.
+        quartiles: Its first quartile, median and third quartile.
+        histogram: The rows in eight equal parts of its range.
+    """
+
+    hidden: str = ""
+    known: int = 0
+    counts: dict[str, int | None] = {}
+    by_outcome: dict[str, dict[str, int | None]] = {}
+    mean: float | None = None
+    deviation: float | None = None
+    quartiles: list[float] = []
+    histogram: list[int | None] = []
+
+    @property
+    def moment_texts(self) -> list[str]:
+        """The mean and the standard deviation, with three digits of the latter."""
+        deviation = self.deviation or 0.0
+        return [_rounded(number, 2 - _exponent(deviation)) for number in (self.mean or 0.0, deviation)]
+
+
+class Summary(Result):
+    """The statistics of a study's columns.
+
+    Attributes:
+        columns: The statistics by column.
+        quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
+    """
+
+    columns: dict[str, ColumnSummary]
+    quartile_type: int
+
+    def note_values(self) -> Iterator[Note]:
+        if any(column.quartiles for column in self.columns.values()):
+            yield "quartiles", {"type": self.quartile_type}
+        yield from super().note_values()
+
+
+class Model(Result):
+    """What regressions and risk models have.
+
+    Attributes:
+        outcome: The column that is modelled.
+        event: The outcome's category whose odds, hazard or risk is modelled; None if the outcome is a number.
+        event_label: The label of that category.
+        events: The number of rows with the event.
+    """
+
+    outcome: str
+    event: str | None = None
+    event_label: str | None = None
+    events: int | None = None
+
+    @property
+    def target(self) -> str:
+        """What is modelled, for example "died = Yes"."""
+        return self._equals(self.outcome, self.event) if self.event else self.heading(self.outcome)
+
+    def _basis(self) -> Iterator[Note]:
+        yield "rows", {"rows": self.rows, "sites": self.sites}
+        if self.event:
+            yield "event", {"event": self.target, "events": self.events}
+
+
+class Estimate(_Values):
+    """One term of a regression, with 95 % confidence intervals.
+
+    Attributes:
+        term: The column, and for a category its code.
+        unit: The unit of a number. The coefficient is for one of it.
+        coefficient: The estimate, with its standard `error`, `p`-value and the interval from `low` to `high`.
+        ratio: The odds, rate or hazard ratio, with the interval from `ratio_low` to `ratio_high`. None in a linear
+            regression and for the constant.
+        column: The column; empty for the constant.
+        label: The name for readers, for example "Sex: Male" or "Age, per year".
+    """
+
+    term: str
+    unit: str
+    coefficient: float
+    error: float
+    p: float
+    low: float
+    high: float
+    ratio: float | None = None
+    ratio_low: float | None = None
+    ratio_high: float | None = None
+    column: str
+    label: str
+
+    @property
+    def effect(self) -> tuple[float, float, float]:
+        """The ratio if there is one, else the coefficient, and the ends of its interval."""
+        if self.ratio is None or self.ratio_low is None or self.ratio_high is None:
+            return self.coefficient, self.low, self.high
+        return self.ratio, self.ratio_low, self.ratio_high
+
+    @property
+    def effect_texts(self) -> list[str]:
+        """The effect with two digits of the interval's width, and more if an end would round to "no effect"."""
+        numbers, neutral = self.effect, float(self.ratio is not None)
+        decimals = 1 - _exponent(numbers[2] - numbers[1])
+        while any(end != neutral == float(_rounded(end, decimals)) for end in numbers[1:]):
+            decimals += 1
+        return [_rounded(number, decimals) for number in numbers]
+
+    @property
+    def text(self) -> str:
+        """The effect as papers print it: "1.24 (1.10 to 1.38), p = 0.004"."""
+        value, low, high = self.effect_texts
+        return f"{value} ({low} to {high}), " + ("p < 0.001" if self.p < 0.001 else f"p = {self.p:.3f}")
+
+
+class Fit(Model):
+    """A fitted regression in the study's units. `rows` counts the complete rows.
+
+    Attributes:
+        formula: The formula.
+        family: `linear`, `logistic`, `poisson` or `cox`.
+        effect: What the estimates' `effect` is, for example "odds ratio".
+        estimates: The terms, beginning with the constant if there is one.
+        time: The column with the time until the event, in a Cox regression.
+        references: The reference category of each column that has categories.
+        unused: The categories without usable rows, by column. They have no estimate.
+        people: The number of people in the complete rows. A row without a `person` counts as one.
+        empty_sites: The number of sites without a complete row; `sites` doesn't include them.
+        missing: The number of rows in which each column is missing.
+        deviance: The deviance; in a linear regression, the sum of squared residuals.
+    """
+
+    kind: str = "regression"
+    formula: str
+    family: str
+    effect: str
+    estimates: list[Estimate]
+    time: str | None = None
+    references: dict[str, str] = {}
+    unused: dict[str, list[str]] = {}
+    people: int | None = None
+    empty_sites: int = 0
+    missing: dict[str, int]
+    deviance: float
+
+    def note_values(self) -> Iterator[Note]:
+        yield from self._basis()
+        if self.time:
+            yield "time", {"time": self.heading(self.time)}
+        if self.references:
+            yield "references", {"categories": "; ".join(self._equals(*pair) for pair in self.references.items())}
+        if unused := [self._equals(name, code) for name, codes in self.unused.items() for code in codes]:
+            yield "unused", {"categories": "; ".join(unused)}
+        if missing := [f"{self.label(name)} {n}" for name, n in self.missing.items() if n]:
+            yield "missing", {"columns": ", ".join(missing)}
+        if self.empty_sites:
+            yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
+        if self.people and self.people < self.rows:
+            yield "people", {"people": self.people}
+        if self.rows < FEW_ROWS * len(self.estimates):
+            yield "few_rows", {"few": FEW_ROWS}
+        yield from super().note_values()
+
+
+class RiskFit(Model):
+    """Fitted curves, trees or a network. `rows` counts the training rows.
+
+    Attributes:
+        auc: The area under the ROC curve on the held-out rows; None without them.
+        tested: The number of held-out rows.
+        left_out: The columns that too few sites know.
+        importance: Each column's share in the predictions of curves or trees.
+        curves: For each column, pairs of a bin's name and what it adds to the log-odds.
+        depth: The depth of the trees.
+    """
+
+    auc: float | None
+    tested: int = 0
+    left_out: list[str] = []
+    importance: dict[str, float] = {}
+    curves: dict[str, list[tuple[str, float]]] = {}
+    depth: int | None = None
+
+    def note_values(self) -> Iterator[Note]:
+        yield from self._basis()
+        if self.auc is not None:
+            yield "auc", {"auc": f"{self.auc:.3f}", "tested": self.tested}
+        if self.left_out:
+            yield "left_out", {"columns": ", ".join(self.left_out)}
+        yield from super().note_values()
+
+
+RiskKind = Literal["curves", "trees", "network"]
+RISK_TITLES = {"curves": "Additive curves", "trees": "Boosted trees", "network": "Neural network"}
+
+
+def read_result(version: Mapping[str, Any]) -> Summary | Fit | RiskFit:
+    """The result in a version's tensors, of NumPy or torch. Raises OperatorError if there is none."""
+    if not {RESULT, DICTIONARY} <= version.keys():
+        raise OperatorError("this is not the result of a study, or its run has not finished")
+    try:
+        stored, dictionary = (json.loads(bytes(version[name].tolist())) for name in (RESULT, DICTIONARY))
+        kind = {"statistics": Summary, "regression": Fit, **dict.fromkeys(RISK_TITLES, RiskFit)}[stored["kind"]]
+        return kind.model_validate({**_implied(stored, dictionary), **stored, "dictionary": dictionary})
+    except (ValidationError, LookupError, ValueError):
+        raise OperatorError("this release of Murmur can't read the result: upgrade it") from None
+
+
+def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:
+    """What results of earlier releases computed without saying so. Their event was always the second category."""
+    if stored["kind"] == "statistics":
+        return {"quartile_type": 1}
+    if "outcome" in stored:
+        return {}
+    columns, outcome = dictionary["columns"], stored.get("formula", "").partition("~")[0].strip()
+    implied: dict[str, Any] = {"outcome": (outcome := outcome or dictionary["outcome"])}
+    if categories := columns[outcome].get("categories"):
+        event = categories[1]
+        implied |= {"event": event, "event_label": columns[outcome].get("labels", {}).get(event, event)}
+    if family := stored.get("family"):
+        effects = {"logistic": "odds ratio", "poisson": "rate ratio", "cox": "hazard ratio", "linear": "coefficient"}
+        references = {name: c["categories"][0] for name, c in columns.items() if "categories" in c and name != outcome}
+        time = dictionary["time"] if family == "cox" else None
+        implied |= {"effect": effects[family], "references": references, "time": time}
+    return implied
+
+
+def _rounded(number: float, decimals: int) -> str:
+    """With at least these decimals, and at least two, or three significant digits if the number is small or large."""
+    exponent = _exponent(number)
+    if not -5 < exponent < 6:
+        return f"{number:.{min(15, max(2, exponent + decimals))}e}"
+    return f"{number:.{max(0, decimals, 2 if -1 <= exponent < 2 else 2 - exponent)}f}"
+
+
+def _exponent(number: float) -> int:
+    return math.floor(math.log10(abs(number))) if number else 0
