@@ -15,11 +15,14 @@ Shape = tuple[int | None, ...]
 class Contract:
     """Requirements for a task's data. Set it as the task's attribute `contract`. Missing fields are not checked.
 
-    columns: names of the input's last dimension, in order.
-    input_shape, target_shape: shape of one example; () for a number, None for a dimension that varies.
-    input_dtype, target_dtype: torch dtypes, for example "float32".
-    labels: all allowed targets.
-    ranges: smallest and largest value by column, or of the whole "input" or "target"; None for no limit.
+    Attributes:
+        columns: Names of the input's last dimension, in order.
+        input_shape: The shape of one input; () for a number, None for a dimension that varies.
+        input_dtype: A torch dtype, for example "float32".
+        target_shape: The same for one target.
+        target_dtype: The same for targets.
+        labels: All allowed targets.
+        ranges: Smallest and largest value by column, or of the whole "input" or "target"; None for no limit.
     """
 
     columns: tuple[str, ...] = ()

@@ -43,15 +43,22 @@ def tune(
 ) -> Search:
     """Search for the best settings of a recipe with Optuna. Each trial is a complete run; poor ones are stopped early.
 
-    recipe: a recipe file, a folder with one, or its values. Its table [tune] can have the settings below.
-    space: values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
-    federation, clients, options: as for `simulate`; by default, the recipe's folder.
-    coordinator, first_model: run the trials on a real coordinator instead, starting from this model.
-    metric: "accuracy", "loss" (minimized), "name:min" or "name:max".
-    budget: maximum epsilon of all trials together; by default dp.budget of the recipe.
-    folder: where the search is stored. The same call continues an interrupted search.
+    A failed trial does not end the search; an error in a client's code does.
 
-    Raises OperatorError for invalid settings. A failed trial does not end the search; an error in a client's code does.
+    Args:
+        recipe: A recipe file, a folder with one, or its values. Its table [tune] can have the settings below.
+        federation: As for `simulate`, with `clients` and `options`; by default, the recipe's folder.
+        space: Values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
+        metric: "accuracy", "loss" (minimized), "name:min" or "name:max".
+        budget: Maximum epsilon of all trials together; by default dp.budget of the recipe.
+        folder: Where the search is stored. The same call continues an interrupted search.
+        clients: As for `simulate`.
+        options: As for `simulate`.
+        coordinator: Runs the trials on this coordinator instead.
+        first_model: The model that trials on a coordinator start from.
+
+    Raises:
+        OperatorError: For invalid settings.
     """
     values, place = recipe_values(recipe)
     said = _table(values.pop("tune", {}))

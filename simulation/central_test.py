@@ -22,11 +22,12 @@ from .measuring import measured_on, totals_of
 class CentralTest:
     """Which data versions are tested on, in addition to the cohorts' test data, and when the run ends early.
 
-    clients: number of clients to hold out, selected by the run's seed. They never train, and their test data is the
-    test set.
-    task: use this task's test data instead ("module:Class" or "file.py:Class", or the task itself).
-    every: number of rounds between tests; the first and the last version are always tested.
-    patience: the run ends if `metric` has not improved in this many tests; 0: never.
+    Attributes:
+        clients: Number of clients to hold out, selected by the run's seed. They never train, and their test data is the
+            test set.
+        task: Use this task's test data instead ("module:Class" or "file.py:Class", or the task itself).
+        every: Number of rounds between tests; the first and the last version are always tested.
+        patience: The run ends if `metric` has not improved in this many tests; 0: never.
     """
 
     clients: int = 0

@@ -33,12 +33,14 @@ def flower_app(
 ) -> ClientApp:
     """A Flower ClientApp that trains and evaluates a task with Murmur's engine.
 
-    task: a task, or a function that gets Flower's Context and returns one.
-    train: settings as in a recipe's [train]. The run_config and messages override lr (or learning-rate), local-epochs
-    and batch-size; proximal-mu adds FedProx's term.
-    metrics: the task's metrics that `evaluate` reports in addition to the loss.
-    seed: for all random choices, together with the round and the node.
-    Start the ServerApp with ArrayRecord(task.model().state_dict()).
+    Start the ServerApp with `ArrayRecord(task.model().state_dict())`.
+
+    Args:
+        task: A task, or a function that gets Flower's Context and returns one.
+        train: Settings as in a recipe's [train]. The run_config and messages override lr (or learning-rate),
+            local-epochs and batch-size; proximal-mu adds FedProx's term.
+        metrics: The task's metrics that `evaluate` reports in addition to the loss.
+        seed: For all random choices, together with the round and the node.
     """
     telemetry_off()
     from flwr.clientapp import ClientApp

@@ -38,20 +38,22 @@ def from_huggingface(
 ) -> Federation:
     """Clients with data from Hugging Face, for `simulate`. A client's columns are read when they are first needed.
 
-    source: a `datasets.Dataset` with `by`; a mapping of clients' names to data sets, or to dicts of them with "train"
-        and perhaps "test", or a sequence of either; a partitioner of flwr-datasets, or its `FederatedDataset`, from
-        which `split` is used.
-    model: the module that all clients train, or a function that creates it.
-    features: the model's input column, or several columns of numbers, combined to float32 (N, F).
-    transform: converts the features' array (N, …) to a tensor or an array. By default, images, which are bytes,
-        become float32 in 0 .. 1, other integers int64 (tokens), the rest float32.
-    label: the column of targets: class numbers, or float32 numbers.
-    loss: the SUM over the batch; by default cross entropy, with the metric "accuracy".
-    metrics: function of (output, target) that returns {name: (sum, count)}.
-    by: a column with one value per client (writer, hospital), or a `Partition` from `partitioning`.
-    test: the share of each client's examples for testing, selected by `seed`.
-    Raises OperatorError, which says what to change: immediately for the source, and when a client is first used for its
-    columns.
+    Args:
+        source: A `datasets.Dataset` with `by`; a mapping of clients' names to data sets, or to dicts of them with
+            "train" and perhaps "test", or a sequence of either; a partitioner of flwr-datasets, or its
+            `FederatedDataset`, from which `split` is used.
+        model: The module that all clients train, or a function that creates it.
+        features: The model's input column, or several columns of numbers, combined to float32 (N, F).
+        label: The column of targets: class numbers, or float32 numbers.
+        transform: Converts the features' array (N, …) to a tensor or an array. By default, images, which are bytes,
+            become float32 in 0 .. 1, other integers int64 (tokens), the rest float32.
+        loss: The SUM over the batch; by default cross entropy, with the metric "accuracy".
+        metrics: Function of (output, target) that returns {name: (sum, count)}.
+        by: A column with one value per client (writer, hospital), or a `Partition` from `partitioning`.
+        test: The share of each client's examples for testing, selected by `seed`.
+
+    Raises:
+        OperatorError: For an invalid source, and for invalid columns when a client is first used.
     """
     check_share(test)
     wanted = (features,) if isinstance(features, str) else tuple(features)
