@@ -20,6 +20,8 @@ from murmur.clients.site import page_routes as site_app
 from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
+from murmur.protocol.studies import OBSTACLES
+from murmur.protocol.study_results import NOTES, RISK_TITLES
 from murmur.web.pages import compare, models, recipe_form
 from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
@@ -74,6 +76,7 @@ def _tables() -> Iterator[str]:
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
+    yield from (*OBSTACLES.values(), *NOTES.values(), *RISK_TITLES.values())
     yield from recipe_form.PRESETS
     for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
         yield from (section.title, section.help)

@@ -15,6 +15,7 @@ from murmur.clients.site.study_reports import reports
 from murmur.protocol.errors import ContractViolated, NotAllowed
 from murmur.protocol.messages import Assignment
 from murmur.protocol.studies import SiteStudy
+from murmur.studies.site import StudyTable
 from murmur.tables.study import load_study
 
 STUDY = 'name = "heart"\n[columns]\nage = { range = [18, 110] }\nsex = { categories = ["f", "m"] }\n'
@@ -45,8 +46,11 @@ def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_long
     ):
         studies.check(asked("a" * 64))
     (tmp_path / "t.csv").write_text("age,sex\n611,f\n47,m\n33,f\n")
+    studies.check(asked(accepted))
+    table = StudyTable(tmp_path / "map.toml")
+    assert table.columns(["sex"])["sex"].tolist() == [0, 1, 0]  # a red column only stops the runs that need it
     with pytest.raises(ContractViolated, match="age: does not fit the study") as refused:
-        studies.check(asked(accepted))
+        table.columns(["age", "sex"])
     assert "611" not in str(refused.value.facts["public"])
 
 
