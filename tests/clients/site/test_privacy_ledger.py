@@ -73,11 +73,11 @@ def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_
     ledger.leaves(ledger.reserve(assignment(1, "one"), "all", HALF, BOUND), 25)
     ledger = SiteLedger(tmp_path / FILE)
     ledger.reserve(assignment(1, "two"), "all", HALF, BOUND)  # 6.4524, though RDP alone says 7.18
-    with pytest.raises(PrivacyRefusal, match=r"spent an epsilon of 6\.\d+ at delta 0.001, and this site allows 6.46"):
+    with pytest.raises(PrivacyRefusal, match=r"bring epsilon to 6\.\d+ at delta 0.001, and this site allows 6.46"):
         ledger.reserve(assignment(2, "two"), "all", replace(HALF, count=1), BOUND)
     assert states(ledger) == ["left", "reserved"]
     ledger.reserve(assignment(2, "two"), "other patients", HALF, BOUND)  # a separate budget
-    with pytest.raises(PrivacyRefusal, match="an epsilon of inf"):
+    with pytest.raises(PrivacyRefusal, match="epsilon to inf"):
         ledger.reserve(assignment(3), "noiseless", replace(HALF, noise_multiplier=0.0), BOUND)
 
 

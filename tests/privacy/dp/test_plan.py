@@ -81,14 +81,14 @@ def test_an_epsilon_names_who_is_trusted_and_what_it_covers():
     assert any("trusted to add it" in said for said in central)
     assert any("all clients in a sum but 2" in said for said in spread)
     for said in (central, spread):
-        assert any("metrics" in s for s in said) and any("sampling is not counted" in s for s in said)
+        assert any("metrics" in s for s in said) and any("no amplification" in s for s in said)
 
 
 def test_few_organizations_are_warned_about_their_epsilon():
     few = view_of(recipe(), [PrivacyEvent(noise_multiplier=1.0, count=3)])
     assert few.spent == 3 and "With 10 clients" in few.meaning and 'dp.mode = "local"' in few.meaning
     many = view_of(recipe({"cohort": {"size": 200, "min": 100}}), [PrivacyEvent(noise_multiplier=1.0)])
-    assert "clients the noise" not in many.meaning and many.meaning.startswith("Client-level")
+    assert "the noise" not in many.meaning and many.meaning.startswith("Client-level")
 
 
 def test_the_bound_rises_while_most_are_clipped_and_falls_while_most_are_not():
