@@ -25,12 +25,12 @@ study = typer.Typer(help="Studies on tables of several sites.", no_args_is_help=
 def new(
     file: Annotated[Path, typer.Argument(help="study.toml to write")],
     from_: Annotated[
-        Path, typer.Option("--from", help="REDCap data dictionary (.csv), or Table Schema or data package (.json)")
+        Path, typer.Option("--from", help="REDCap data dictionary, Table Schema, SPSS, Stata or SAS file, or a table")
     ],
     outcome: Annotated[str, typer.Option(help="column to predict")] = "",
     ask: Annotated[bool, typer.Option(help="ask for the unit of each number")] = True,
 ) -> None:
-    """Create a study's dictionary from an existing one. Identifiers and free text are left out."""
+    """Create a study's dictionary from an existing one, or propose one from a table. Free text is left out."""
     from murmur.tables.dictionaries import import_dictionary
     from murmur.tables.study import make_study, study_text
 
@@ -39,8 +39,10 @@ def new(
     with exit_on_error():
         imported = import_dictionary(from_)
         columns = {name: _with_unit(name, column) if ask else column for name, column in imported.columns.items()}
-        made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome)
+        made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome, imported.person)
         file.write_text(study_text(made), encoding="utf-8")
+    for note in imported.notes:
+        out.print(plain(note), soft_wrap=True)
     for name, why in imported.left_out.items():
         out.print(f"left out: {plain(name)}, {plain(why)}")
     for name, lack in _lacks(made).items():
