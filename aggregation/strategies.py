@@ -8,15 +8,12 @@ torch.optim has no Yogi; use Flower's for FedYogi (Reddi et al. 2021): `flower("
 
 from __future__ import annotations
 
-from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Mapping
+from typing import Any, Literal
 
 from murmur.protocol.recipe_sections import Strategy
 
 from .flower.installed import name_for
-
-if TYPE_CHECKING:  # imports torch
-    from .algorithm.base import Algorithm
 
 Weighting = Literal["examples", "uniform"]
 
@@ -68,14 +65,24 @@ def fedavgm(momentum: float = 0.9, lr: float = 1.0, *, weighting: Weighting = "e
 
 
 def fedadam(
-    lr: float, *, beta1: float = 0.9, beta2: float = 0.99, tau: float = 1e-3, weighting: Weighting = "examples"
+    lr: float,
+    *,
+    beta1: float = 0.9,
+    beta2: float = 0.99,
+    tau: float = 1e-3,
+    bias_correction: bool = True,
+    weighting: Weighting = "examples",
 ) -> Strategy:
     """Adam at the server, with the mean update as the negative of its gradient.
 
-    tau: added to the root of the second moment (`eps` of torch.optim.Adam). Unlike the paper's, torch's Adam corrects
-    the bias of the moments, so the first steps are larger.
+    tau: added to the root of the second moment (`eps` of torch.optim.Adam).
+    bias_correction: True corrects the moments, as torch.optim.Adam does. False is the paper's update rule, and runs
+    algorithms/fedadam.py.
     Source: Reddi et al. 2021, "Adaptive Federated Optimization", Algorithm 2, arXiv:2003.00295.
     """
+    if not bias_correction:
+        as_published = {"lr": lr, "beta1": beta1, "beta2": beta2, "tau": tau, "bias_correction": False}
+        return _strategy(weighting, name="fedadam", options=as_published)
     options: dict[str, float | bool] = {"beta1": beta1, "beta2": beta2, "eps": tau}
     return _strategy(weighting, server="Adam", server_lr=lr, server_options=options)
 
@@ -127,33 +134,25 @@ def krum(byzantine: int, selected: int = 1, base: Strategy | None = None) -> Str
     return _combined(base, combine="krum", byzantine=byzantine, selected=selected)
 
 
-def of_page(algorithm: Algorithm, base: Strategy | None) -> Strategy | None:
-    """The built-in, faster version of an algorithm from murmur.algorithms, if there is one.
+def fast_version(name: str, options: Mapping[str, Any], base: Strategy) -> Strategy | None:
+    """The built-in version of the included algorithm with this name and these options; None if there is none.
 
-    Subclasses and copies always run as written.
+    It gives the model of the algorithm's file wherever the file can run (tests/algorithms/test_included.py).
     """
-    kind = type(algorithm)
-    options = {f.name: getattr(algorithm, f.name) for f in fields(algorithm)} if is_dataclass(algorithm) else {}
-    if not kind.__module__.startswith("murmur.algorithms."):
-        return None
-    match kind.__name__:
-        case "FedAvg":
-            return _combined(base, name="fedavg")
-        case "FedProx":
-            return fedprox(options["mu"], base)
-        case "Scaffold":
-            return scaffold(0, base)
-        case "FedNova":
-            return fednova(base)
-        case "FedAvgM":
-            found = fedavgm(**options)
-        case "FedAdam":
-            found = fedadam(**options)
-        case "FedAdagrad":
-            found = fedadagrad(**options)
+    match name:
+        case "fedavg" | "fedprox" | "scaffold" | "fednova":
+            return _combined(base, name=name, **options)
+        case "fedavgm":
+            step = fedavgm(**options)
+        case "fedadam":
+            step = fedadam(**options)
+        case "fedadagrad":
+            step = fedadagrad(**options)
         case _:
             return None
-    return _combined(base, server=found.server, server_lr=found.server_lr, server_options=found.server_options)
+    if step.custom:
+        return None
+    return _combined(base, server=step.server, server_lr=step.server_lr, server_options=step.server_options)
 
 
 def _combined(base: Strategy | None, **how: Any) -> Strategy:

@@ -1,4 +1,11 @@
-"""FedAvg with a learning rate that is halved at regular intervals."""
+"""FedAvg with a learning rate that is halved at regular intervals.
+
+Options:
+    lr: the sites' learning rate in round 1. It replaces `train.lr`.
+    halve_every: number of rounds after which the rate is halved.
+
+Fast version: none; this file always runs.
+"""
 
 from murmur import Algorithm, Ask, Server
 

@@ -1,5 +1,10 @@
 """Ditto: each site also trains a personal model, which stays close to the global one and never leaves the site.
 
+Options:
+    pull: how strongly the personal model is pulled toward the global one (the paper's lambda); 0 trains it alone.
+
+Fast version: none; this file always runs.
+
 Source: Li et al. 2021, "Ditto: Fair and Robust Federated Learning Through Personalization", arXiv:2012.04221.
 """
 

@@ -1,5 +1,8 @@
 """FedAvg: the next model is the mean of the sites' models, weighted by their number of examples.
 
+Fast version: `strategies.fedavg`, the engine's plain training.
+It runs for `strategy.name = "fedavg"` and replaces this class, but no subclass or copy, under all settings.
+
 Source: McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from Decentralized Data",
 arXiv:1602.05629.
 """
@@ -13,4 +16,4 @@ class FedAvg(Algorithm):
         return site.change
 
     def step(self, server: Server, mean: Tensors) -> None:
-        server.model = server.model + mean
+        server.move(mean)  # adds the mean, unless the recipe has another server optimizer

@@ -1,5 +1,10 @@
 """FedDyn: a linear term per site aligns the sites' optima.
 
+Options:
+    alpha: weight of the linear and the proximal term; larger values keep the sites closer to the global model.
+
+Fast version: none; this file always runs.
+
 Source: Acar et al. 2021, "Federated Learning Based on Dynamic Regularization", arXiv:2111.04263.
 """
 

@@ -1,6 +1,10 @@
 """FedNova: sites that take more steps do not get more influence.
 
-For plain SGD, where all steps have the same weight.
+Needs SGD. With momentum, each gradient acts in several steps; `site.effective_steps` accounts for that.
+
+Fast version: `strategies.fednova`, built into clients/engine/training/gradient_hooks.py.
+It runs for `strategy.name = "fednova"` and replaces this class, but no subclass or copy, under all settings.
+
 Source: Wang et al. 2020, "Tackling the Objective Inconsistency Problem in Heterogeneous Federated Optimization",
 arXiv:2007.07481.
 """
@@ -19,7 +23,7 @@ class FedNova(Algorithm):
 
     def work(self, site: Site) -> Mapping[str, Tensor]:
         site.train()
-        return site.change / site.steps | {"steps": torch.tensor(float(site.steps))}
+        return site.change / site.effective_steps | {"steps": torch.tensor(site.effective_steps)}
 
     def step(self, server: Server, mean: Tensors) -> None:
         steps = float(mean.pop("steps"))

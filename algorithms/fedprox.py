@@ -1,5 +1,11 @@
 """FedProx: a proximal term keeps each site's model close to the global one.
 
+Options:
+    mu: weight of the term mu/2 * |w - w_round|²; 0 is FedAvg.
+
+Fast version: `strategies.fedprox`, built into clients/engine/training/gradient_hooks.py.
+It runs for `strategy.name = "fedprox"` and replaces this class, but no subclass or copy, under all settings.
+
 Source: Li et al. 2020, "Federated Optimization in Heterogeneous Networks", arXiv:1812.06127.
 """
 

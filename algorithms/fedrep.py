@@ -1,5 +1,11 @@
 """FedRep: all sites share the body of the model, and each has its own head.
 
+Options:
+    head: pattern for the names of the parameters that stay at each site.
+    head_epochs: passes over the data that train the head, before the body trains as the recipe says.
+
+Fast version: none; this file always runs.
+
 Source: Collins et al. 2021, "Exploiting Shared Representations for Personalized Federated Learning",
 arXiv:2102.07078.
 """

@@ -1,6 +1,12 @@
 """XGBoost for Flower apps: every site adds trees in each round (bagging), or the sites take turns (cyclic).
 
 The model is XGBoost's JSON as one array of bytes. Trees can't be summed, so the server sees each site's.
+
+Options:
+    cyclic: one site per round continues the model; otherwise the trees of all sites are appended.
+    max_bytes: the largest size of the trees that a site adds in a round, as JSON.
+
+Fast version: none; this file always runs.
 """
 
 import json
@@ -13,7 +19,7 @@ from murmur import Algorithm, Ask, Sent, Server, Tensors
 
 class FedXgb(Algorithm):
     cyclic: bool = False
-    max_bytes: int = 1 << 18  # of the trees that a site adds in a round
+    max_bytes: int = 1 << 18
     sees = "updates"
     weighting = "uniform"
 

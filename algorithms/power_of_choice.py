@@ -1,6 +1,13 @@
 """Power-of-choice: some sites measure the model, and those with the highest loss train it.
 
 Every second round only measures, so a run of 100 rounds trains 50 times.
+
+Options:
+    candidates: number of sites, drawn at random, that measure the model (the paper's d).
+    chosen: number of candidates that train.
+
+Fast version: none; this file always runs.
+
 Source: Cho et al. 2020, "Client Selection in Federated Learning: Convergence Analysis and Power-of-Choice Selection
 Strategies", arXiv:2010.01243.
 """

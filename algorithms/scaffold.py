@@ -1,6 +1,10 @@
 """SCAFFOLD, option II: control variates correct the drift caused by different data at the sites.
 
 Needs plain SGD, without momentum or clipping.
+
+Fast version: `strategies.scaffold`, built into clients/engine/training/gradient_hooks.py.
+It runs for `strategy.name = "scaffold"` and replaces this class, but no subclass or copy, under all settings.
+
 Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", arXiv:1910.06378.
 """
 

@@ -1,6 +1,11 @@
 """The server evaluates each update on its own data and averages the better half.
 
 Only for simulations, because a coordinator has no task. To use it there, build the model in this file.
+
+Options:
+    data: path of a safetensors file with the inputs "x" and the classes "y".
+
+Fast version: none; this file always runs.
 """
 
 from safetensors.torch import load_file
@@ -9,7 +14,7 @@ from murmur import Algorithm, Server, Tensors
 
 
 class ServerValidation(Algorithm):
-    data: str = "validation.safetensors"  # file with the tensors "x" and "y"
+    data: str = "validation.safetensors"
     sees = "updates"
 
     def step(self, server: Server, mean: Tensors) -> None:

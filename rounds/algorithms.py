@@ -28,6 +28,7 @@ from murmur.aggregation.algorithm.files import (
     write_tensors,
     write_version,
 )
+from murmur.aggregation.algorithm.installed import digest, make
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.aggregation.control_variates import without_extras
@@ -287,6 +288,15 @@ class AlgorithmServer:
             torch.set_rng_state(before[0])
             np.random.set_state(before[1])
             random.setstate(before[2])
+
+
+def resolve_installed(file: str, strategy: Strategy) -> tuple[Strategy, Algorithm]:
+    """The algorithm that a recipe names, and the strategy with its identity and weighting.
+
+    Raises OperatorError if the strategy demands another identity, or has invalid options.
+    """
+    algorithm = make(file, strategy.options, sha256=strategy.sha256)
+    return with_weighting(algorithm, strategy.model_copy(update={"sha256": digest(file)})), algorithm
 
 
 def with_weighting(algorithm: Algorithm, strategy: Strategy) -> Strategy:

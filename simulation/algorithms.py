@@ -2,39 +2,53 @@
 
 from __future__ import annotations
 
-from murmur.aggregation.algorithm.base import Algorithm
+import sys
+
+from murmur.aggregation.algorithm.base import Algorithm, works_at_sites
 from murmur.aggregation.algorithm.declared import options_of
-from murmur.aggregation.algorithm.installed import digest, installed, make
-from murmur.aggregation.strategies import of_page
+from murmur.aggregation.algorithm.installed import digest, included_name, installed
+from murmur.aggregation.algorithm.revisions import identity
+from murmur.aggregation.strategies import fast_version
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import BUILT_IN, Strategy
-from murmur.rounds.algorithms import with_weighting
+from murmur.rounds.algorithms import resolve_installed, with_weighting
 
 from .algorithm_identity import fingerprint
 
+_OF_ALGORITHM = {"name", "options", "sha256", "mu", "population"}  # keys of [strategy] that an algorithm replaces
+
 
 def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algorithm | None]:
-    """The recipe's strategy for this algorithm, and the algorithm itself unless it is built into the engine.
+    """The recipe's strategy for this algorithm, and the algorithm itself unless its fast version replaces it.
 
-    base: its weighting and server optimizer are kept.
+    base: its algorithm is replaced; its weighting and server optimizer are kept. FedProx, SCAFFOLD and FedNova stay
+    with an algorithm that leaves the sites' training to the recipe; raises OperatorError if it has no fast version.
     """
     if not isinstance(algorithm, Algorithm):  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
         raise OperatorError(f"algorithm is a {type(algorithm).__name__}: give an object, as in FedDyn(alpha=0.1)")
-    if (built_in := of_page(algorithm, base)) is not None:
-        return built_in, None
-    name = type(algorithm).__name__.lower()
+    base, included = base or Strategy(), _included_name(algorithm)
+    if base.custom or works_at_sites(algorithm):
+        base = Strategy.model_validate(base.model_dump(exclude=_OF_ALGORITHM)).with_given(base.given)
+    if included and (fast := fast_version(included, vars(algorithm), base)):
+        return fast, None
+    if base.name != "fedavg":
+        raise OperatorError(
+            f'{type(algorithm).__name__} can\'t be combined with strategy.name = "{base.name}": use "fedavg", and to '
+            f"keep the sites' training, subclass the algorithm in murmur.algorithms.{base.name}"
+        )
+    name = included or type(algorithm).__name__.lower()
     about = {
         "name": f"my-{name}" if name in BUILT_IN else name,
         "options": options_of(algorithm),
-        "sha256": fingerprint(algorithm),
+        "sha256": identity(included) if included else fingerprint(algorithm),
     }
-    return with_weighting(algorithm, Strategy.model_validate((base or Strategy()).model_dump() | about)), algorithm
+    return with_weighting(algorithm, Strategy.model_validate(base.model_dump() | about)), algorithm
 
 
 def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
-    """An installed algorithm, by its name in a recipe.
+    """An included algorithm, by its name in a recipe.
 
-    Raises OperatorError if it is missing or its file has changed.
+    Raises OperatorError if it is missing or has another revision.
     """
     files = installed({})
     if strategy.name not in files:
@@ -42,9 +56,7 @@ def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
             f"no algorithm {strategy.name!r} is installed ({', '.join(files)}): call simulate(algorithm=…) "
             "with an object of your own class"
         )
-    algorithm = make(files[strategy.name], strategy.options, sha256=strategy.sha256)
-    settled = strategy.model_copy(update={"sha256": digest(files[strategy.name])})
-    return with_weighting(algorithm, settled), algorithm
+    return resolve_installed(files[strategy.name], strategy)
 
 
 def resumed(strategy: Strategy, given: Algorithm | None) -> Algorithm | None:
@@ -53,20 +65,28 @@ def resumed(strategy: Strategy, given: Algorithm | None) -> Algorithm | None:
     given: by the caller. Raises OperatorError unless it is the one that the run started with.
     """
     if not strategy.custom:
+        if given is not None:
+            raise OperatorError(
+                f"the run began with {strategy.name}, not with {type(given).__name__}: leave the algorithm out, or "
+                "start a new run"
+            )
         return None
     files = installed({})
-    if given is None and strategy.name in files and digest(files[strategy.name]) == strategy.sha256:
-        return named(strategy)[1]
-    if given is None:
+    if strategy.name in files and digest(files[strategy.name]) == strategy.sha256:
+        began = named(strategy)[1]
+        if given is None or (_included_name(given) == strategy.name and vars(given) == vars(began)):
+            return began
+    elif given is None:
+        earlier = ", or use the release that started the run" if strategy.name in files else ""
         raise OperatorError(
-            f"the run has an algorithm of its own, {strategy.name!r}: give algorithm= the same object again"
+            f"the run has an algorithm of its own, {strategy.name!r}: give algorithm= the same object again{earlier}"
         )
-    if fingerprint(given) != strategy.sha256:
-        raise OperatorError(
-            f"the run began with another {type(given).__name__}: its code or options have changed since. Restore them, "
-            "or start a new run"
-        )
-    return given
+    elif fingerprint(given) == strategy.sha256:
+        return given
+    raise OperatorError(
+        f"the run began with another {type(given).__name__}: its code or options have changed since. Restore them, "
+        "or start a new run"
+    )
 
 
 def resumed_flower(strategy: Strategy, passed: Strategy) -> Strategy:
@@ -78,6 +98,13 @@ def resumed_flower(strategy: Strategy, passed: Strategy) -> Strategy:
         return strategy
     from murmur.aggregation.flower.installed import build  # imports flwr
 
-    found = strategy.with_given(passed.given if passed.flower == strategy.flower else None)
-    build(found)
-    return found
+    strategy = strategy.with_given(passed.given if passed.flower == strategy.flower else None)
+    build(strategy)
+    return strategy
+
+
+def _included_name(algorithm: Algorithm) -> str | None:
+    """The recipe name of an included algorithm; None for a subclass or a copy."""
+    kind = type(algorithm)
+    module = vars(sys.modules[kind.__module__]) if kind.__module__ in sys.modules else {}
+    return included_name(module.get("__file__") or "") if module.get(kind.__name__) is kind else None

@@ -60,6 +60,8 @@ class Site(Protocol):
     """What the site keeps of this run: tensors, `Tensors`, and what JSON takes. Nobody else sees it."""
     steps: int
     """Optimizer steps that `train` has taken."""
+    effective_steps: float
+    """How far these steps move with gradients and learning rate 1: `steps`, or more with SGD's momentum."""
     examples: int
     """Of the site's training data."""
     lr: float

@@ -14,10 +14,10 @@ REVISIONS = {
     "ditto": 1,
     "fedadagrad": 1,
     "fedadam": 1,
-    "fedavg": 1,
+    "fedavg": 2,
     "fedavgm": 1,
     "feddyn": 1,
-    "fednova": 1,
+    "fednova": 2,
     "fedprox": 1,
     "fedrep": 1,
     "fedxgb": 1,
@@ -32,16 +32,14 @@ REVISIONS = {
 }
 
 # Earlier releases identify an algorithm by its file's SHA-256. Revision 1 keeps that value, so their stored runs,
-# agents and coordinators recognize it. Never change these.
+# agents and coordinators recognize it. Delete an entry when you raise its revision.
 _FILE_HASHES = {
     "decaying_rate": "1bb911c5d0c5c8560fdb5ed30fd9a8daa5d0d342776c743aed50be8f7e0be06b",
     "ditto": "a3194db811d97d98cf442d034c7f99ad5a174c34b36a9776009324df84c79468",
     "fedadagrad": "ae01e57475da58ee2479e0b529f747b790bd8af9fd0a1e5898ebcccdda60dc06",
     "fedadam": "a15b91dd9b652c7231a557f584959c1dd2f45084a79c97157c0cb60b2a249b9b",
-    "fedavg": "ce10a7a0d06ad0365a878936d316f3086159e2d3cf27a8db58e7d11e9c0ba144",
     "fedavgm": "07d60f6a3358936e6807f957f63eb4b27330a24db4c8198f0ae0267f9e9e8a1d",
     "feddyn": "2050d5ea57ac579ae4918f1e1a37d2463ba992bd1e85a13f6a7079aa1b7c7f0d",
-    "fednova": "3139369f6de3a49a964a44328ddbe79f0d3059c8b1f873178e4c8c61e942c25c",
     "fedprox": "2ae8b7bc064c53bde7b4f0319b2af9728fef1e28ac74b09291e298729394ae0c",
     "fedrep": "50c60032c5fa63c0e69f8250eb38275ecf57472a6746a1641730f521fd1ba8a0",
     "fedxgb": "9355d3c63c52b0ce2a12e8e30c1f7b880647be656b654c480b736745f2e8a68f",

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
 
-from murmur.aggregation.algorithm.installed import digest, installed, make
+from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import read_layout
-from murmur.rounds.algorithms import AlgorithmServer, Seen, with_weighting
+from murmur.rounds.algorithms import AlgorithmServer, Seen, resolve_installed
 from murmur.rounds.steps import Mean
 
 from ..blobs import Blobs
@@ -42,8 +42,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
     """
     files, file = installed(algorithms.files), algorithm_file(recipe, algorithms.files)
     with _within(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
-        algorithm = make(file, recipe.strategy.options, sha256=recipe.strategy.sha256)
-        strategy = with_weighting(algorithm, recipe.strategy.model_copy(update={"sha256": digest(file)}))
+        strategy, _ = resolve_installed(file, recipe.strategy)
         recipe = recipe.model_copy(update={"strategy": strategy})
         trains = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
         plan = _server(recipe, files, clients, trains=trains).begin(blobs.path(model), version, state)

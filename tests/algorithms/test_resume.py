@@ -8,11 +8,17 @@ from pathlib import Path
 import pytest
 import torch
 
-from murmur import Algorithm
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe_sections import Strategy
 from murmur.simulation import Federation, History, Round, simulate
+from murmur.simulation.algorithm_identity import fingerprint
+from murmur.simulation.algorithms import named, resolve, resumed
 from murmur.simulation.run_store import RunStore
+
+
+class Mine(FedDyn):
+    pass
 
 
 class Cut(BaseException):
@@ -20,11 +26,11 @@ class Cut(BaseException):
 
 
 def cut_after(n: int) -> Callable[[Round], None]:
-    def told(done: Round) -> None:
+    def cut(done: Round) -> None:
         if done.n == n:
             raise Cut
 
-    return told
+    return cut
 
 
 def test_the_model_is_that_of_an_uninterrupted_run(
@@ -35,13 +41,30 @@ def test_the_model_is_that_of_an_uninterrupted_run(
     with pytest.raises(Cut):
         run(FedDyn(alpha=0.1), store=store, on_round=cut_after(2))
     store.close()
-    wrong: list[tuple[Algorithm | None, str]] = [
-        (None, "give algorithm= the same object again"),
-        (FedDyn(alpha=0.2), "the run began with another FedDyn"),
-    ]
-    for algorithm, said in wrong:
-        with pytest.raises(OperatorError, match=said):
-            simulate(clients, algorithm=algorithm, store=tmp_path, resume=store.id, backend="sequential")
+    for other in (FedDyn(alpha=0.2), Mine(alpha=0.1)):
+        with pytest.raises(OperatorError, match="the run began with another"):
+            simulate(clients, algorithm=other, store=tmp_path, resume=store.id, backend="sequential")
     again = simulate(clients, algorithm=FedDyn(alpha=0.1), store=tmp_path, resume=store.id, backend="sequential")
     assert len(again.rounds) == 4
     assert all(torch.equal(t, again.state_dict()[name]) for name, t in whole.state_dict().items())
+
+
+def test_a_name_and_an_object_of_an_included_algorithm_resume_each_other() -> None:
+    by_name, made = named(Strategy(name="feddyn"))
+    for began in (by_name, resolve(FedDyn(), None)[0]):
+        for given in (None, made, FedDyn()):
+            assert vars(resumed(began, given)) == {"alpha": 0.1}
+
+
+def test_a_run_that_an_earlier_release_began_with_an_object_resumes() -> None:
+    algorithm = FedDyn()
+    assert resumed(Strategy(name="feddyn", sha256=fingerprint(algorithm)), algorithm) is algorithm
+
+
+def test_a_users_algorithm_must_be_given_again() -> None:
+    began, algorithm = resolve(Mine(), None)
+    assert resumed(began, algorithm) is algorithm
+    with pytest.raises(OperatorError, match="give algorithm= the same object again"):
+        resumed(began, None)
+    with pytest.raises(OperatorError, match="the run began with fedavg, not with Mine"):
+        resumed(Strategy(), algorithm)

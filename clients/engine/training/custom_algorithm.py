@@ -31,7 +31,7 @@ from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
 from ..state import write_tensors
-from .gradient_hooks import FedAvg
+from .gradient_hooks import FedAvg, effective_steps
 from .rank_training import train_model, training_data
 
 STATE = "state/"  # prefix of an algorithm's state in the client's local state
@@ -88,6 +88,7 @@ class EngineSite:
         if job.own is not None:
             self.state = {name: _on(device, v) for name, v in unpack(read_own(job.own, STATE))[0].items()}
         self.steps = self.examples = self._trainings = 0
+        self.effective_steps = 0.0
         self._watch: Watch | None = None  # of a training, during `work`
         self._loss = 0.0, 0.0
 
@@ -167,6 +168,7 @@ class EngineSite:
         trained = train_model(session, job, dataset, schedule, watch=self._watch, local=local)
         session.mesh.average(session.model.statistics)
         self.steps += trained.steps
+        self.effective_steps += effective_steps(trained.steps, train)
         self._loss = self._loss[0] + trained.loss[0], self._loss[1] + trained.loss[1]
 
     @contextmanager

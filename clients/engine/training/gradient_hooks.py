@@ -50,6 +50,13 @@ class FedAvg:
 
     def before_step(self) -> None: ...
 
+    def gradients(self) -> list[Tensor]:
+        """The gradient of each parameter. One that the batch did not use gets zeros, so that a hook can move it."""
+        for p in self.named.values():
+            if p.grad is None:
+                p.grad = torch.zeros_like(p)
+        return [shard(p.grad) for p in self.named.values() if p.grad is not None]
+
     def finish(self, steps: int) -> LocalOutcome:
         """steps: number of optimizer steps."""
         return LocalOutcome()
@@ -69,13 +76,10 @@ class Proximal(FedAvg):
 
     @torch.no_grad()
     def before_step(self) -> None:
-        trios = zip(self.named.values(), self.weights, self.anchors, strict=True)
-        live = [(shard(p.grad), w, anchor) for p, w, anchor in trios if p.grad is not None]
-        if live:
-            grads, weights, anchors = (list(column) for column in zip(*live, strict=True))
+        if grads := self.gradients():
             # torch's own optimizers use these functions; there is no public multi-tensor form.
-            torch._foreach_add_(grads, weights, alpha=self.mu)  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: see above
-            torch._foreach_sub_(grads, anchors, alpha=self.mu)  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: see above
+            torch._foreach_add_(grads, self.weights, alpha=self.mu)  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: see above
+            torch._foreach_sub_(grads, self.anchors, alpha=self.mu)  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: see above
 
 
 class Scaffold(FedAvg):
@@ -103,11 +107,7 @@ class Scaffold(FedAvg):
 
     @torch.no_grad()
     def before_step(self) -> None:
-        for p in self.named.values():
-            if p.grad is None:  # unused parameters have a zero gradient, but still move by c - c_i
-                p.grad = torch.zeros_like(p)
-        grads = [shard(p.grad) for p in self.named.values() if p.grad is not None]
-        torch._foreach_add_(grads, list(self.correction.values()))  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: as in Proximal
+        torch._foreach_add_(self.gradients(), list(self.correction.values()))  # pyright: ignore[reportPrivateUsage, reportPrivateImportUsage]: as in Proximal
 
     @torch.no_grad()
     def finish(self, steps: int) -> LocalOutcome:

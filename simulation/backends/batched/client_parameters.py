@@ -65,6 +65,10 @@ class ClientParameters:
         """Apply the gradients like `Stepper.step`: proximal term, clipping per client, optimizer step, reset."""
         if self._optimizer is None:
             return
+        if self._mu:  # the proximal term also applies to parameters that the batch did not use
+            for value in self.values.values():
+                if value.grad is None:
+                    value.grad = torch.zeros_like(value)
         live = [(v, v.grad, self._start[n]) for n, v in self.values.items() if v.grad is not None]
         with torch.no_grad():
             if self._mu:

@@ -104,7 +104,7 @@ def test_a_run_without_a_model_ends_with_its_algorithm(world: World) -> None:
 def test_what_a_coordinator_does_not_have_cannot_be_run(world: World) -> None:
     with pytest.raises(OperatorError, match=r"has no algorithm 'feddin'.*\[coordinator.algorithms\]"):
         world.start(secure=PLAIN, strategy={"name": "feddin"})
-    with pytest.raises(OperatorError, match=r"feddyn.py has the SHA-256 .* here, the run's has 000000000000…"):
+    with pytest.raises(OperatorError, match=r"has revision 1 of feddyn .* another revision or file .000000000000…"):
         world.start(secure=PLAIN, strategy={"name": "feddyn", "sha256": "0" * 64})
     with pytest.raises(OperatorError, match="FedDyn has no option 'beta'; it has: alpha"):
         world.start(secure=PLAIN, strategy={"name": "feddyn", "options": {"beta": 1}})

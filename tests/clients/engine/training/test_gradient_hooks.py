@@ -288,15 +288,16 @@ def test_a_site_with_time_enough_trains_it_all(alone):
 # The proximal term
 
 
-def test_the_proximal_term_pulls_toward_the_anchor_and_skips_what_has_no_gradient():
+def test_the_proximal_term_pulls_toward_the_anchor_also_what_has_no_gradient():
     moved, idle = nn.Parameter(torch.tensor([1.0, 2.0])), nn.Parameter(torch.tensor([5.0]))
     pull = Proximal({"moved": moved, "idle": idle}, mu=0.5)
     with torch.no_grad():
         moved += torch.tensor([2.0, -4.0])
+        idle += 2.0  # in an earlier step
     moved.grad = torch.tensor([10.0, 10.0])
     pull.before_step()
     assert moved.grad.tolist() == [11.0, 8.0]  # 10 + 0.5 * 2, 10 - 0.5 * 4
-    assert idle.grad is None
+    assert idle.grad is not None and idle.grad.tolist() == [1.0]
 
 
 # Distillation

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import save_file
-from torch import Tensor
+from torch import Tensor, nn
 
 from murmur import Algorithm
-from murmur.aggregation.strategies import fedadagrad, fedadam, fedavgm, fednova, fedprox, of_page, scaffold
+from murmur.aggregation.algorithm.installed import installed, make
+from murmur.aggregation.strategies import fast_version, fedadagrad, fedadam, fedavgm, fednova, fedprox, scaffold
 from murmur.algorithms.decaying_rate import DecayingRate
 from murmur.algorithms.ditto import Ditto
 from murmur.algorithms.fedadagrad import FedAdagrad
@@ -27,10 +29,13 @@ from murmur.algorithms.scaffold import Scaffold
 from murmur.algorithms.server_validation import ServerValidation
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Strategy
-from murmur.simulation import History
+from murmur.simulation import History, from_arrays, simulate
+from murmur.simulation.partitioning import iid
 
+ROOT = Path(__file__).parents[2]
 Run = Callable[..., History]
 BUILT_IN: list[tuple[Algorithm, Strategy]] = [
+    (FedAvg(), Strategy()),
     (FedProx(mu=0.5), fedprox(0.5)),
     (Scaffold(), scaffold()),
     (FedNova(), fednova()),
@@ -50,10 +55,10 @@ def difference(one: History, other: History) -> float:
     return float((a - b).abs().max() / a.abs().max())
 
 
-def copied(page: Algorithm) -> Algorithm:
+def copied(algorithm: Algorithm) -> Algorithm:
     """The same code in a class of the user, which the engine does not replace by its built-in version."""
-    kind = type(f"My{type(page).__name__}", (type(page),), {"__module__": __name__})
-    return kind(**vars(page))
+    kind = type(f"My{type(algorithm).__name__}", (type(algorithm),), {"__module__": __name__})
+    return kind(**vars(algorithm))
 
 
 def test_fedavg_is_bit_identical(run: Run) -> None:
@@ -62,18 +67,86 @@ def test_fedavg_is_bit_identical(run: Run) -> None:
     assert torch.equal(flat(run(secure="ideal")), flat(run(Algorithm(), secure="ideal")))
 
 
-@pytest.mark.parametrize(("page", "strategy"), BUILT_IN, ids=lambda value: type(value).__name__)
-def test_a_page_gives_the_model_of_the_built_in_version(run: Run, page: Algorithm, strategy: Strategy) -> None:
-    before = run(strategy=strategy)
-    assert difference(before, run(copied(page))) < 1e-6
-    assert torch.equal(flat(before), flat(run(page)))
+@pytest.mark.parametrize(("algorithm", "strategy"), BUILT_IN, ids=lambda value: type(value).__name__)
+def test_an_included_class_runs_its_fast_version(run: Run, algorithm: Algorithm, strategy: Strategy) -> None:
+    assert torch.equal(flat(run(strategy=strategy, rounds=2)), flat(run(algorithm, rounds=2)))
 
 
-def test_built_in_versions_keep_the_recipes_other_settings() -> None:
-    base = Strategy(weighting="uniform", max_weight=1)
-    found = [of_page(page, base) for page, _ in BUILT_IN]
-    assert all(strategy and strategy.weighting == "uniform" for strategy in found)
-    assert of_page(copied(FedProx()), base) is None and of_page(FedDyn(), base) is None
+SETTINGS: dict[str, dict[str, Any]] = {
+    "defaults": {},
+    "server momentum": {"strategy": fedavgm(0.9, lr=0.5, weighting="uniform")},
+    "client momentum": {"train": {"lr": 0.05, "optimizer_options": {"momentum": 0.9, "nesterov": True}}},
+    "decay and clipping": {"train": {"lr": 0.05, "clip_norm": 0.5, "optimizer_options": {"weight_decay": 0.1}}},
+    "masks": {"secure": "ideal"},
+}
+
+
+@pytest.mark.parametrize("settings", SETTINGS)
+@pytest.mark.parametrize("algorithm", [one for one, _ in BUILT_IN], ids=lambda value: type(value).__name__)
+def test_a_fast_version_gives_the_model_of_its_file(run: Run, algorithm: Algorithm, settings: str) -> None:
+    changes = SETTINGS[settings] | {"rounds": 2}
+    if isinstance(algorithm, Scaffold) and settings in ("client momentum", "decay and clipping"):
+        with pytest.raises(OperatorError, match="computes the mean gradient from the update"):
+            run(algorithm, **changes)
+    else:
+        assert difference(run(algorithm, **changes), run(copied(algorithm), **changes)) < 1e-5
+
+
+class TwoHeads(nn.Module):
+    """Each batch uses one of the heads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heads = nn.ModuleList([nn.Linear(3, 2), nn.Linear(3, 2)])
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.heads[int(x[0, 0] > 0)](x)
+
+
+def test_fedprox_also_pulls_parameters_that_a_batch_does_not_use() -> None:
+    x = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
+    clients = from_arrays(x, (x[:, 1] > 0).long(), TwoHeads, by=iid(120, 3), test=0.2)
+    fast, written = (
+        simulate(clients, algorithm=one, rounds=2, backend="sequential", train={"lr": 0.2, "batch_size": 4})
+        for one in (FedProx(mu=1.0), copied(FedProx(mu=1.0)))
+    )
+    assert difference(fast, written) < 1e-6
+
+
+@pytest.mark.parametrize("name", [name for name in installed({}) if "." not in name])
+def test_a_file_explains_its_options_and_names_its_fast_version(name: str) -> None:
+    file = installed({})[name]
+    docstring, options = Path(file).read_text().split('"""')[1], vars(make(file, {}))
+    fast = f"`strategies.{name}`" if fast_version(name, options, Strategy()) else "none"
+    assert f"Fast version: {fast}" in docstring
+    explained = {option for line in docstring.splitlines() for option in line.strip().split(": ")[0].split(", ")}
+    assert options.keys() <= explained
+    row = next(line for line in (ROOT / "docs" / "algorithms.md").read_text().splitlines() if f"| `{name}` |" in line)
+    assert all(f"`{option}" in row for option in options)
+    assert ("| yes |" in row) == (make(file, {}).sees == "sum")
+
+
+def test_an_algorithm_replaces_the_recipes(run: Run) -> None:
+    for algorithm, strategy in [(FedAdam(), Strategy(name="feddyn")), (FedAvg(), fedprox(1)), (FedDyn(), fedprox(1))]:
+        assert torch.equal(flat(run(algorithm, rounds=1)), flat(run(algorithm, strategy=strategy, rounds=1)))
+
+
+def test_a_server_step_never_drops_the_recipes_local_training(run: Run) -> None:
+    strategy = run(FedAdam(), strategy=fedprox(0.5), rounds=1).recipe.strategy
+    assert (strategy.mu, strategy.server) == (0.5, "Adam")
+    with pytest.raises(OperatorError, match=r'DecayingRate can.t be combined with strategy.name = "scaffold"'):
+        run(DecayingRate(), strategy=scaffold())
+
+
+def test_fedadam_without_bias_correction_takes_the_papers_first_step(run: Run) -> None:
+    start, plain = flat(run(rounds=1, strategy=Strategy(server_lr=1e-30))), flat(run(rounds=1))
+    mean = plain - start
+    expected = start + 0.02 * 0.1 * mean / (0.1 * mean.abs() + 1e-3)  # 1 - beta1 = sqrt(1 - beta2) = 0.1
+    for how in (
+        {"algorithm": FedAdam(0.02, bias_correction=False)},
+        {"strategy": fedadam(0.02, bias_correction=False)},
+    ):
+        assert torch.allclose(flat(run(rounds=1, **how)), expected, atol=1e-6)
 
 
 def test_feddyn_gives_the_same_model_with_every_backend_and_nearly_so_under_masks(run: Run) -> None:
