@@ -34,6 +34,7 @@ from murmur.aggregation.algorithm.user_code import user_code
 from murmur.aggregation.control_variates import without_extras
 from murmur.protocol.algorithms import CustomAlgorithm, RoundPlan, bits_for
 from murmur.protocol.errors import BadUpdate, OperatorError
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipe_sections import Strategy, changed_train
 from murmur.protocol.tensors import Layout, check_file, map_file, read_layout
@@ -123,7 +124,7 @@ class AlgorithmServer:
         """
         layout = read_layout(version)
         if plan.kind == "train" and not found.tensors:
-            raise BadUpdate("no client trained on a single example")
+            raise BadUpdate(Why.NO_EXAMPLES())
 
         def stepped() -> tuple[Version, ServerState]:
             before, kept = read_version(version), read_state(state)

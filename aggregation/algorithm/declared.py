@@ -12,6 +12,7 @@ from torch import Tensor
 
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.reasons import Why
 
 from .base import Algorithm, Sent
 from .files import Version
@@ -73,7 +74,7 @@ def to_update(custom: CustomAlgorithm, given: Mapping[str, Tensor], version: Ver
                 f"{who}.work gave {name!r} with the shape {[*value.shape]}, sends() declares {[*shape]}"
             )
         if not value.isfinite().all():
-            raise OperatorError(f"{who}.work gave {name!r} with NaN or infinity in it")
+            raise OperatorError(Why.ALGORITHM_DIVERGED(algorithm=who, name=name))
         if name in sends:
             if value.numel() and float(value.double().abs().max()) > sends[name].most:
                 raise OperatorError(
