@@ -39,13 +39,15 @@ class RowBlock:
 class Blocks:
     """header: names of all columns. places: where the wanted ones are. blocks: can be read once.
 
-    units: those that a row below the names states, by place. separator: of a CSV file.
+    units: those that a row below the names states, by place. labels: the file's own for its codes, by place.
+    separator: of a CSV file.
     """
 
     header: Row
     places: dict[str, int]
     blocks: Iterator[RowBlock]
     units: dict[int, str] = field(default_factory=dict[int, str])
+    labels: dict[int, dict[str, str]] = field(default_factory=dict[int, dict[str, str]])
     separator: str = ","
 
 
@@ -89,7 +91,8 @@ def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
     at, units = places(path, table.there, names), {head.index(name): unit for name, unit in table.units.items()}
     blocks = iter([RowBlock(rows=rows, numbers=table.rows)])
-    return Blocks(header=head, places=at, blocks=blocks, units=units, separator=table.separator)
+    labels = {head.index(name): named for name, named in table.labels.items()}
+    return Blocks(header=head, places=at, blocks=blocks, units=units, labels=labels, separator=table.separator)
 
 
 def _whole_lines(data: bytes) -> bytes:

@@ -33,6 +33,7 @@ class Column(BaseModel):
     usual: tuple[float, float] | None = Field(default=None, description="Range in which a site's median is expected")
     categories: tuple[Code, ...] = Field(default=(), description="All values; the first is the reference")
     labels: dict[str, str] = Field(default={}, description="Names of the categories in results")
+    codes: dict[str, Code] = Field(default={}, description="The category for each further code that tables may have")
     missing: tuple[Code, ...] = Field(default=(), description="Codes that mean `not known`, for example -9")
     label: str = Field(default="", description="Name in results")
     event: Code = Field(default="", description="Which of two categories is the event, if the column is an outcome")
@@ -59,6 +60,8 @@ class Column(BaseModel):
         for name, pair in (("range", self.range), ("usual", self.usual)):
             if pair and not pair[0] < pair[1]:
                 raise ValueError(f"{name} is [{pair[0]:g}, {pair[1]:g}]: put the smaller number first")
+        if unknown := [meaning for meaning in self.codes.values() if meaning not in self.categories]:
+            raise ValueError(f"codes names {unknown[0]!r}, which is not a category")
         if self.event and (len(self.categories) != 2 or self.event not in self.categories):
             raise ValueError(f"event is {self.event!r}: it must be one of exactly two categories")
         return self

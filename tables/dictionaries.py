@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 
-from .columns import YES_NO, Column, event_of
+from .columns import Column, event_of
 from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loose
 from .infer import IDENTIFIER, PERSONAL, infer_column
@@ -187,21 +187,19 @@ def _json(path: Path) -> Any:
 
 
 def _fields(schema: dict[str, Any]) -> Imported:
-    imported, key = Imported(), schema.get("primaryKey", [])
+    imported, primary = Imported(), schema.get("primaryKey", [])
     for one in cast("list[dict[str, Any]]", schema["fields"]):
         name, kind, limits = str(one["name"] or ""), one.get("type", "string"), one.get("constraints", {})
         categories = _codes(one.get("categories") or limits.get("enum") or [])
         label = str(one.get("title", ""))
         about = {"label": label, "missing": [*_codes(one.get("missingValues", schema.get("missingValues", [])))]}
-        if kind == "boolean" and not _is_yes_no(one):
-            no, yes = ([*_codes(one.get(f"{word}Values", [word]))] for word in ("false", "true"))
-            categories = {no[0]: "no", yes[0]: "yes"}
-            imported.notes += [
-                f"{name}: sites with {code!r} must map it to {codes[0]!r}" for codes in (no, yes) for code in codes[1:]
-            ]
-        if key in (name, [name]):
+        if primary in (name, [name]):
             imported.left_out[name] = "it is the primary key"
-        elif categories and (kind != "boolean" or not _is_yes_no(one)):
+        elif kind == "boolean":
+            answers = {"trueValues": "yes", "falseValues": "no"}
+            codes = {code: answer for key, answer in answers.items() for code in _codes(one.get(key, ()))}
+            imported.add(name, {"type": "yes/no", "codes": codes, **about})
+        elif categories:
             labels = {code: label for code, label in categories.items() if label != code}
             imported.add(name, {"type": "category", "categories": [*categories], "labels": labels, **about})
         elif kind in ("integer", "number", "year"):
@@ -209,17 +207,11 @@ def _fields(schema: dict[str, Any]) -> Imported:
             unit = {"unit": str(one["unit"]).strip()} if one.get("unit") else _unit(label)
             low, high = (limits.get(end, limits.get(f"exclusive{end.title()}")) for end in ("minimum", "maximum"))
             imported.add(name, values | _range(low, high) | unit)
-        elif kind in ("boolean", "date", "datetime"):
-            imported.add(name, {"type": "yes/no" if kind == "boolean" else "date", **about})
+        elif kind in ("date", "datetime"):
+            imported.add(name, {"type": "date", **about})
         else:
             imported.left_out[name] = f"it is free text (type {kind}, no categories)"
     return imported
-
-
-def _is_yes_no(boolean: dict[str, Any]) -> bool:
-    """Whether a field's trueValues and falseValues mean what Murmur reads them as anyway."""
-    pairs = (("trueValues", "yes"), ("falseValues", "no"))
-    return all(YES_NO.get(str(code).casefold()) == answer for key, answer in pairs for code in boolean.get(key, ()))
 
 
 def _codes(given: Any) -> dict[str, str]:

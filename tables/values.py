@@ -51,8 +51,9 @@ def category_codes(column: Column) -> Codes:
         names = {}
     answers = {_key(name): code for name, code in (names or codes).items()}
     if len(codes) == 2 and {*answers} == {"no", "yes"}:
-        digits = not any(code.isdigit() for code in codes)  # next to `1, Yes | 2, No`, a 0 is another coding
+        digits = not any(map(str.isdigit, (*codes, *column.codes)))  # next to `1, Yes | 2, No`, 0 is another coding
         names |= {word: answers[answer] for word, answer in YES_NO.items() if digits or not word.isdigit()}
+    names |= column.codes
     return Codes({name: code for name, code in names.items() if name and by_code.get(name) is None} | codes)
 
 
@@ -149,13 +150,18 @@ def _numbers(
         mark: {cell: _number(text, mark, source.unit or column.unit) for cell, text in given.items()} for mark in marks
     }
 
+    is_converted = not change.is_identity
+
     def converted(value: float) -> float:
-        return float(round(change(value))) if whole and not change.is_identity else change(value)
+        if not is_converted:
+            return value
+        return round(change(value), 0) if whole else change(value)
 
     def possible(value: float | None) -> bool:
         if value is None or value in missing:
             return value is not None
-        return isfinite(change(value)) and low <= converted(value) <= high and not (whole and converted(value) % 1)
+        value = converted(value)
+        return isfinite(value) and low <= value <= high and not (whole and value % 1)
 
     fitting = [mark for mark in marks if all(map(possible, read[mark].values()))]
     if len(fitting) == 2 and read["."] != read[","]:

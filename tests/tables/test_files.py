@@ -20,6 +20,7 @@ from murmur.tables.files import limits
 from murmur.tables.read import Format, read_table
 from murmur.tables.study import Mapping, Study
 from murmur.tables.suggest import propose
+from murmur.tables.values import convert
 
 from .test_study import REDCAP
 
@@ -131,7 +132,10 @@ def test_a_data_package_is_read_as_its_specification_says(tmp_path: Path):
     (tmp_path / "s.json").write_text(json.dumps({"fields": fields, "missingValues": ["99"], "primaryKey": ["patient"]}))
     (tmp_path / "p.json").write_text(json.dumps({"resources": [{"schema": "s.json"}]}))
     weight, ill = import_dictionary(tmp_path / "p.json").columns.values()
-    assert (weight.missing, ill.missing, ill.categories, ill.event) == ((), ("99",), ("2", "1"), "1")
+    assert (weight.missing, ill.missing) == ((), ("99",))
+    assert convert("ill", ill, ["1", "2.0"], [2, 3]) == ["yes", "no"]
+    with pytest.raises(OperatorError, match="'0' is not one of"):
+        convert("ill", ill, ["0"], [2])
 
 
 def test_files_beyond_the_limits_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
