@@ -38,10 +38,11 @@ def shown(html: str) -> list[str]:
 
 
 NAMES = re.compile(
-    r"[0-9a-f]{12,}|([0-9a-f]{4} ?)+$|[0-9a-f]{4} [0-9a-f]{4}|no progress for 60 s|Round 4 failed 3 times: .*"
+    r"[0-9a-f]{12,}|([0-9a-f]{4} ?)+$|[0-9a-f]{4} [0-9a-f]{4}"
     r"|heart-[a-z-]+|UTC|[CG]PU|cleveland|hungarian|switzerland|\bva\b|st-mary|old-clinic|north-bay|\bada\b|production|staging"
     r"|accuracy|loss|Murmur|English|SHA-256|TOML|SGD|FedProx|true|false|CSV|fp32|epoch|torch\.optim|<[^>]*>"
-    r"|\brhea\b|\bvera\b|nightly export|API|RDP|PLD|distributed|（(admin|researcher|viewer)）"
+    r"|\brhea\b|\bvera\b|nightly export|API|RDP|PLD|distributed|dp\.mode = .local.|（(admin|researcher|viewer)）"
+    r"|^(coordinator|operator)$"  # reserved names in the audit log, by which it is filtered
 )
 
 

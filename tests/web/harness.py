@@ -1,7 +1,8 @@
-"""The pages with a console, as an application and on a real server."""
+"""The pages with a service, as an application and on a real server."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Iterator
@@ -9,23 +10,26 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
+import pytest
 import uvicorn
 from fastapi import FastAPI
 
+from murmur.coordinator.service.service import Service
 from murmur.web.pages.live import Live
 from murmur.web.pages.rendering import static_app
 from murmur.web.pages.routes import Pages
 from murmur.web.security import SecurityHeaders
 
-from .fakes import FakeConsole
+from .federation import Federation
 
 OWN = {"sec-fetch-site": "same-origin"}
+ONLY_USERS = pytest.mark.parametrize("federation", ["users"], indirect=True)
 
 
 class Present:
     """The console of the current test, for an application that is shared by all tests."""
 
-    console: FakeConsole
+    console: Service
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.console, name)
@@ -42,7 +46,7 @@ def _built(secure_cookies: bool) -> tuple[FastAPI, Pages, Present]:
     return app, site, console
 
 
-def application(console: FakeConsole, *, secure_cookies: bool = False) -> FastAPI:
+def application(console: Service, *, secure_cookies: bool = False) -> FastAPI:
     """The pages with this console. All tests share one application, because creating its fifty routes takes 0.1 s."""
     app, site, present = _built(secure_cookies)
     if vars(present).get("console") is not console:
@@ -52,11 +56,17 @@ def application(console: FakeConsole, *, secure_cookies: bool = False) -> FastAP
 
 
 @contextmanager
-def serving(console: FakeConsole) -> Iterator[str]:
+def serving(federation: Federation) -> Iterator[str]:
     """The pages on a real server; yields its address."""
-    config = uvicorn.Config(application(console), port=0, ws="none", log_level="warning", timeout_graceful_shutdown=2)
+    app = application(federation.service)
+    config = uvicorn.Config(app, port=0, ws="none", log_level="warning", timeout_graceful_shutdown=2)
     server = uvicorn.Server(config)
-    thread = threading.Thread(target=server.run, daemon=True)
+
+    async def serve() -> None:
+        federation.hub.attach(asyncio.get_running_loop())
+        await server.serve()
+
+    thread = threading.Thread(target=lambda: asyncio.run(serve()), daemon=True)
     thread.start()
     deadline = time.monotonic() + 60
     while not server.started and thread.is_alive() and time.monotonic() < deadline:
@@ -64,7 +74,7 @@ def serving(console: FakeConsole) -> Iterator[str]:
     try:
         yield f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
     finally:
-        console.stopping = True
+        federation.hub.stop()
         server.should_exit = True
         thread.join(60)
 

@@ -11,7 +11,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from .fakes import FakeConsole
+from murmur.coordinator.core.rounds import State
+from murmur.coordinator.service.service import Service
+
+from .federation import DISTRIBUTED, PASSWORD, Federation
 from .harness import PAGES, RUN, serving
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
@@ -37,13 +40,13 @@ def chromium() -> Iterator[object]:
 
 
 @pytest.fixture
-def address(console: FakeConsole) -> Iterator[str]:
-    with serving(console) as address:
+def address(federation: Federation) -> Iterator[str]:
+    with serving(federation) as address:
         yield address
 
 
 @pytest.fixture
-def window(chromium, console: FakeConsole, address: str) -> Iterator[Callable]:
+def window(chromium, federation: Federation, address: str) -> Iterator[Callable]:
     """Opens a page in a separate context, signed in unless `user` is empty; records errors and requests."""
     contexts = []
 
@@ -51,7 +54,7 @@ def window(chromium, console: FakeConsole, address: str) -> Iterator[Callable]:
         context = chromium.new_context(**options)
         contexts.append(context)
         if user:
-            context.add_cookies([{"name": "murmur", "value": console.session(user), "url": address}])
+            context.add_cookies([{"name": "murmur", "value": federation.session(user), "url": address}])
         page = context.new_page()
         page.complaints = []
         page.asked = []
@@ -109,60 +112,55 @@ def test_no_page_scrolls_sideways_on_a_phone(window: Callable, address: str, sch
         assert hidden == 0, f"a table on {path} is wider than the phone"
 
 
-def test_the_run_page_follows_the_run(window: Callable, console: FakeConsole, address: str) -> None:
+def test_the_run_page_follows_the_run(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
     page.get_by_text("Live", exact=True).wait_for()
     cohort = page.get_by_role("table", name="Clients of round 18")
     assert cohort.get_by_role("row", name="hungarian").inner_text().find("Training, 14 of 20") > 0
 
-    rows = [console.assignment(c, "uploaded") for c in ("cleveland", "hungarian", "switzerland")]
-    console.open_round("heart-disease", "revealing", *rows)
-    console.emit("client", run="heart-disease", client="hungarian", round=18, attempt=1, state="uploaded")
+    federation.upload("heart-disease", "hungarian")
+    federation.advance("heart-disease", State.REVEALING)
     page.locator("[aria-current=step]", has_text="Unmasking the sum").wait_for()
     cohort.get_by_role("row", name="hungarian").get_by_text("Masked update sent").wait_for()
 
-    console.commit_round("heart-disease")
+    federation.commit_round("heart-disease")
     page.get_by_text("Round 19", exact=False).first.wait_for()
     page.get_by_role("img", name="18 of 25 rounds done").wait_for()
     page.get_by_role("table", name="Rounds").get_by_role("link", name="Version 18").wait_for()
-    page.get_by_text("Version 18 created from 4 clients").wait_for()
+    page.get_by_text("Version 18 created from 3 clients").wait_for()
     assert page.complaints == []
 
 
-def test_what_one_looks_at_survives_a_replaced_fragment(window: Callable, console: FakeConsole, address: str) -> None:
+def test_what_one_looks_at_survives_a_replaced_fragment(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
     page.get_by_text("Live", exact=True).wait_for()
     page.locator("summary", has_text="Stop run").click()
     page.get_by_role("table", name="Rounds").get_by_role("link", name="Version 17").focus()
     page.evaluate("document.querySelector('.log-box').scrollTop = 120")
-    console.emit("client", run="heart-disease", client="cleveland", round=18, attempt=1, state="working")
-    console.emit("model", run="heart-disease", version=17, contributors=3)
-    page.get_by_text("cleveland started its part of round 18").wait_for()
+    federation.fail_client("heart-disease", "hungarian", "task_error: no such column")
+    federation.emit("model", run="heart-disease", version=17, contributors=3)
+    page.get_by_text("hungarian failed in round 18").wait_for()
     assert page.get_by_role("button", name="Stop this run").is_visible()
     assert page.evaluate("document.activeElement.textContent") == "Version 17"
     assert page.evaluate("document.querySelector('.log-box').scrollTop") == 120
 
 
 def test_an_unfolded_budget_stays_unfolded_and_new_audit_entries_are_one_press_away(
-    window: Callable, console: FakeConsole, address: str
+    window: Callable, console: Service, address: str, federation: Federation
 ) -> None:
+    federation.add_run("private", 4, dp=DISTRIBUTED)
     page, log = window(), window()
     page.goto(address + "/privacy")
     log.goto(address + "/audit")
     for each in (page, log):
         each.get_by_text("Live", exact=True).wait_for()
-    page.locator("summary", has_text="17 sums").click()
-    spent = console.run_budgets[0].spent
-    assert spent
-    later = spent.model_copy(update={"value": 3.4, "spent": 18})
-    console.run_budgets[0] = console.run_budgets[0].model_copy(update={"spent": later})
+    page.locator("summary", has_text="4 sums").click()
     assert not log.get_by_role("link", name="Show new entries").is_visible()
-    console.note("run stopped", "heart-pilot", by="rhea")
-    console.emit("privacy", run="heart-disease")
-    console.emit("audit", action="invited", client="x", by="ada")
-    page.locator("summary", has_text="18 sums").wait_for()
+    federation.play_round("private")
+    console.stop_run("heart-disease", "rhea")
+    page.locator("summary", has_text="5 sums").wait_for()
     assert page.locator("details[open]").count() == 1
     assert page.evaluate("document.activeElement.tagName") == "SUMMARY"
     log.get_by_role("link", name="Show new entries").click()
@@ -171,7 +169,7 @@ def test_an_unfolded_budget_stays_unfolded_and_new_audit_entries_are_one_press_a
 
 
 def test_stopping_is_asked_twice_and_the_button_goes_with_the_run(
-    window: Callable, console: FakeConsole, address: str
+    window: Callable, console: Service, address: str
 ) -> None:
     other = window()
     other.goto(address + RUN)
@@ -182,7 +180,7 @@ def test_stopping_is_asked_twice_and_the_button_goes_with_the_run(
     page.locator("summary", has_text="Stop run").click()
     page.get_by_role("button", name="Stop this run").click()
     page.get_by_role("heading", name="heart-disease Stopped").wait_for()
-    assert console.details["heart-disease"].run.state == "stopped"
+    assert console.run("heart-disease").run.state == "stopped"
     other.get_by_role("heading", name="heart-disease Stopped").wait_for()  # without a reload
     assert not other.locator(".stop").is_visible()
 
@@ -202,7 +200,7 @@ def test_what_a_button_unfolds_is_put_away_by_escape_or_a_click_elsewhere(window
 
 
 def test_a_pause_is_seen_in_another_window_and_resumed_from_there(
-    window: Callable, console: FakeConsole, address: str
+    window: Callable, console: Service, address: str
 ) -> None:
     other, viewer = window(), window("vera")
     for page in (other, viewer):
@@ -229,10 +227,10 @@ def test_a_pause_is_seen_in_another_window_and_resumed_from_there(
     assert page.complaints == other.complaints == viewer.complaints == []
 
 
-def test_a_paused_run_and_one_that_waits_fit_on_a_phone(window: Callable, console: FakeConsole, address: str) -> None:
-    console.add_run("waiting", 2)
-    console.open_round("waiting", "selecting", reason="2 clients are online, 3 are needed")
-    console.hold(
+def test_a_paused_run_and_one_that_waits_fit_on_a_phone(window: Callable, address: str, federation: Federation) -> None:
+    federation.add_run("waiting", 2)
+    federation.store.rounds.explain(federation.attempt("waiting").key, "2 clients are online, 3 are needed")
+    federation.store.runs.pause(
         "heart-disease", "the disk is full: 1.2 GB are free. Free some space or move the files to a larger disk"
     )
     page = window(viewport={"width": 360, "height": 780})
@@ -241,7 +239,7 @@ def test_a_paused_run_and_one_that_waits_fit_on_a_phone(window: Callable, consol
         assert page.evaluate("document.documentElement.scrollWidth") <= 360, path
 
 
-def test_a_hidden_tab_gives_its_connection_back(window: Callable, console: FakeConsole, address: str) -> None:
+def test_a_hidden_tab_gives_its_connection_back(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
     page.get_by_text("Live", exact=True).wait_for()
@@ -257,7 +255,7 @@ def test_a_hidden_tab_gives_its_connection_back(window: Callable, console: FakeC
 
     streams = len([url for url in page.asked if "/live?" in url])
     hide(True)
-    console.commit_round("heart-disease")
+    federation.commit_round("heart-disease")
     page.wait_for_timeout(700)
     assert "Round 18" in page.locator(".round").inner_text()
     hide(False)
@@ -266,31 +264,30 @@ def test_a_hidden_tab_gives_its_connection_back(window: Callable, console: FakeC
 
 
 def test_an_organization_is_invited_enrols_and_is_approved(
-    window: Callable, console: FakeConsole, address: str
+    window: Callable, address: str, federation: Federation
 ) -> None:
     page = window()
     page.goto(address + "/clients")
     page.get_by_label("Name of the organization").fill("bay-view")
     page.get_by_role("button", name="Invite").click()
-    page.get_by_text("one-time-bay-view").wait_for()
+    page.get_by_text("murmur://").wait_for()
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     page.get_by_role("button", name="Copy").click()
     page.get_by_role("button", name="Copied").wait_for()
-    assert "one-time-bay-view" in page.evaluate("navigator.clipboard.readText()")
+    assert "murmur://" in page.evaluate("navigator.clipboard.readText()")
 
-    console.add_client("bay-view", "pending", online=False)
-    console.emit("client", client="bay-view", state="pending", fingerprint="x")
+    federation.add_client("bay-view", "pending", online=False)
     page.get_by_text("2 clients wait for approval").wait_for()
     assert page.get_by_role("button", name="Approve bay-view").count() == 0  # the queue only changes on reload
     page.get_by_role("link", name="Show new entries").click()
     page.get_by_role("button", name="Approve bay-view").click()
     page.get_by_text("1 client waits for approval").wait_for()
-    assert console.client_views["bay-view"].state == "active"
+    assert federation.store.clients.state("bay-view") == "active"
     assert page.complaints == []
 
 
 def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
-    window: Callable, address: str, console: FakeConsole
+    window: Callable, address: str, console: Service
 ) -> None:
     page = window()
     page.goto(address + "/runs")
@@ -319,7 +316,7 @@ def test_signing_in_by_keyboard_alone(window: Callable, address: str) -> None:
     page.locator("#user:focus").wait_for()  # autofocus comes with a rendered frame, which can follow the load event
     page.keyboard.type("ada")
     page.keyboard.press("Tab")
-    page.keyboard.type("right")
+    page.keyboard.type(PASSWORD)
     page.keyboard.press("Enter")
     page.get_by_role("heading", name="Runs", exact=True).wait_for()
     page.keyboard.press("Tab")
@@ -330,15 +327,16 @@ def test_signing_in_by_keyboard_alone(window: Callable, address: str) -> None:
 
 
 @pytest.fixture
-def elsewhere(address: str) -> Iterator[str]:
+def elsewhere(address: str, federation: Federation) -> Iterator[str]:
     """A page on another site that links here, like a mail or chat in the browser."""
+    token = federation.people.link("ada")
 
     class Linking(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
             self.send_header("content-type", "text/html")
             self.end_headers()
-            link = f'<a href="{address}/login?link=once">first</a> <a href="{address}{RUN}">run</a>'
+            link = f'<a href="{address}/login?link={token}">first</a> <a href="{address}{RUN}">run</a>'
             self.wfile.write(f"<!doctype html><title>mail</title>{link}".encode())
 
         def log_message(self, *_: object) -> None:
@@ -353,10 +351,7 @@ def elsewhere(address: str) -> Iterator[str]:
     thread.join()
 
 
-def test_a_one_time_link_on_another_site_signs_in(
-    window: Callable, console: FakeConsole, elsewhere: str, address: str
-) -> None:
-    console.links.add("once")
+def test_a_one_time_link_on_another_site_signs_in(window: Callable, elsewhere: str, address: str) -> None:
     page = window("")
     page.goto(elsewhere)
     page.get_by_role("link", name="first").click()
@@ -368,11 +363,13 @@ def test_a_one_time_link_on_another_site_signs_in(
     assert page.url == address + RUN
 
 
-def test_the_pages_work_without_a_script(window: Callable, console: FakeConsole, address: str) -> None:
+def test_the_pages_work_without_a_script(
+    window: Callable, console: Service, address: str, federation: Federation
+) -> None:
     page = window(java_script_enabled=False)
     page.goto(address + RUN)
     assert page.get_by_text("Round 18", exact=False).first.is_visible()
-    console.commit_round("heart-disease")
+    federation.commit_round("heart-disease")
     page.reload()
     assert page.get_by_text("Round 19", exact=False).first.is_visible()
     assert page.get_by_role("button", name="Copy").count() == 0
@@ -384,7 +381,7 @@ def test_the_pages_work_without_a_script(window: Callable, console: FakeConsole,
     page.goto(address + RUN)
     page.locator("summary", has_text="Stop run").click()
     page.get_by_role("button", name="Stop this run").click()
-    assert console.details["heart-disease"].run.state == "stopped"
+    assert console.run("heart-disease").run.state == "stopped"
 
 
 def test_a_point_of_a_chart_says_its_value(window: Callable, address: str) -> None:
@@ -404,9 +401,7 @@ def test_without_motion_nothing_moves(window: Callable, address: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_version_is_promoted_and_rolled_back_by_its_buttons(
-    window: Callable, console: FakeConsole, address: str
-) -> None:
+def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, address: str) -> None:
     other, page = window(), window()
     other.goto(address + "/models")
     other.get_by_text("Live", exact=True).wait_for()
@@ -425,7 +420,7 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(
 
 
 @pytest.mark.slow
-def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address: str, console: FakeConsole) -> None:
+def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
     chart = page.locator(".uplot").first
@@ -441,7 +436,7 @@ def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address:
     left = version_at(2)
     chart.press("Home")
     before = chart.element_handle()
-    console.commit_round("heart-disease")
+    federation.commit_round("heart-disease")
     before.wait_for_element_state("hidden")
     page.keyboard.press("ArrowRight")
     assert chart.locator("output").inner_text().startswith("version 2:")

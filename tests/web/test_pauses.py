@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from starlette.testclient import TestClient
 
-from murmur.protocol.recipe_sections import Cohort
+from murmur.coordinator.service.service import Service
 from murmur.web.pages.rendering import Renderer
 from murmur.web.run import summary
 from murmur.web.text import refusals
 
-from .fakes import SAID_SILENT, START, FakeConsole
+from .federation import SAID_SILENT, START, Federation
 from .markup import Tags, text_of
 
 RUN = "/runs/heart-disease"
@@ -21,7 +21,7 @@ def forms(page: str) -> set[str | None]:
     return {form["action"] for form in Tags(page).all("form")}
 
 
-def test_a_run_is_paused_and_resumed_by_one_press_each(admin: TestClient, console: FakeConsole) -> None:
+def test_a_run_is_paused_and_resumed_by_one_press_each(admin: TestClient, console: Service) -> None:
     assert {f"{RUN}/pause", f"{RUN}/resume", f"{RUN}/stop"} <= forms(admin.get(RUN).text)
     answer = admin.post(f"{RUN}/pause")
     assert (answer.status_code, answer.headers["location"]) == (303, RUN)
@@ -31,16 +31,16 @@ def test_a_run_is_paused_and_resumed_by_one_press_each(admin: TestClient, consol
     assert admin.post(f"{RUN}/resume").status_code == 303
     page = admin.get(RUN).text
     assert 'data-state="running"' in page and "Run resumed by ada" in text_of(page)
-    assert [e.data["by"] for e in console.log[-2:]] == ["ada", "ada"]
+    assert [e.data["by"] for e in console.recent_events(None, 2)] == ["ada", "ada"]
 
 
 @pytest.mark.parametrize("action", ["pause", "resume"])
 def test_a_viewer_has_no_buttons_and_may_not_use_their_addresses(
-    viewer: TestClient, console: FakeConsole, action: str
+    viewer: TestClient, console: Service, action: str
 ) -> None:
     assert forms(viewer.get(RUN).text) == {"/logout", "/language"}
     assert viewer.post(f"{RUN}/{action}").status_code == 403
-    assert console.details["heart-disease"].run.state == "running"
+    assert console.run("heart-disease").run.state == "running"
 
 
 def test_a_run_that_is_over_has_no_buttons_and_cannot_be_paused(admin: TestClient) -> None:
@@ -48,31 +48,31 @@ def test_a_run_that_is_over_has_no_buttons_and_cannot_be_paused(admin: TestClien
     assert not [address for address in found if address.endswith(("/pause", "/resume", "/stop"))]
     for action in ("pause", "resume"):
         answer = admin.post(f"/runs/heart-pilot/{action}")
-        assert answer.status_code == 409 and "finished already" in text_of(answer.text)
+        assert answer.status_code == 409 and "run is finished" in text_of(answer.text)
         assert admin.post(f"/runs/none/{action}").status_code == 404
 
 
-def test_a_paused_run_can_be_stopped(admin: TestClient, console: FakeConsole) -> None:
+def test_a_paused_run_can_be_stopped(admin: TestClient, console: Service) -> None:
     console.pause_run("heart-disease", "ada")
     assert admin.post(f"{RUN}/stop").status_code == 303
-    assert console.details["heart-disease"].run.state == "stopped"
+    assert console.run("heart-disease").run.state == "stopped"
 
 
 def test_a_pause_by_the_coordinator_gives_its_reason_and_that_it_ends_by_itself(
-    admin: TestClient, console: FakeConsole
+    admin: TestClient, federation: Federation
 ) -> None:
-    console.hold("heart-disease", FULL)
+    federation.store.runs.pause("heart-disease", FULL)
     said = text_of(admin.get(RUN).text)
     assert f"Paused by the coordinator, resumes automatically: {FULL}." in said
     assert "Run paused by the coordinator: the disk is full: 1.2 GB are free and 3.4 GB are needed" in said
     for path in ("/", "/runs"):  # rows show its first sentence
         said = text_of(admin.get(path).text)
         assert "3.4 GB are needed" in said and "Free some space" not in said
-    console.resume_run("heart-disease", "")
+    federation.store.runs.resume("heart-disease")
     assert "Run resumed by the coordinator" in text_of(admin.get(RUN).text)
 
 
-def test_a_paused_run_is_not_over(admin: TestClient, console: FakeConsole) -> None:
+def test_a_paused_run_is_not_over(admin: TestClient, console: Service) -> None:
     console.pause_run("heart-disease", "ada")
     said = text_of(admin.get("/").text)
     assert "1 of 3 runs, 1 paused" in said and "Round 18 of 25 · paused by ada" in said
@@ -85,21 +85,22 @@ def test_a_paused_run_is_not_over(admin: TestClient, console: FakeConsole) -> No
     assert "/runs/heart-disease/versions/17" in page
 
 
-def test_a_round_says_what_it_waits_for(admin: TestClient, console: FakeConsole) -> None:
+def test_a_round_says_what_it_waits_for(admin: TestClient, federation: Federation) -> None:
     why = "2 clients are online, 3 are needed"
-    console.open_round("heart-disease", "selecting", reason=why)
-    console.emit("phase", run="heart-disease", round=18, attempt=1, state="selecting", reason=why)
+    federation.commit_round("heart-disease")
+    federation.store.rounds.explain(federation.attempt("heart-disease").key, why)
     said = text_of(admin.get(RUN).text)
     assert f"Waiting for clients: {why}" in said
     assert f"The clients of this round are not chosen yet: {why}." in said
-    assert f"Round 18 waits: {why}" in said and "left" not in said.split("Clients of")[0]
+    assert f"Round 19 waits: {why}" in said and "left" not in said.split("Clients of")[0]
     assert f"Choosing clients: {why}" in text_of(admin.get("/").text)
 
 
-def test_no_time_is_promised_while_a_round_waits(console: FakeConsole) -> None:
-    assert summary.remaining_s(console.details["heart-disease"], START) is not None
-    console.open_round("heart-disease", "selecting", reason="2 clients are online, 3 are needed")
-    assert summary.remaining_s(console.details["heart-disease"], START) is None
+def test_no_time_is_promised_while_a_round_waits(console: Service, federation: Federation) -> None:
+    assert summary.remaining_s(console.run("heart-disease"), START) is not None
+    federation.commit_round("heart-disease")
+    federation.store.rounds.explain(federation.attempt("heart-disease").key, "2 clients are online, 3 are needed")
+    assert summary.remaining_s(console.run("heart-disease"), START) is None
 
 
 def test_a_version_tells_who_is_in_it_and_who_is_missing(admin: TestClient) -> None:
@@ -122,12 +123,9 @@ def test_rows_of_rounds_and_versions_count_who_is_missing(admin: TestClient) -> 
     assert " 3 of 4 " in text_of(admin.get("/models?run=heart-disease").text)
 
 
-def test_a_run_that_asks_more_clients_than_it_needs_says_so(admin: TestClient, console: FakeConsole) -> None:
-    detail = console.details["heart-disease"]
-    recipe = detail.run.recipe.model_copy(update={"cohort": Cohort(min=3, size=10, over_select=1.25)})
-    run = detail.run.model_copy(update={"recipe": recipe})
-    console.details["heart-disease"] = detail.model_copy(update={"run": run})
-    assert "3 to 10, the first of 13 invited" in text_of(admin.get(RUN).text)
+def test_a_run_that_asks_more_clients_than_it_needs_says_so(admin: TestClient, federation: Federation) -> None:
+    federation.add_run("large", cohort={"min": 3, "size": 10, "over_select": 1.25})
+    assert "3 to 10, the first of 13 invited" in text_of(admin.get("/runs/large").text)
     assert "the first of" not in text_of(admin.get("/runs/heart-pilot").text)
 
 
@@ -158,22 +156,21 @@ def test_a_refusal_is_shown_as_text(reason: str, brief: bool, said: str) -> None
     assert refusals.in_words(reason, brief=brief) == said
 
 
-def test_a_refusal_is_in_words_in_the_cohort_the_rows_and_the_log(admin: TestClient, console: FakeConsole) -> None:
+def test_a_refusal_is_in_words_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:
     reason = "privacy_refusal:policy_min_clients: 4 clients in the cohort, this site asks for 5"
-    console.open_round("heart-disease", "collecting", console.assignment("va", "failed", reason=reason))
-    console.emit("client", run="heart-disease", client="va", round=18, attempt=1, state="failed", reason=reason)
+    federation.fail_client("heart-disease", "hungarian", reason)
     said = text_of(admin.get(RUN).text)
     asks = "refused: its policy requires more clients in a sum"
     assert f"{asks} (4 clients in the cohort, this site asks for 5)" in said
-    assert f"va: {asks} " in said and f"va failed in round 18: {asks} " in said
+    assert f"hungarian: {asks} " in said and f"hungarian failed in round 18: {asks} " in said
     assert "privacy_refusal" not in said
 
 
-def test_a_pause_touches_the_parts_that_show_it(console: FakeConsole) -> None:
+def test_a_pause_touches_the_parts_that_show_it(console: Service, federation: Federation) -> None:
     from murmur.web.pages.content import PAGES
 
     console.pause_run("heart-disease", "ada")
-    stale = PAGES["run"].stale(console.log[-1:])
+    stale = PAGES["run"].stale([federation.last_event])
     drawn = Renderer(console).fragments("run", "heart-disease", stale)
     assert "Paused by ada" in drawn["run_head"] and "Paused" in drawn["run_now"] and "paused by ada" in drawn["log"]
-    assert {"overview_figures", "overview_runs"} <= set(PAGES["overview"].stale(console.log[-1:]))
+    assert {"overview_figures", "overview_runs"} <= set(PAGES["overview"].stale([federation.last_event]))

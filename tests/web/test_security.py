@@ -9,28 +9,29 @@ from fastapi import FastAPI
 from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
+from murmur.coordinator.service.service import Service
 from murmur.protocol.errors import TooManyTries
 from murmur.web.pages.routes import pages
 from murmur.web.security import HEADERS, MAX_FORM_BYTES, SecurityHeaders, local_path
 
-from .fakes import FakeConsole
+from .federation import PASSWORD, Federation
 from .harness import OWN, application
 
-RIGHT = {"user": "ada", "password": "right"}
+RIGHT = {"user": "ada", "password": PASSWORD}
 
 
-def test_signing_in_sets_a_strict_cookie_and_leads_on(stranger: TestClient) -> None:
+def test_signing_in_sets_a_strict_cookie_and_leads_on(stranger: TestClient, console: Service) -> None:
     answer = stranger.post("/login", data=RIGHT | {"next": "/clients"})
     assert (answer.status_code, answer.headers["location"]) == (303, "/clients")
     cookie = answer.headers["set-cookie"]
-    assert cookie.startswith("murmur=token-of-ada")
+    assert console.account(stranger.cookies["murmur"]).name == "ada"
     for part in ("HttpOnly", "SameSite=strict", "Path=/", "Max-Age=43200"):
         assert part in cookie
     assert "Secure" not in cookie
     assert stranger.get("/clients").status_code == 200
 
 
-def test_behind_https_the_cookie_is_bound_to_host_and_https(console: FakeConsole) -> None:
+def test_behind_https_the_cookie_is_bound_to_host_and_https(console: Service) -> None:
     app = application(console, secure_cookies=True)
     client = TestClient(app, base_url="https://murmur.example", headers=OWN, follow_redirects=False)
     cookie = client.post("/login", data=RIGHT).headers["set-cookie"]
@@ -40,7 +41,7 @@ def test_behind_https_the_cookie_is_bound_to_host_and_https(console: FakeConsole
 
 def test_a_wrong_password_gives_no_cookie_and_no_reason(stranger: TestClient) -> None:
     said = set()
-    for given in ({"user": "ada", "password": "wrong"}, {"user": "nobody", "password": "right"}):
+    for given in ({"user": "ada", "password": "wrong"}, {"user": "nobody", "password": PASSWORD}):
         answer = stranger.post("/login", data=given)
         assert answer.status_code == 401 and "set-cookie" not in answer.headers
         said.add(answer.text)
@@ -48,7 +49,7 @@ def test_a_wrong_password_gives_no_cookie_and_no_reason(stranger: TestClient) ->
 
 
 @pytest.mark.parametrize("path", ["/login", "/settings/password"])
-def test_too_many_wrong_passwords_are_said_on_the_form(admin: TestClient, console: FakeConsole, path: str) -> None:
+def test_too_many_wrong_passwords_are_said_on_the_form(admin: TestClient, console: Service, path: str) -> None:
     def refuse(*_: object) -> str | None:
         raise TooManyTries("too many wrong passwords for this name; try again in 42 s", retry_after_s=42)
 
@@ -58,57 +59,57 @@ def test_too_many_wrong_passwords_are_said_on_the_form(admin: TestClient, consol
     assert "try again in 42 s" in answer.text and 'name="password"' in answer.text
 
 
-def test_a_new_sign_in_ends_the_session_that_the_browser_had(stranger: TestClient, console: FakeConsole) -> None:
-    console.links.add("once")
-    stranger.post("/login", data=RIGHT)
-    (first,) = console.sessions
-    stranger.post("/login", data={"user": "vera", "password": "right"})
-    (second,) = console.sessions
-    stranger.post("/login", data={"link": "once"})
-    (third,) = console.sessions
-    assert [console.sessions.get(token) for token in (first, second)] == [None, None]
-    assert console.sessions[third].name == "ada" and stranger.cookies["murmur"] == third
+def test_a_new_sign_in_ends_the_session_that_the_browser_had(
+    stranger: TestClient, console: Service, federation: Federation
+) -> None:
+    tokens: list[str] = []
+    for form in (RIGHT, RIGHT | {"user": "vera"}, {"link": federation.people.link("ada")}):
+        stranger.post("/login", data=form)
+        tokens.append(stranger.cookies["murmur"])
+    first, second, third = map(console.account, tokens)
+    assert (first, second, third.name) == (None, None, "ada")
 
 
-def test_the_cookie_lasts_as_long_as_a_session(console: FakeConsole) -> None:
+def test_the_cookie_lasts_as_long_as_a_session(console: Service) -> None:
     app = FastAPI()
     app.include_router(pages(console, secure_cookies=False, session_s=30 * 86_400))
     answer = TestClient(app, headers=OWN, follow_redirects=False).post("/login", data=RIGHT)
     assert "Max-Age=2592000" in answer.headers["set-cookie"]
 
 
-def test_signing_out_ends_the_session(admin: TestClient, console: FakeConsole) -> None:
+def test_signing_out_ends_the_session(admin: TestClient, console: Service) -> None:
+    session = admin.cookies["murmur"]
     answer = admin.post("/logout")
     assert answer.headers["location"] == "/login" and "Max-Age=0" in answer.headers["set-cookie"]
-    assert console.sessions == {}
+    assert console.account(session) is None
 
 
 def test_a_one_time_link_shows_whom_it_signs_in_and_its_button_does_so_once(
-    stranger: TestClient, console: FakeConsole
+    stranger: TestClient, federation: Federation
 ) -> None:
-    console.links.add("once")
+    link = federation.people.link("ada")
     for _ in range(3):  # a mail scanner, another site, the reader
-        shown = stranger.get("/login?link=once&next=/clients", headers={"sec-fetch-site": "cross-site"})
+        shown = stranger.get(f"/login?link={link}&next=/clients", headers={"sec-fetch-site": "cross-site"})
         assert shown.status_code == 200 and "set-cookie" not in shown.headers
         assert "Sign in as ada" in shown.text and shown.headers["cache-control"] == "no-store"
-    sent = {"link": "once", "next": "/clients"}
+    sent = {"link": link, "next": "/clients"}
     assert all(f'name="{name}" value="{value}"' in shown.text for name, value in sent.items())
     answer = stranger.post("/login", data=sent)
     assert (answer.status_code, answer.headers["location"]) == (303, "/clients")
     assert "HttpOnly" in answer.headers["set-cookie"]
     assert stranger.get("/").status_code == 200
-    for again in (stranger.get("/login?link=once"), stranger.post("/login", data=sent)):
+    for again in (stranger.get(f"/login?link={link}"), stranger.post("/login", data=sent)):
         assert again.status_code == 401 and "was used or replaced, or has expired" in again.text
 
 
 def test_a_link_for_another_account_says_that_it_ends_the_session(
-    viewer: TestClient, admin: TestClient, console: FakeConsole
+    viewer: TestClient, admin: TestClient, console: Service, federation: Federation
 ) -> None:
-    console.links.add("once")
-    assert "It ends your session as <strong>vera</strong>" in viewer.get("/login?link=once").text
-    answer = admin.get("/login?link=once&next=/clients")  # the client is already signed in as ada
+    link = federation.people.link("ada")
+    assert "It ends your session as <strong>vera</strong>" in viewer.get(f"/login?link={link}").text
+    answer = admin.get(f"/login?link={link}&next=/clients")  # the client is already signed in as ada
     assert (answer.status_code, answer.headers["location"]) == (303, "/clients")
-    assert console.links == {"once"}
+    assert console.link_account(link, "127.0.0.1") is not None
 
 
 def test_a_link_from_another_site_is_asked_again_from_here(stranger: TestClient) -> None:
@@ -153,17 +154,17 @@ FORMS = [
         {},
     ],
 )
-def test_a_form_from_elsewhere_is_refused(console: FakeConsole, headers: dict[str, str]) -> None:
+def test_a_form_from_elsewhere_is_refused(console: Service, headers: dict[str, str], federation: Federation) -> None:
     client = TestClient(application(console), base_url="http://127.0.0.1", follow_redirects=False)
-    client.cookies.set("murmur", console.session("ada"))
-    before = len(console.log), len(console.sessions)
+    client.cookies.set("murmur", federation.session("ada"))
+    before = federation.last_event, console.credentials()
     for path in FORMS:
         answer = client.post(path, data=RIGHT | {"name": "bay-view"}, headers=headers)
         assert answer.status_code == 403, path
-        assert (len(console.log), len(console.sessions)) == before, path
+        assert (federation.last_event, console.credentials()) == before, path
 
 
-def test_without_fetch_metadata_the_origin_must_be_the_host(console: FakeConsole) -> None:
+def test_without_fetch_metadata_the_origin_must_be_the_host(console: Service) -> None:
     client = TestClient(application(console), base_url="http://murmur.lan:8440", follow_redirects=False)
     answer = client.post("/login", data=RIGHT, headers={"origin": "http://murmur.lan:8440"})
     assert answer.status_code == 303

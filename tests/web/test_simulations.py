@@ -7,61 +7,56 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
-from murmur.protocol.views import SimulationView, WorldRound
+from murmur.coordinator.service.service import Service
+from murmur.coordinator.store.attempts import Key
 from murmur.web.pages.compare import compared
 from murmur.web.run.world import world
 
-from .fakes import FakeConsole
+from .federation import HOSPITALS, Federation
 
-RUN = "heart-pilot"
-VIRTUAL = SimulationView(clients=4, backend="vectorized", secure="off")
-
-
-def simulated(console: FakeConsole, run: str) -> None:
-    detail = console.details[run]
-    view = detail.run.model_copy(update={"simulation": VIRTUAL})
-    console.details[run] = detail.model_copy(update={"run": view})
+RUN = "virtual"
 
 
-def test_a_virtual_client_s_name_is_no_link(console: FakeConsole, admin: TestClient) -> None:
-    pages = [f"/runs/{RUN}", f"/runs/{RUN}/rounds/8", f"/runs/{RUN}/versions/8"]
-    names = console.details[RUN].rounds[-1].assignments
-    for linked in (True, False):
-        for page in pages:
+def test_the_name_of_a_virtual_client_is_not_a_link(admin: TestClient, federation: Federation) -> None:
+    federation.add_simulation(RUN, 8)
+    for run, linked in (("heart-pilot", True), (RUN, False)):
+        for page in (f"/runs/{run}", f"/runs/{run}/rounds/8", f"/runs/{run}/versions/8"):
             html = admin.get(page).text
-            assert any(a.client in html for a in names)
+            assert "cleveland" in html
             assert ("/clients/" in html) == linked, page
-        simulated(console, RUN)
 
 
 def test_a_simulation_without_a_process_is_interrupted_and_shows_how_to_resume_it(
-    console: FakeConsole, admin: TestClient
+    admin: TestClient, federation: Federation
 ) -> None:
-    simulated(console, "heart-disease")
-    why = "interrupted (its process was killed): murmur simulate --resume heart-disease goes on"
-    console.hold("heart-disease", why, "ada")
-    for page in ("/", "/runs", "/runs/heart-disease"):
+    federation.add_simulation(RUN, 2)
+    federation.store.simulations.left(RUN)
+    why = "interrupted (its process was killed): continue with murmur simulate --resume virtual"
+    for page in ("/", "/runs", "/runs/virtual"):
         html = admin.get(page).text
         assert "Interrupted</span>" in html and why[1:] in html, page
-    assert f"Simulation {why}" in admin.get("/runs/heart-disease").text  # in its log
+    assert f"Simulation {why}" in admin.get("/runs/virtual").text  # in its log
     assert "Clients may deliver" not in html
-    link = '<a href="/runs/heart-disease">'
+    link = '<a href="/runs/virtual">'
     assert link in admin.get("/runs?state=interrupted").text and link not in admin.get("/runs?state=paused").text
     admin.cookies.set("murmur-language", "zh-Hans")
-    assert "已中断（其进程被终止）：murmur simulate --resume heart-disease 可继续" in admin.get("/runs").text
+    assert "已中断（其进程被终止）：murmur simulate --resume virtual 可继续" in admin.get("/runs").text
 
 
-def lived(n: int) -> dict[str, Any]:
-    """Round n of the demo in a simulated world: 100 s each, 1 MB to the clients, 0.5 MB from them."""
-    return {"world": WorldRound(begins_s=100.0 * (n - 1), ends_s=100.0 * n, down_bytes=10**6, up_bytes=5 * 10**5)}
+def simulated_round(n: int) -> dict[str, Any]:
+    """Round n in a simulated world: 100 s, 1 MB to the clients, 0.5 MB from them. va is lost in round 9."""
+    clients = {name: ["left" if (name, n) == ("va", 9) else "heard", 125_000] for name in HOSPITALS}
+    for record in clients.values():
+        record += [100.0 * (n - 1) + seconds for seconds in (0, 10, 90, 100)]
+    times = {"begins_s": 100.0 * (n - 1), "ends_s": 100.0 * n}
+    return times | {"down_bytes": 10**6, "up_bytes": 5 * 10**5, "clients": clients}
 
 
-def test_simulated_time_replaces_real_time(console: FakeConsole, admin: TestClient) -> None:
-    simulated(console, RUN)
-    detail = console.details[RUN]
-    rounds = tuple(r.model_copy(update=lived(r.n)) if r.kind == "train" else r for r in detail.rounds)
-    console.details[RUN] = detail.model_copy(update={"rounds": rounds})
-    found = world(console.details[RUN], rounds)
+def test_simulated_time_replaces_real_time(console: Service, admin: TestClient, federation: Federation) -> None:
+    federation.add_simulation(RUN, 12, rounds=12, worlds=[simulated_round(n) for n in range(1, 13)])
+    federation.store.simulations.finish(Key(RUN, 13, 1), 1, {})
+    rounds = console.run(RUN).rounds
+    found = world(console.run(RUN), rounds)
     assert found is not None
     assert (found.seconds, found.down_bytes, found.up_bytes, found.never) == (1200, 12 * 10**6, 6 * 10**6, 0)
     assert found.jain == pytest.approx(47**2 / (4 * (3 * 12**2 + 11**2)))  # va was lost once in twelve rounds
@@ -71,6 +66,7 @@ def test_simulated_time_replaces_real_time(console: FakeConsole, admin: TestClie
     assert "after 3 min 20 s" in html  # version 2, in the chart
     page = admin.get(f"/runs/{RUN}/rounds/8").text
     assert "took 1 min 40 s of simulated time, until 13 min 20 s of the run" in page
-    (run,) = compared([console.details[RUN]], [console.versions(RUN)])
+    (run,) = compared([console.run(RUN)], [console.versions(RUN)])
     assert (run.seconds, run.bytes) == (1200, 18 * 10**6)
+    detail = console.run("heart-pilot")
     assert world(detail, detail.rounds) is None

@@ -8,34 +8,29 @@ import re
 import pytest
 from fastapi.testclient import TestClient
 
-from murmur.protocol.recipe import Recipe
+from murmur.coordinator.service.service import Service
 from murmur.protocol.views import RunDetail
 from murmur.web import svg
 from murmur.web.pages import compare as comparing
 
-from ..fakes import FakeConsole, demo
+from ..federation import Federation
 
 BOTH = "/runs/compare?id=heart-disease&id=heart-pilot"
 
 
-def of(console: FakeConsole, *ids: str) -> list[comparing.Compared]:
-    return comparing.compared([console.run(i) for i in ids], [console.versions(i) for i in ids])
+def of(console: Service, *runs: str | RunDetail) -> list[comparing.Compared]:
+    details = [console.run(run) if isinstance(run, str) else run for run in runs]
+    return comparing.compared(details, [console.versions(detail.run.id) for detail in details])
 
 
-def with_accuracy(console: FakeConsole, id: str, *values: float) -> None:
-    detail = console.details[id]
+def with_accuracy(console: Service, id: str, *values: float) -> RunDetail:
+    detail = console.run(id)
     point = detail.metrics[0]
     points = [point.model_copy(update={"version": n, "name": "accuracy", "value": v}) for n, v in enumerate(values, 1)]
-    console.details[id] = detail.model_copy(update={"metrics": tuple(points)})
+    return detail.model_copy(update={"metrics": tuple(points)})
 
 
-def with_recipe(detail: RunDetail, **changes: object) -> RunDetail:
-    values = detail.run.recipe.model_dump(mode="json") | changes
-    return detail.model_copy(update={"run": detail.run.model_copy(update={"recipe": Recipe.model_validate(values)})})
-
-
-def test_a_version_has_cost_every_model_and_update_until_then() -> None:
-    console = demo()
+def test_a_version_has_cost_every_model_and_update_until_then(console: Service) -> None:
     first, second = of(console, "heart-pilot")[0].points["accuracy"][:2]
     # four clients fetched 18,432 bytes each and sent 73,912
     assert first.bytes == 4 * (18_432 + 73_912)
@@ -45,39 +40,35 @@ def test_a_version_has_cost_every_model_and_update_until_then() -> None:
     assert first.seconds == (closed - console.run("heart-pilot").run.created_at).total_seconds()
 
 
-def test_costs_are_compared_at_the_best_value_that_all_runs_reached() -> None:
-    console = demo()
-    with_accuracy(console, "heart-pilot", 0.5, 0.7, 0.6)
-    with_accuracy(console, "heart-disease", 0.65, 0.72, 0.9)
-    found = comparing.costs(of(console, "heart-pilot", "heart-disease"), "accuracy")
+def test_costs_are_compared_at_the_best_value_that_all_runs_reached(console: Service) -> None:
+    pilot = with_accuracy(console, "heart-pilot", 0.5, 0.7, 0.6)
+    later = with_accuracy(console, "heart-disease", 0.65, 0.72, 0.9)
+    found = comparing.costs(of(console, pilot, later), "accuracy")
     assert found is not None
     target, rows = found
     assert target == 0.7
     assert [(c.best, c.first and c.first.version) for c in rows] == [(0.7, 2), (0.9, 2)]
 
 
-def test_a_loss_is_better_the_lower_it_is() -> None:
-    console = demo()
+def test_a_loss_is_better_the_lower_it_is(console: Service) -> None:
     target, rows = comparing.costs(of(console, "heart-pilot", "heart-disease"), "loss") or (math.nan, [])
-    losses = {id: [m.value for m in console.run(id).metrics if m.name == "loss"] for id in console.details}
+    losses = {
+        id: [m.value for m in console.run(id).metrics if m.name == "loss"] for id in ("heart-pilot", "heart-disease")
+    }
     assert target == max(min(losses["heart-pilot"]), min(losses["heart-disease"]))
     assert all(c.first is not None and c.first.value <= target for c in rows)
 
 
-def test_what_no_run_has_measured_has_no_cost() -> None:
-    console = demo()
+def test_what_no_run_has_measured_has_no_cost(console: Service) -> None:
     assert comparing.costs(of(console, "heart-pilot"), "f1") is None
-    with_accuracy(console, "heart-pilot")
-    rows = (comparing.costs(of(console, "heart-pilot", "heart-disease"), "accuracy") or (0, []))[1]
+    pilot = with_accuracy(console, "heart-pilot")
+    rows = (comparing.costs(of(console, pilot, "heart-disease"), "accuracy") or (0, []))[1]
     assert math.isnan(rows[0].best) and rows[0].first is None
 
 
-def test_only_settings_that_differ_are_listed() -> None:
-    console = demo()
-    console.details["heart-pilot"] = with_recipe(
-        console.details["heart-disease"], name="x", seed=8, train={"epochs": 2, "batch_size": 32, "lr": 0.1}
-    )
-    found = comparing.differing(of(console, "heart-disease", "heart-pilot"))
+def test_only_settings_that_differ_are_listed(console: Service, federation: Federation) -> None:
+    federation.add_run("other", seed=8, train={"epochs": 2, "batch_size": 32, "lr": 0.1})
+    found = comparing.differing(of(console, "heart-disease", "other"))
     assert found == [("seed", ["7", "8"]), ("train.lr", ["0.05", "0.1"])]
 
 
@@ -111,11 +102,11 @@ def test_runs_are_compared_over_versions_seconds_and_bytes(viewer: TestClient) -
     assert viewer.get("/runs/compare?id=nothing").status_code == 404
 
 
-def test_the_list_to_compare_from_needs_no_run_and_takes_four(admin: TestClient, console: FakeConsole) -> None:
+def test_the_list_to_compare_from_needs_no_run_and_takes_four(admin: TestClient, federation: Federation) -> None:
     assert 'type="checkbox"' in admin.get("/runs/compare").text
     for n in range(3):
-        console.add_run(f"more-{n}", 2)
-    page = admin.get("/runs/compare?" + "&".join(f"id={id}" for id in console.details)).text
+        federation.add_simulation(f"more-{n}", 1)
+    page = admin.get("/runs/compare?" + "&".join(f"id={run.id}" for run in federation.store.runs.all())).text
     assert page.count(" checked>") == 4 and "the first 4 are shown" in page
 
 
@@ -130,9 +121,9 @@ def test_the_list_is_filtered_by_name_state_and_task(viewer: TestClient) -> None
     assert 'data-live="/live?page=runs&amp;run=state%3Dfailed"' in viewer.get("/runs?state=failed").text
 
 
-def test_the_list_has_pages_sorted_columns_and_an_address_to_share(viewer: TestClient, console: FakeConsole) -> None:
+def test_the_list_has_pages_sorted_columns_and_an_address_to_share(viewer: TestClient, federation: Federation) -> None:
     for n in range(60):
-        console.add_run(f"more-{n}", 2)
+        federation.add_simulation(f"more-{n}", 1)
     page = viewer.get("/runs?task=heart-disease&column=train.lr&column=best.accuracy&column=none").text
     assert page.count('name="id"') == 50 and "63 runs" in page
     more = re.search(r'<a href="/runs\?([^"]+)" rel="next"', page)

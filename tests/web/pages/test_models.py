@@ -7,13 +7,14 @@ import re
 import pytest
 from starlette.testclient import TestClient
 
+from murmur.coordinator.service.service import Service
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Dp
 from murmur.protocol.views import PrivacyView
 from murmur.protocol.views.registry import LineageView, VersionRef
 from murmur.web.run.model_card import model_card
 
-from ..fakes import FakeConsole, sha
+from ..federation import Federation, sha
 from ..markup import Tags, text_of
 
 MODEL = "/models/named/heart-disease"
@@ -24,19 +25,19 @@ SPENT = PrivacyView(
 
 
 def test_an_admin_promotes_a_version_and_the_model_says_who_and_what_was_before(
-    admin: TestClient, console: FakeConsole
+    admin: TestClient, federation: Federation
 ) -> None:
     answer = admin.post(f"{RUN}/17/promote", data={"alias": "production"})
     assert (answer.status_code, answer.headers["location"]) == (303, MODEL)
     page = text_of(admin.get(MODEL).text)
     assert re.search(r"production Version 17 heart-disease \w+ .*? by ada Roll back to version 16 : production", page)
     assert "production" in text_of(admin.get("/models").text)
-    told = console.log[-1]
+    told = federation.last_event
     assert (told.kind, told.data["alias"], told.data["version"]) == ("alias", "production", 17)
     assert "heart-disease: version 17 promoted to production by ada" in text_of(admin.get("/").text)
 
 
-def test_one_press_rolls_back_and_the_same_press_again_does_not(admin: TestClient, console: FakeConsole) -> None:
+def test_one_press_rolls_back_and_the_same_press_again_does_not(admin: TestClient, console: Service) -> None:
     console.promote("heart-disease", 17, "production", "ada")
     page = Tags(admin.get(MODEL).text)
     hidden = [(a["name"], a["value"]) for a in page.all("input") if a.get("type") == "hidden" and a["name"] != "back"]
@@ -51,7 +52,7 @@ def test_one_press_rolls_back_and_the_same_press_again_does_not(admin: TestClien
     assert str(console.aliases("heart-disease")[0].version) == "heart-disease@16"
 
 
-def test_an_alias_is_removed_once_and_its_history_stays(admin: TestClient, console: FakeConsole) -> None:
+def test_an_alias_is_removed_once_and_its_history_stays(admin: TestClient, console: Service) -> None:
     forms = [a["action"] for a in Tags(admin.get(MODEL).text).all("form")]
     names = [a.alias for a in console.aliases("heart-disease")]
     assert forms.count(f"{MODEL}/remove") == len(names)
@@ -64,21 +65,21 @@ def test_an_alias_is_removed_once_and_its_history_stays(admin: TestClient, conso
     assert "heart-disease: staging removed by ada (was version" in text_of(admin.get("/").text)
 
 
-def test_a_viewer_sees_what_a_rollback_would_lead_to_and_may_not(viewer: TestClient, console: FakeConsole) -> None:
-    before = list(console.moves)
+def test_a_viewer_sees_what_a_rollback_would_lead_to_and_may_not(viewer: TestClient, console: Service) -> None:
+    before = console.alias_history("heart-disease")
     assert "Roll back" not in viewer.get(MODEL).text and "Version 12" in viewer.get(MODEL).text
     assert "Promote" not in viewer.get(f"{RUN}/17").text
     assert viewer.post(f"{RUN}/17/promote", data={"alias": "production"}).status_code == 403
     for move in ("rollback", "remove"):
         assert viewer.post(f"{MODEL}/{move}", data={"alias": "production", "seen": 2}).status_code == 403
-    assert console.moves == before
+    assert console.alias_history("heart-disease") == before
 
 
 @pytest.mark.parametrize("alias", ["37", "Production", "a b", "", "<script>", "x" * 65])
-def test_a_name_that_is_no_alias_is_refused_in_words(admin: TestClient, console: FakeConsole, alias: str) -> None:
-    before = list(console.moves)
+def test_a_name_that_is_no_alias_is_refused_in_words(admin: TestClient, console: Service, alias: str) -> None:
+    before = console.alias_history("heart-disease")
     assert admin.post(f"{RUN}/17/promote", data={"alias": alias}).status_code == 422
-    assert console.moves == before
+    assert console.alias_history("heart-disease") == before
 
 
 @pytest.mark.parametrize("path", ["/models/named/none", f"{RUN}/99", f"{RUN}/{1 << 70}", f"{RUN}/99/card.md"])
@@ -86,15 +87,15 @@ def test_what_is_not_there_is_not_found(admin: TestClient, path: str) -> None:
     assert admin.get(path).status_code == 404
 
 
-def test_the_page_of_a_version_shows_its_aliases_and_its_lineage(admin: TestClient, console: FakeConsole) -> None:
-    detail = console.details["heart-disease"]
-    run = detail.run.model_copy(update={"privacy": SPENT})
-    console.details["heart-disease"] = detail.model_copy(update={"run": run})
+def test_the_page_of_a_version_shows_its_aliases_and_its_lineage(admin: TestClient, console: Service) -> None:
     page = text_of(admin.get(f"{RUN}/16").text)
     assert "Version 16 production" in page
-    for digest in (sha("heart-disease", n)[:12] for n in (16, 1000, 1001)):
-        assert digest in page
-    assert "Privacy spent by then epsilon 4.37 at delta 1e-05, client-level, by RDP" in page
+    lineage = console.lineage("heart-disease", 16)
+    for digest in (sha("heart-disease", 16), lineage.code, lineage.recipe):
+        assert len(digest) == 64 and digest[:12] in page
+    spent, total = (console.lineage("heart-first-try", n).privacy.value for n in (2, 3))
+    page = text_of(admin.get("/runs/heart-first-try/versions/2").text)
+    assert spent < total and f"Privacy spent by then epsilon {spent:.3g} at delta 1e-05, client-level, by RDP" in page
 
 
 def test_the_card_is_downloaded_as_markdown(admin: TestClient) -> None:
@@ -104,7 +105,7 @@ def test_the_card_is_downloaded_as_markdown(admin: TestClient) -> None:
     assert answer.text.startswith("---\nlicense: unknown\n") and "# heart-disease, version 17" in answer.text
 
 
-def card_of(console: FakeConsole, n: int = 17, licence: str = "", **changes: object) -> str:
+def card_of(console: Service, n: int = 17, licence: str = "", **changes: object) -> str:
     return model_card(console.lineage("heart-disease", n).model_copy(update=changes), licence=licence)
 
 
@@ -114,7 +115,7 @@ def facts_of(card: str) -> dict[str, str]:
     return dict(line.strip().split(": ", 1) for line in head.splitlines() if ": " in line)
 
 
-def test_a_card_says_what_where_from_how_good_and_what_it_does_not_know(console: FakeConsole) -> None:
+def test_a_card_says_what_where_from_how_good_and_what_it_does_not_know(console: Service) -> None:
     card = card_of(console)
     facts = facts_of(card)
     assert facts["sha256"] == f'"{sha("heart-disease", 17)}"' and facts["parent"] == f'"{sha("heart-disease", 16)}"'
@@ -130,7 +131,7 @@ def test_a_card_says_what_where_from_how_good_and_what_it_does_not_know(console:
     assert "When this card was written, `staging` pointed at this version." in card
 
 
-def test_no_client_is_named_in_a_card(console: FakeConsole) -> None:
+def test_no_client_is_named_in_a_card(console: Service) -> None:
     lineage = console.lineage("heart-disease", 17)
     assert lineage.version.who and lineage.version.missing
     assert not [
@@ -138,8 +139,8 @@ def test_no_client_is_named_in_a_card(console: FakeConsole) -> None:
     ]
 
 
-def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(console: FakeConsole) -> None:
-    run = console.details["heart-disease"].run.model_copy(update={"privacy": SPENT.model_copy(update={"value": 5.5})})
+def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(console: Service) -> None:
+    run = console.run("heart-disease").run.model_copy(update={"privacy": SPENT.model_copy(update={"value": 5.5})})
     card = card_of(console, privacy=SPENT, run=run)
     assert "epsilon 4.37 at delta 1e-05, client-level, by RDP, after 17 sums" in card
     assert "- the coordinator is trusted" in card
@@ -148,14 +149,14 @@ def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(cons
     assert "in the ledger of each" in card_of(console, run=local)
 
 
-def test_a_card_of_a_first_version_says_that_nobodys_data_is_in_it(console: FakeConsole) -> None:
+def test_a_card_of_a_first_version_says_that_nobodys_data_is_in_it(console: Service) -> None:
     card = card_of(console, 0)
     assert "No organization's data is in it." in card and "nothing: it is what the run started from" in card
     inherited = card_of(console, 0, origin=VersionRef(run="pilot", n=9))
     assert "`pilot@9`, a version of another run" in inherited and "What pilot@9 had spent before" in inherited
 
 
-def test_a_licence_is_an_identifier_and_nothing_else(console: FakeConsole) -> None:
+def test_a_licence_is_an_identifier_and_nothing_else(console: Service) -> None:
     card = card_of(console, licence="apache-2.0")
     assert "license: apache-2.0\n" in card and card.endswith("## Licence\n\napache-2.0\n")
     for wrong in ("mit\nmalicious: true", "x" * 65, "{a}", "a b"):
@@ -163,7 +164,7 @@ def test_a_licence_is_an_identifier_and_nothing_else(console: FakeConsole) -> No
             card_of(console, licence=wrong)
 
 
-def test_a_failed_run_is_a_limit(console: FakeConsole) -> None:
+def test_a_failed_run_is_a_limit(console: Service) -> None:
     found: LineageView = console.lineage("heart-first-try", 3)
     assert "- The run was not brought to its end: it failed." in model_card(found)
 
@@ -178,7 +179,7 @@ def test_two_versions_are_compared_by_metrics_settings_and_clients(viewer: TestC
     assert viewer.get("/models/difference?old=none@1&new=heart-disease@17").status_code == 404
 
 
-def test_a_removed_alias_can_be_restored(admin: TestClient, console: FakeConsole) -> None:
+def test_a_removed_alias_can_be_restored(admin: TestClient, console: Service) -> None:
     console.remove_alias("heart-disease", "staging", "ada")
     page = admin.get(MODEL).text
     assert "Undo: point staging to version 17 again" in text_of(page)
@@ -186,15 +187,17 @@ def test_a_removed_alias_can_be_restored(admin: TestClient, console: FakeConsole
     assert "Undo" not in admin.get(MODEL).text
 
 
-def test_clients_that_are_online_come_first_and_are_filtered_by_task(viewer: TestClient, console: FakeConsole) -> None:
+def test_clients_that_are_online_come_first_and_are_filtered_by_task(
+    viewer: TestClient, federation: Federation
+) -> None:
     def names(query: str) -> list[str]:
         return re.findall(r'<th scope="row"><a href="/clients/([^"]+)"', viewer.get(f"/clients{query}").text)
 
-    console.add_client("aachen", online=False)
-    console.add_client("zurich", tasks=("fraud",))
+    federation.add_client("aachen", online=False)
+    federation.add_client("zurich", tasks=("fraud",))
     everybody = names("")
     assert everybody[-1] == "old-clinic" and everybody.index("zurich") < everybody.index("aachen")
     assert names("?task=fraud") == ["zurich"] and names("?name=AACH") == ["aachen"]
     for n in range(60):
-        console.add_client(f"more-{n}")
+        federation.add_client(f"more-{n}")
     assert len(names("")) == 50 and len(names("?page=2")) == len(everybody) + 10

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from datetime import UTC, datetime
 from html import unescape
 from pathlib import Path
@@ -11,11 +10,15 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
+from murmur.coordinator.core.rounds import State
+from murmur.coordinator.service.service import Service
+from murmur.coordinator.store import tables
 from murmur.protocol.errors import NotFound
-from murmur.protocol.recipe_sections import Dp
-from murmur.protocol.views import ClientView, EventView, InvitationView, PrivacyView
+from murmur.protocol.messages import AnswerKind
+from murmur.protocol.views import ClientView, InvitationView, PrivacyView
 
-from ..fakes import FakeConsole, sha
+from ..federation import HOSPITALS, Federation, model_file, sha
+from ..harness import ONLY_USERS
 from ..markup import HOSTILE, Tags, text_of
 
 PAGES = [
@@ -102,26 +105,22 @@ def test_a_viewer_sees_every_page_and_no_action(viewer: TestClient, path: str) -
         *(f"/runs/heart-disease/{action}" for action in ("stop", "pause", "resume")),
     ],
 )
-def test_a_viewer_may_not_act(viewer: TestClient, console: FakeConsole, path: str) -> None:
-    before = len(console.log)
+def test_a_viewer_may_not_act(viewer: TestClient, path: str, federation: Federation) -> None:
+    before = federation.last_event
     assert viewer.post(path, data={"name": "bay-view"}).status_code == 403
-    assert len(console.log) == before
+    assert federation.last_event == before
 
 
 def test_a_run_in_groups_shows_each_with_its_size_or_why_it_was_dropped(
-    admin: TestClient, console: FakeConsole
+    admin: TestClient, federation: Federation
 ) -> None:
-    detail = console.details["heart-disease"]
-    current = detail.current
-    assert current is not None
+    federation.add_run("grouped")
+    federation.choose("grouped", *HOSPITALS, groups=(1, 2, 2, 2))
     why = "its group 1 was dropped: 2 clients left while keys, 3 needed"
-    changes = [{"group": 1, "state": "dropped", "reason": why}, *[{"group": 2, "state": "working"}] * 3]
-    rows = tuple(a.model_copy(update=c) for a, c in zip(current.assignments, changes, strict=True))
-    current = current.model_copy(update={"assignments": rows})
-    console.details["heart-disease"] = detail.model_copy(update={"current": current})
-    said = text_of(admin.get("/runs/heart-disease").text)
+    federation.store.rounds.drop_group(federation.attempt("grouped").key, 1, why)
+    said = text_of(admin.get("/runs/grouped").text)
     assert "Group 1: dropped: 2 clients left while keys, 3 needed" in said
-    assert "Group 2: 3 clients" in said and f"{rows[1].client} group 2" in said
+    assert "Group 2: 3 clients" in said and "hungarian group 2" in said
 
 
 def test_a_run_shows_its_round_phases_cohort_and_sum(admin: TestClient) -> None:
@@ -144,12 +143,12 @@ def test_a_run_shows_its_round_phases_cohort_and_sum(admin: TestClient) -> None:
     assert html.count('class="chart"') == 2
 
 
-def test_a_step_of_secure_aggregation_counts_who_has_answered(admin: TestClient, console: FakeConsole) -> None:
-    answers = {"cleveland": True, "hungarian": True, "va": False}
-    console.open_round(
-        "heart-disease", "keys", *(console.assignment(c, "working", answered=a) for c, a in answers.items())
-    )
-    assert "Exchanging keys 2 of 3" in text_of(admin.get("/runs/heart-disease").text)
+def test_a_step_of_secure_aggregation_counts_who_has_answered(admin: TestClient, federation: Federation) -> None:
+    federation.add_run("young")
+    federation.choose("young", "cleveland", "hungarian", "va", until=State.KEYS)
+    for part in federation.attempt("young").parts[:2]:
+        federation.store.assignments.answer(part.id, part.fence, AnswerKind.ADVERT, "its keys")
+    assert "Exchanging keys 2 of 3" in text_of(admin.get("/runs/young").text)
 
 
 def test_a_run_without_masks_says_that_updates_can_be_read(admin: TestClient) -> None:
@@ -159,7 +158,7 @@ def test_a_run_without_masks_says_that_updates_can_be_read(admin: TestClient) ->
 
 
 def test_a_failed_run_says_why(admin: TestClient) -> None:
-    assert "2 clients left, 3 needed to unmask" in text_of(admin.get("/runs/heart-first-try").text)
+    assert "2 clients left while training and sending, 3 needed" in text_of(admin.get("/runs/heart-first-try").text)
 
 
 def test_no_page_shows_a_metric_of_one_client(admin: TestClient) -> None:
@@ -167,68 +166,69 @@ def test_no_page_shows_a_metric_of_one_client(admin: TestClient) -> None:
         assert not re.search(r"accuracy|loss", admin.get(path).text, re.IGNORECASE)
 
 
-def test_a_new_coordinator_says_what_to_do_next(browse: Callable[[str], TestClient], console: FakeConsole) -> None:
-    console.__init__()
-    admin = browse("ada")
+@ONLY_USERS
+def test_a_new_coordinator_says_what_to_do_next(admin: TestClient) -> None:
     assert "Invite the first one" in text_of(admin.get("/").text)
     assert "Invite and approve clients" in text_of(admin.get("/runs").text)
     assert "No model yet" in text_of(admin.get("/models").text)
     assert "No client is approved yet" in text_of(admin.get("/clients").text)
 
 
-def test_a_run_that_just_began_has_a_page(admin: TestClient, console: FakeConsole) -> None:
-    console.add_run("young", 0)
+def test_a_run_that_just_began_has_a_page(admin: TestClient, federation: Federation) -> None:
+    federation.add_run("young", 0)
     said = text_of(admin.get("/runs/young").text)
     assert "Round 1 of 25" in said and "appear here after the first round" in said
     assert "NaN" not in said
 
 
-def test_approving_a_client_is_one_press(admin: TestClient, console: FakeConsole) -> None:
+def client(console: Service, name: str) -> ClientView:
+    return next(c for c in console.clients() if c.id == name)
+
+
+def test_approving_a_client_is_one_press(admin: TestClient, console: Service, federation: Federation) -> None:
     page = admin.get("/clients").text
-    for group in console.client_views["st-mary"].fingerprint.split():
+    for group in client(console, "st-mary").fingerprint.split():
         assert f"<code>{group}</code>" in page
     answer = admin.post("/clients/st-mary/approve")
     assert (answer.status_code, answer.headers["location"]) == (303, "/clients")
-    assert console.client_views["st-mary"].state == "active"
-    assert console.log[-1].data == {"client": "st-mary", "state": "active", "by": "ada"}
+    assert client(console, "st-mary").state == "active"
+    assert federation.last_event.data == {"client": "st-mary", "state": "active", "by": "ada"}
 
 
-def test_revoking_a_client_names_who_did_it(admin: TestClient, console: FakeConsole) -> None:
+def test_revoking_a_client_names_who_did_it(admin: TestClient, console: Service, federation: Federation) -> None:
     assert admin.post("/clients/va/revoke").status_code == 303
-    assert console.client_views["va"].state == "revoked"
-    assert console.log[-1].data["by"] == "ada"
+    assert client(console, "va").state == "revoked"
+    assert federation.last_event.data["by"] == "ada"
 
 
 def test_an_invitations_line_is_shown_once(admin: TestClient) -> None:
-    line = (
-        f"murmur client enroll 'murmur://one-time-bay-view@murmur.example:8440?ca={sha('bay-view', 0)}' --name bay-view"
-    )
     made = admin.post("/invitations", data={"name": "bay-view"})
-    assert made.status_code == 200 and line in unescape(made.text)
-    assert made.headers["cache-control"] == "no-store"
+    line = r"murmur client enroll 'murmur://([\w-]+)@murmur.example:8440\?ca=c{64}' --name bay-view"
+    (token,) = set(re.findall(line, unescape(made.text)))
+    assert made.status_code == 200 and made.headers["cache-control"] == "no-store"
     again = admin.get("/clients").text
-    assert "bay-view" in again and "one-time" not in again
+    assert "bay-view" in again and token not in again
 
 
 @pytest.mark.parametrize("name", ["Bay View", "../etc", "x" * 64 + "y", "<b>", "bay\n"])
-def test_a_name_that_no_client_may_have_is_refused(admin: TestClient, console: FakeConsole, name: str) -> None:
-    before = list(console.invitation_views)
+def test_a_name_that_no_client_may_have_is_refused(admin: TestClient, console: Service, name: str) -> None:
+    before = console.invitations()
     answer = admin.post("/invitations", data={"name": name})
     assert answer.status_code in (200, 422)
     assert "copyline" not in answer.text
-    assert console.invitation_views == before
+    assert console.invitations() == before
 
 
 def test_an_invitation_that_conflicts_says_why(admin: TestClient) -> None:
-    assert "va is already enrolled." in text_of(admin.post("/invitations", data={"name": "va"}).text)
+    assert "'va' is enrolled already" in unescape(admin.post("/invitations", data={"name": "va"}).text)
 
 
-def test_a_run_is_stopped_once(admin: TestClient, console: FakeConsole) -> None:
+def test_a_run_is_stopped_once(admin: TestClient, console: Service) -> None:
     assert admin.post("/runs/heart-disease/stop").headers["location"] == "/runs/heart-disease"
-    assert console.details["heart-disease"].run.state == "stopped"
+    assert console.run("heart-disease").run.state == "stopped"
     assert "Stop this run" not in admin.get("/runs/heart-disease").text
     again = admin.post("/runs/heart-disease/stop")
-    assert again.status_code == 409 and "is stopped already" in text_of(again.text)
+    assert again.status_code == 409 and "run is stopped" in text_of(again.text)
 
 
 @pytest.mark.parametrize(
@@ -246,8 +246,8 @@ def test_a_page_number_that_makes_no_sense_is_refused(admin: TestClient) -> None
     assert admin.get("/models?page=x").status_code == 422
 
 
-def test_versions_come_fifty_to_a_page(admin: TestClient, console: FakeConsole) -> None:
-    console.add_run("long", 120, rounds=200)
+def test_versions_come_fifty_to_a_page(admin: TestClient, federation: Federation) -> None:
+    federation.add_simulation("long", 120, rounds=200)
     first, third = admin.get("/models?run=long"), admin.get("/models?run=long&page=3")
     assert "1 to 50 of 121" in text_of(first.text) and "Version 120" in first.text
     assert "101 to 121 of 121" in text_of(third.text) and "Version 0<" in third.text
@@ -270,13 +270,13 @@ def test_a_version_shows_its_line_of_parents(admin: TestClient) -> None:
 def test_a_version_is_downloaded_under_its_hash(admin: TestClient) -> None:
     digest = sha("heart-disease", 17)
     answer = admin.get(f"/models/{digest}.safetensors")
-    assert answer.content == b"weights of " + digest.encode()
+    assert answer.content == model_file("heart-disease", 17)
     assert answer.headers["content-disposition"] == "attachment"
     assert answer.headers["etag"] == f'"{digest}"'
 
 
 @pytest.mark.parametrize("name", ["0" * 64, "passwd", "..%2f..%2fetc%2fpasswd", "A" * 64])
-def test_only_hashes_of_versions_can_be_downloaded(admin: TestClient, console: FakeConsole, name: str) -> None:
+def test_only_hashes_of_versions_can_be_downloaded(admin: TestClient, console: Service, name: str) -> None:
     def find(sha256: str) -> Path:
         assert sha256 == "0" * 64, "what is no hash is not even looked for"
         raise NotFound("There is no such version.")
@@ -315,34 +315,33 @@ def test_metrics_come_as_csv(admin: TestClient) -> None:
     rows = admin.get("/runs/heart-disease/metrics.csv").text.splitlines()
     assert rows[0] == "version,metric,value,count"
     assert len(rows) == 1 + 2 * 17
-    assert rows[1].startswith("1,loss,0.6")
+    assert rows[2].startswith("1,loss,0.6")
 
 
-def test_hostile_names_stay_text_on_every_page(admin: TestClient, console: FakeConsole) -> None:
+def test_hostile_names_stay_text_on_every_page(admin: TestClient, federation: Federation) -> None:
     # The protocol refuses such names, but the pages must not rely on it.
-    for id, client in list(console.client_views.items()):
-        console.client_views[id] = client.model_copy(update={"info": {"version": HOSTILE, HOSTILE: [HOSTILE]}})
-    console.client_views[HOSTILE] = ClientView.model_construct(
-        **(console.client_views["va"].model_dump() | {"id": HOSTILE, "fingerprint": HOSTILE, "state": "pending"})
-    )
-    detail = console.details["heart-disease"]
-    assert detail.current is not None
-    rows = tuple(a.model_copy(update={"client": HOSTILE, "reason": HOSTILE}) for a in detail.current.assignments)
-    current = detail.current.model_copy(update={"assignments": rows, "reason": HOSTILE, "state": "failed"})
-    run = detail.run.model_copy(update={"name": HOSTILE, "reason": HOSTILE, "created_by": HOSTILE})
-    metrics = tuple(m.model_copy(update={"name": HOSTILE}) for m in detail.metrics)
-    console.details["heart-disease"] = detail.model_copy(update={"run": run, "current": current, "metrics": metrics})
-    console.version_views = [v.model_copy(update={"run_name": HOSTILE}) for v in console.version_views]
-    console.log += [
-        EventView(id=len(console.log) + 1, at=console.time, run="heart-disease", kind=HOSTILE, data={HOSTILE: HOSTILE})
-    ]
+    federation.store.clients.invite(HOSTILE, "its token", by=HOSTILE, lifetime_s=60)
+    federation.store.clients.enrol(HOSTILE, "its token", bytes(32), {})
+    federation.fail_attempt("heart-disease", HOSTILE, retry=True)
+    federation.choose("heart-disease", HOSTILE, *HOSPITALS)
+    federation.fail_client("heart-disease", HOSTILE, HOSTILE)
+    federation.overwrite(tables.client, info={"version": HOSTILE, HOSTILE: [HOSTILE]})
+    federation.overwrite(tables.attempt, tables.attempt.c.round == 18, reason=HOSTILE, state="failed")
+    federation.overwrite(tables.run, tables.run.c.id == "heart-disease", reason=HOSTILE, created_by=HOSTILE)
+    federation.overwrite(tables.run, tables.run.c.id != "heart-disease", name=HOSTILE)
+    for table in (tables.metric, tables.result):
+        federation.overwrite(table, table.c.name == "accuracy", name=HOSTILE)
+    federation.emit(HOSTILE, "heart-disease", **{HOSTILE: HOSTILE})
+    assert "&lt;script&gt;" in admin.get("/runs/heart-disease").text
     for path in PAGES:
-        html = admin.get(path).text
+        answer = admin.get(path)
+        assert answer.status_code == 200, path
+        html = answer.text
         assert "<script>alert" not in html and "<img" not in html
         assert Tags(html).open == []
 
 
-def test_the_same_fragment_is_first_painted_and_streamed(admin: TestClient, console: FakeConsole) -> None:
+def test_the_same_fragment_is_first_painted_and_streamed(admin: TestClient) -> None:
     """Every part of a live page is a fragment of its stream, and vice versa."""
     from murmur.web.pages.content import PAGES as LIVE
 
@@ -354,7 +353,7 @@ def test_the_same_fragment_is_first_painted_and_streamed(admin: TestClient, cons
         assert parts == set(LIVE[name].fragments)
 
 
-def test_no_fragment_holds_something_to_press_or_to_fill_in(console: FakeConsole) -> None:
+def test_no_fragment_holds_something_to_press_or_to_fill_in(console: Service) -> None:
     from murmur.web.pages.content import PAGES as LIVE
     from murmur.web.pages.rendering import Renderer
 
@@ -375,18 +374,14 @@ def test_static_files_may_be_kept_under_the_address_of_their_content(admin: Test
     assert admin.get("/static/none.css").status_code == 404
 
 
-def test_the_page_of_a_private_run_says_what_its_epsilon_rests_on(admin: TestClient, console: FakeConsole) -> None:
-    detail = console.details["heart-disease"]
+def test_the_page_of_a_private_run_says_what_its_epsilon_rests_on(admin: TestClient, federation: Federation) -> None:
     assert "Off: nothing limits" in admin.get("/runs/heart-disease").text
-    dp = Dp(mode="central", noise_multiplier=1.5, clip_norm=2.0, budget=8.0)
-    recipe = detail.run.recipe.model_copy(update={"dp": dp})
-    run = detail.run.model_copy(update={"recipe": recipe})
-    console.details["heart-disease"] = detail.model_copy(update={"run": run})
-    page = admin.get("/runs/heart-disease").text
+    dp = {"mode": "central", "noise_multiplier": 1.5, "clip_norm": 2.0, "budget": 8.0}
+    for run, rounds, lasts in (("short", 1, True), ("long", 25, False)):
+        federation.add_run(run, rounds=rounds, dp=dp)
+        page = admin.get(f"/runs/{run}").text
+        assert ("is too small for all rounds" in page) != lasts
     assert "Nothing spent yet." in page
-    for forecast, lasts in ((8.0, True), (8.1, False)):
-        console.details["heart-disease"] = detail.model_copy(update={"run": run, "forecast": forecast})
-        assert ("is too small for all rounds" in admin.get("/runs/heart-disease").text) != lasts
     assert "clipped to norm 2. The coordinator adds noise of 1.5 times this norm to the sum." in page
     spent = PrivacyView(
         value=3.14159,
@@ -398,8 +393,8 @@ def test_the_page_of_a_private_run_says_what_its_epsilon_rests_on(admin: TestCli
         spent=4,
         meaning="Client-level: little is learned.",
     )
-    console.details["heart-disease"] = detail.model_copy(update={"run": run.model_copy(update={"privacy": spent})})
-    page = admin.get("/runs/heart-disease").text
+    federation.store.ledger.report("long", spent)
+    page = admin.get("/runs/long").text
     assert "Epsilon 3.14 at delta 1e-05, client-level, by RDP, budget 8." in page
     assert "Client-level: little is learned." in page and "the coordinator is &lt;trusted&gt;" in page
 

@@ -8,11 +8,13 @@ import re
 import pytest
 from fastapi.testclient import TestClient
 
+from murmur.coordinator.service.service import Service
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipe_sections import Section
+from murmur.protocol.views import RunView
 from murmur.web.pages import recipe_form
 
-from ..fakes import FakeConsole, recipe, sha
+from ..federation import HOSPITALS, START, Federation, recipe, sha
 
 MODEL = sha("heart-disease", 17)
 
@@ -32,6 +34,11 @@ def sent(**changes: str) -> dict[str, str]:
     """The form data sent by a browser, with some fields set; `__` replaces the dot."""
     given = recipe_form.filled({"name": "pilot", "task": "heart-disease"})
     return given | {"model": MODEL, "action": "check"} | {k.replace("__", "."): v for k, v in changes.items()}
+
+
+def started(federation: Federation) -> list[RunView]:
+    """The runs that the test has started."""
+    return [run for run in federation.store.runs.all() if run.created_at == START]
 
 
 def said_at(page: str, key: str) -> str:
@@ -85,19 +92,22 @@ def test_a_field_is_read_as_toml_and_else_as_text(typed: str, value: object) -> 
     assert recipe_form.values_of({"train.micro_batch": typed}) == {"train": {"micro_batch": value}}
 
 
-def test_an_estimate_comes_before_the_start(admin: TestClient, console: FakeConsole) -> None:
+def test_an_estimate_comes_before_the_start(admin: TestClient, console: Service, federation: Federation) -> None:
     assert "Start this run" not in admin.get("/runs/new").text
     page = admin.post("/runs/new", data=sent(rounds="4")).text
-    assert "Start this run" in page and console.started == []
+    assert "Start this run" in page and started(federation) == []
     assert "18.4 kB" in page and "18.6 kB" in page
-    assert "166.6 kB" in page  # 4 * (18,432 + 18,600) + 18,432
+    assert "166.4 kB" in page  # 4 * (18,432 + 18,560) + 18,432
     answer = admin.post("/runs/new", data=sent(rounds="4", action="start"))
-    assert (answer.status_code, answer.headers["location"]) == (303, "/runs/pilot-1")
-    made = Recipe(name="pilot", task="heart-disease", rounds=4)
-    assert console.started == [(made, MODEL, "ada")]
+    (run,) = started(federation)
+    assert (answer.status_code, answer.headers["location"]) == (303, f"/runs/{run.id}")
+    assert run.recipe == Recipe(name="pilot", task="heart-disease", rounds=4)
+    assert (console.versions(run.id)[0].sha256, run.created_by) == (MODEL, "ada")
 
 
-def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, console: FakeConsole) -> None:
+def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, federation: Federation) -> None:
+    private = {"dp__mode": "central", "dp__noise_multiplier": "5", "dp__clip_norm": "1"}
+    private |= {"strategy__weighting": "uniform", "cohort__size": "4", "secure__on": "false"}
     for changes, key, said in (
         ({"rounds": "-1"}, "rounds", "Enter 0 or more."),
         ({"rounds": "many"}, "rounds", "Enter a whole number."),
@@ -106,7 +116,7 @@ def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, c
         ({"train__micro_batch": "-1"}, "train.micro_batch", "Enter 0 or more."),
         ({"cohort__min": "2"}, "cohort.min", "secure aggregation needs cohort.min of 3"),
         ({"strategy__mu": "0.1"}, "strategy.mu", "mu belongs to FedProx"),
-        ({"dp__budget": "2"}, "dp.budget", "3 rounds would fit"),
+        (private | {"dp__budget": "2"}, "dp.noise_multiplier", "5 rounds would fit"),
         ({"sha256": "12ab"}, "model", "Choose an initial model"),
         ({"sha256": "0" * 64, "action": "start"}, "model", "No model with this SHA-256"),
     ):
@@ -114,7 +124,7 @@ def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, c
         assert answer.status_code == 422
         assert said in said_at(answer.text, key), key
         assert re.search('name="seed"[^>]* value="77"', answer.text)
-    assert console.started == []
+    assert started(federation) == []
 
 
 def test_a_mistake_is_said_in_the_viewers_language(admin: TestClient) -> None:
@@ -123,25 +133,25 @@ def test_a_mistake_is_said_in_the_viewers_language(admin: TestClient) -> None:
     assert said_at(page, "rounds") == "请填 0 或更大的数。"
 
 
-def test_the_tasks_that_clients_have_are_offered(admin: TestClient, console: FakeConsole) -> None:
-    console.add_client("north", tasks=("retina",))
-    console.add_client("stranger", "pending", tasks=("other",))
+def test_the_tasks_that_clients_have_are_offered(admin: TestClient, federation: Federation) -> None:
+    federation.add_client("north", tasks=("retina",))
+    federation.add_client("stranger", "pending", tasks=("other",))
     offered = re.search(r'<datalist id="tasks">(.*?)</datalist>', admin.get("/runs/new").text)
     assert offered and re.findall(r'value="([^"]*)"', offered[1]) == ["heart-disease", "retina"]
 
 
-def test_a_recipe_can_be_written_as_toml(admin: TestClient, console: FakeConsole) -> None:
+def test_a_recipe_can_be_written_as_toml(admin: TestClient, federation: Federation) -> None:
     page = admin.post("/runs/new", data=sent(train__lr="0.5", action="text")).text
     text = html.unescape(re.search(r"<textarea[^>]*>(.*?)</textarea>", page, re.S)[1])  # pyright: ignore[reportOptionalSubscript]
     assert text == 'name = "pilot"\ntask = "heart-disease"\n\n[train]\nlr = 0.5\n'
     back = admin.post("/runs/new", data={"recipe": text, "model": MODEL, "action": "fields"}).text
     assert 'value="0.5"' in back and "<textarea" not in back
     admin.post("/runs/new", data={"recipe": text, "model": MODEL, "action": "start"})
-    assert console.started[0][0].train.lr == 0.5
+    assert started(federation)[0].recipe.train.lr == 0.5
 
 
 @pytest.mark.parametrize("action", ["check", "fields"])
-def test_a_wrong_text_is_kept_and_said(admin: TestClient, console: FakeConsole, action: str) -> None:
+def test_a_wrong_text_is_kept_and_said(admin: TestClient, action: str) -> None:
     for text, said in (
         ("name = ", "Invalid TOML"),
         ("[" * 5000, "Invalid TOML"),
@@ -152,14 +162,14 @@ def test_a_wrong_text_is_kept_and_said(admin: TestClient, console: FakeConsole, 
         assert html.escape(text.splitlines()[-1], quote=False) in answer.text
 
 
-def test_a_run_is_cloned_from_its_recipe_and_its_first_model(admin: TestClient, console: FakeConsole) -> None:
+def test_a_run_is_cloned_from_its_recipe_and_its_first_model(admin: TestClient) -> None:
     assert 'href="/runs/new?source=heart-disease"' in admin.get("/runs/heart-disease").text
     page = admin.get("/runs/new?source=heart-disease").text
     assert f'<option value="{sha("heart-disease", 0)}" selected>' in page
     fields = dict(re.findall(r'name="([^"]+)" [^>]*value="([^"]*)"', page))
     assert (fields["strategy.mu"], fields["train.lr"], fields["rounds"]) == ("0.1", "0.05", "25")
     assert recipe("heart-disease").seed == 7 and fields["seed"] not in ("7", "0")  # sites refuse the same sums again
-    plain = next(id for id, detail in console.details.items() if not detail.run.recipe.secure.on)
+    plain = "heart-pilot"
     fields = dict(re.findall(r'name="([^"]+)" [^>]*value="([^"]*)"', admin.get(f"/runs/new?source={plain}").text))
     assert fields["seed"] == str(recipe(plain).seed)
     assert admin.get("/runs/new?source=nothing").status_code == 404
@@ -172,12 +182,12 @@ def test_what_is_typed_is_escaped(admin: TestClient) -> None:
         assert "<script>alert" not in page and "</textarea>&#34;" not in page
 
 
-def test_only_admins_start_runs(viewer: TestClient, stranger: TestClient, console: FakeConsole) -> None:
+def test_only_admins_start_runs(viewer: TestClient, stranger: TestClient, federation: Federation) -> None:
     assert viewer.get("/runs/new").status_code == 403
     assert viewer.post("/runs/new", data=sent(action="start")).status_code == 403
     assert "/runs/new" not in viewer.get("/runs").text
     assert stranger.post("/runs/new", data=sent(action="start")).headers["location"] == "/login"
-    assert console.started == []
+    assert started(federation) == []
 
 
 @pytest.mark.parametrize("name", recipe_form.PRESETS)
@@ -196,13 +206,15 @@ def test_the_form_begins_with_ten_settings_and_tasks_that_sites_offer(admin: Tes
     assert page.count('<details class="card" open>') == 1 and 'value="3"' in page
 
 
-def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: TestClient, console: FakeConsole):
-    given = {"name": "first", "task": "heart", "model": "", "train.lr": "0.01", "train.epochs": ""}
+def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: TestClient, federation: Federation):
+    given = {"name": "first", "task": "heart-disease", "model": "", "train.lr": "0.01", "train.epochs": ""}
     said = admin.post("/runs/new", data=given).text
     assert "can create the first model" in said and "Download per client" not in said
+    defaults = {"heart-disease": {"lr": 0.5, "epochs": 3}}
+    federation.poll(*HOSPITALS, tasks=["heart-disease"], defaults=defaults)
     admin.post("/runs/new", data=given | {"action": "start"})
-    ((recipe, model, _),) = console.started
-    assert model is None and recipe.train.model_fields_set == {"lr"}
+    (run,) = started(federation)
+    assert not run.has_model and (run.recipe.train.lr, run.recipe.train.epochs) == (0.01, 3)
 
 
 def test_no_preset_is_refused_by_the_default_policy_and_a_plain_run_gets_a_warning(admin: TestClient):

@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 from starlette.testclient import TestClient
 
-from murmur.protocol.recipe import Recipe
-from murmur.protocol.studies import Release, StudyView
+from murmur.coordinator.service.service import Service
+from murmur.protocol.studies import StudyView
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..accessible import flaws
-from ..fakes import START, FakeConsole
+from ..federation import Federation
 from ..markup import text_of
 
 VALUES = {
@@ -59,39 +59,29 @@ CURVES = TREES | {"kind": "curves", "auc": None, "curves": {"chol": [["< 5", -0.
 
 
 @pytest.fixture
-def study(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StudyView:
+def study(federation: Federation, tmp_path: Path) -> StudyView:
     """Published, with four results and three sites: one is ready, one doesn't fit, one has an earlier dictionary."""
-    found = StudyView(name="heart", sha256="a" * 64, values=VALUES, by="ada", published_at=START)
-    console.study_views = [found]
-    told = {"va": ("a", []), "cleveland": ("a", ["chol"]), "hungarian": ("b", [])}
-    for name, (sha256, red) in told.items():
-        view = console.client_views[name]
-        info = {"studies": {"heart": {"sha256": sha256 * 64, "red": red, "yellow": ["ill"]}}}
-        console.client_views[name] = view.model_copy(update={"state": "active", "info": info})
-    cohort = {"min": 3, "clients": [*told]}
-    (before, *_), files = console.details.values(), dict[str, Path]()
+    published = federation.service.publish_study("heart", VALUES, "ada")
+    reports = {"va": (published.sha256, []), "cleveland": (published.sha256, ["chol"]), "hungarian": ("b" * 64, [])}
+    for name, (sha256, red) in reports.items():
+        federation.poll(name, studies={"heart": {"sha256": sha256, "red": red, "yellow": ["ill"]}})
     for n, result in enumerate((STATISTICS, FIT, TREES, CURVES)):
-        recipe = Recipe.model_validate(
-            {
-                "name": "heart",
-                "task": "heart",
-                "cohort": cohort,
-                "strategy": {"name": f"study.{result['kind']}"},
-            }
-        )
-        run = before.run.model_copy(update={"id": f"heart-{n}", "name": "heart", "recipe": recipe, "state": "finished"})
-        console.details[run.id] = before.model_copy(update={"run": run})
-        sha256 = str(n) * 64
-        version = console.version_views[0].model_copy(
-            update={"run": run.id, "run_name": "heart", "n": 1, "sha256": sha256}
-        )
-        console.version_views.append(version)
-        files[sha256] = tmp_path / f"{n}.safetensors"
-        texts = {"result": result, "dictionary": VALUES}
-        data = {name: np.frombuffer(json.dumps(text).encode(), np.uint8) for name, text in texts.items()}
-        write_file(files[sha256], data, Layout(tuple(TensorSpec(name, "U8", a.shape) for name, a in data.items())))
-    monkeypatch.setattr(console, "version_file", lambda sha256: files[sha256])
-    return found
+        add_result(federation, f"heart-{n}", result, tmp_path)
+    return published
+
+
+def add_result(federation: Federation, run: str, result: dict[str, Any], folder: Path) -> None:
+    """Add a finished analysis of the study."""
+    texts = {"result": result, "dictionary": VALUES}
+    data = {name: np.frombuffer(json.dumps(text).encode(), np.uint8) for name, text in texts.items()}
+    write_file(folder / run, data, Layout(tuple(TensorSpec(name, "U8", a.shape) for name, a in data.items())))
+    sites, strategy = ("va", "cleveland", "hungarian"), {"name": f"study.{result['kind']}"}
+    federation.add_run(
+        run, name="heart", task="heart", rounds=1, cohort={"min": 3, "clients": sites}, strategy=strategy
+    )
+    for _ in ("analysis", "final evaluation"):
+        federation.choose(run, *sites)
+        federation.commit_round(run, (folder / run).read_bytes())
 
 
 def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: StudyView):
@@ -123,16 +113,16 @@ def test_there_is_a_page_without_studies_and_none_for_an_unknown_one(viewer: Tes
 
 
 def test_a_result_of_another_release_does_not_break_the_page(
-    viewer: TestClient, study: StudyView, monkeypatch: pytest.MonkeyPatch
+    viewer: TestClient, study: StudyView, tmp_path: Path, federation: Federation
 ):
-    monkeypatch.setitem(FIT, "estimates", [{"new": 1}])
+    add_result(federation, "heart-new", FIT | {"estimates": [{"new": 1}]}, tmp_path)
     answer: Any = viewer.get("/studies/heart")
     assert answer.status_code == 200
 
 
-def test_results_keep_their_units_and_late_sites_are_named(viewer: TestClient, study: StudyView, console: FakeConsole):
+def test_results_keep_their_units_and_late_sites_are_named(viewer: TestClient, study: StudyView, console: Service):
     values = VALUES | {"columns": {"chol": {"unit": "mg/dL"}}}
-    release = Release(n=1, sites=("cleveland", "hungarian", "switzerland"), by="ada", created_at=START)
-    console.study_views = [study.model_copy(update={"values": values, "releases": (release,)})]
+    console.release_study("heart", ("cleveland", "hungarian", "switzerland"), "ada")
+    console.publish_study("heart", values, "ada")
     said = text_of(viewer.get("/studies/heart").text)
     assert "mmol/L Mean 6.38" in said and re.search(r"Not in the release: [^.]*va", said)

@@ -4,15 +4,15 @@ from datetime import timedelta
 
 import pytest
 
+from murmur.coordinator.service.service import Service
 from murmur.protocol.views import AssignmentView, RoundView
 from murmur.web.run import summary
 
-from ..fakes import ROUND_S, START, FakeConsole
+from ..federation import ROUND_S, START, Federation
 
 
 def round_of(*states: str, needed: int = 3, state: str = "collecting") -> RoundView:
-    console = FakeConsole()
-    rows = tuple(console.assignment(f"client-{i}", s) for i, s in enumerate(states))
+    rows = tuple(AssignmentView(client=f"client-{i}", state=s) for i, s in enumerate(states))
     return RoundView(
         n=1, kind="train", attempt=1, state=state, opened_at=START, closed_at=None, threshold=needed, assignments=rows
     )
@@ -59,53 +59,53 @@ def test_a_large_cohorts_table_starts_with_what_needs_attention() -> None:
     assert [a.state for a in shown[:3]] == ["dropped", "working", "counted"]
 
 
-def test_the_remaining_time_follows_the_pace_of_the_last_rounds(console: FakeConsole) -> None:
-    # Round n closes 19 s after (n - 1) * 21 s, plus or minus a second. The last one closed 17 s ago; 8 rounds are left.
-    left = summary.remaining_s(console.details["heart-disease"], START)
-    assert left == pytest.approx(8 * ROUND_S - 17, abs=2)
+def test_the_remaining_time_follows_the_pace_of_the_last_rounds(console: Service) -> None:
+    # A round takes 21 s. The last one closed 14 s ago; 8 rounds are left.
+    left = summary.remaining_s(console.run("heart-disease"), START)
+    assert left == pytest.approx(8 * ROUND_S - 14, abs=2)
 
 
-def test_a_round_that_takes_long_does_not_promise_less_than_the_others(console: FakeConsole) -> None:
-    left = summary.remaining_s(console.details["heart-disease"], START + timedelta(hours=3))
+def test_a_round_that_takes_long_does_not_promise_less_than_the_others(console: Service) -> None:
+    left = summary.remaining_s(console.run("heart-disease"), START + timedelta(hours=3))
     assert left == pytest.approx(7 * ROUND_S, abs=3)
 
 
-def test_no_time_is_promised_for_a_run_that_ended_or_just_began(console: FakeConsole) -> None:
-    assert summary.remaining_s(console.details["heart-pilot"], START) is None
-    console.add_run("new", 1)
-    assert summary.remaining_s(console.details["new"], START) is None
+def test_no_time_is_promised_for_a_run_that_ended_or_just_began(console: Service, federation: Federation) -> None:
+    assert summary.remaining_s(console.run("heart-pilot"), START) is None
+    federation.add_run("new", 1)
+    assert summary.remaining_s(console.run("new"), START) is None
 
 
-def test_the_evaluation_after_the_last_round_is_called_so(console: FakeConsole) -> None:
-    console.add_run("last", 25)
-    console.open_round("last", "collecting", kind="evaluate")
-    assert summary.position(console.details["last"]) == ("Final evaluation", "after 25 rounds")
-    assert summary.position(console.details["heart-disease"]) == ("Round 18", "of 25")
-    assert summary.position(console.details["heart-pilot"]) == ("12 rounds", "of 12")
+def test_the_evaluation_after_the_last_round_is_called_so(console: Service, federation: Federation) -> None:
+    federation.add_run("last", 2, rounds=2)
+    assert summary.position(console.run("last")) == ("Final evaluation", "after 2 rounds")
+    assert summary.position(console.run("heart-disease")) == ("Round 18", "of 25")
+    assert summary.position(console.run("heart-pilot")) == ("12 rounds", "of 12")
 
 
-def test_the_strip_has_a_cell_per_round(console: FakeConsole) -> None:
-    strip = summary.progress_strip(console.details["heart-disease"])
+def test_the_strip_has_a_cell_per_round(console: Service) -> None:
+    strip = summary.progress_strip(console.run("heart-disease"))
     assert [strip.count(f'"cell {tone}"') for tone in ("ok", "now", "todo")] == [17, 1, 7]
 
 
-def test_rounds_of_a_long_run_share_cells(console: FakeConsole) -> None:
-    console.add_run("long", 500, rounds=1000)
-    strip = summary.progress_strip(console.details["long"])
+def test_rounds_of_a_long_run_share_cells(console: Service) -> None:
+    detail = console.run("heart-disease")
+    run = detail.run.model_copy(update={"round": 500, "rounds": 1000})
+    strip = summary.progress_strip(detail.model_copy(update={"run": run, "current": None}))
     assert [strip.count(f'"cell {tone}"') for tone in ("ok", "todo")] == [60, 60]
     assert "Rounds 1 to 8: done" in strip
 
 
-def test_accuracy_stands_before_loss_and_other_metrics(console: FakeConsole) -> None:
-    detail = console.details["heart-disease"]
+def test_accuracy_stands_before_loss_and_other_metrics(console: Service) -> None:
+    detail = console.run("heart-disease")
     extra = detail.metrics[0].model_copy(update={"name": "auc"})
     found = summary.charts(detail.model_copy(update={"metrics": (extra, *detail.metrics)}))
     assert [(c.name, c.ink) for c in found] == [("accuracy", "a"), ("loss", "b"), ("auc", "c")]
     assert found[0].version == 17 and found[2].change is None
 
 
-def test_a_metrics_hover_says_how_many_examples_stand_behind_it(console: FakeConsole) -> None:
-    (accuracy, _) = summary.charts(console.details["heart-disease"])
+def test_a_metrics_hover_says_how_many_examples_stand_behind_it(console: Service) -> None:
+    (accuracy, _) = summary.charts(console.run("heart-disease"))
     assert "Version 9: 0.741 over 720 examples" in accuracy.picture  # 303 + 294 + 123: va was lost
 
 

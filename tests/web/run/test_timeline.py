@@ -13,7 +13,7 @@ from murmur.protocol.views import LATE, AssignmentView, Phase, RoundView
 from murmur.web.charts import gantt
 from murmur.web.run.timeline import RoundTimeline, timeline
 
-from ..fakes import START, FakeConsole
+from ..federation import START
 
 RUN = "/runs/heart-disease"
 
@@ -134,7 +134,7 @@ def test_names_and_reasons_are_escaped() -> None:
     assert "<script>" not in str(shown.rows[0].bar) and "<b>" not in str(shown.rows[0].bar)
 
 
-def test_a_rounds_page_shows_its_timeline(admin: TestClient, console: FakeConsole) -> None:
+def test_a_rounds_page_shows_its_timeline(admin: TestClient) -> None:
     page = admin.get(f"{RUN}/rounds/17").text
     assert "Round 17" in page and 'class="gantt"' in page and "Dropped out" in page
     assert f'href="{RUN}/rounds/17"' in admin.get(RUN).text

@@ -11,6 +11,7 @@ import pytest
 from jinja2 import Environment, nodes
 from starlette.testclient import TestClient
 
+from murmur.coordinator.service.service import Service
 from murmur.web.pages.rendering import HERE, Renderer
 from murmur.web.text import labels
 from murmur.web.text.language import LANGUAGES, _, many, marked, preferred, speaking
@@ -18,7 +19,6 @@ from murmur.web.text.language import LANGUAGES, _, many, marked, preferred, spea
 from ..accessible import flaws
 from ..catalogue import catalogue, messages
 from ..english import english_in, shown
-from ..fakes import FakeConsole
 from ..harness import PAGES, RUN
 
 OTHERS = [tag for tag in LANGUAGES if tag != "en"]
@@ -138,7 +138,7 @@ def test_an_audit_log_is_searched_in_the_language_that_it_is_read_in(browse: Cal
     assert admin.get("/audit.jsonl?what=用户已更改").text == found
     page = admin.get("/audit?what=用户已更改").text
     assert "用户已更改 <strong>vera</strong>" in page and "<span>角色 研究员</span>" in page
-    assert admin.get("/audit.jsonl?what=vera").text == found
+    assert admin.get("/audit.jsonl?what=vera").text.endswith(found)
 
 
 def test_the_language_is_chosen_by_a_button_and_kept(admin: TestClient) -> None:
@@ -156,10 +156,10 @@ def test_the_language_is_chosen_by_a_button_and_kept(admin: TestClient) -> None:
 def test_a_page_that_answers_a_form_offers_no_language(admin: TestClient) -> None:
     """A switch would discard the user's input, or a message that is shown once."""
     page = admin.post("/invitations", data={"name": "bay-view"}).text
-    assert "one-time-bay-view" in page and "/language" not in page
+    assert "murmur://" in page and "/language" not in page
 
 
-def test_fragments_of_one_page_speak_two_languages(console: FakeConsole) -> None:
+def test_fragments_of_one_page_speak_two_languages(console: Service) -> None:
     renderer = Renderer(console)
     english = renderer.fragments("run", "heart-disease", ["run_head"], "en")["run_head"]
     chinese = renderer.fragments("run", "heart-disease", ["run_head"], "zh-Hans")["run_head"]

@@ -16,9 +16,11 @@ from murmur.clients.task import load_task
 from murmur.commands.model.hub_folder import write_folder
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.tensors import read_layout
+from murmur.protocol.views.registry import LineageView
+from murmur.web.run.model_card import model_card
 
 from ....command import murmur
-from ....web.fakes import demo
+from ....web.federation import HOSPITALS, Federation
 
 TASKS = Path(__file__).parents[3] / "clients" / "engine" / "sample_tasks.py"
 ROWS = f"{TASKS}:Rows"
@@ -31,35 +33,43 @@ def model(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_hubs_folder_loads_back_equal_and_has_a_card_and_a_config(model: Path, tmp_path: Path):
-    console = demo()
-    lineage = console.lineage("heart-disease", 17)
-    folder = write_folder(model, lineage, console.card("heart-disease", 17), tmp_path / "hub")
+@pytest.fixture(scope="module")
+def lineage(tmp_path_factory: pytest.TempPathFactory) -> LineageView:
+    federation = Federation(tmp_path_factory.mktemp("federation"))
+    for name in HOSPITALS:
+        federation.add_client(name)
+    federation.add_run("heart-disease", 2)
+    view = federation.service.lineage("heart-disease", 2)
+    federation.store.close()
+    return view
+
+
+def test_a_hubs_folder_loads_back_equal_and_has_a_card_and_a_config(model: Path, lineage: LineageView, tmp_path: Path):
+    folder = write_folder(model, lineage, model_card(lineage), tmp_path / "hub")
     found = load_file(folder / "model.safetensors")
     given = map_tensors(model, read_layout(model))
     assert found.keys() == given.keys() and all(torch.equal(found[n], t) for n, t in given.items())
     load_task(ROWS, {"norm": True}).model().load_state_dict(found)
     config = json.loads((folder / "config.json").read_text())
-    assert (config["murmur"]["sha256"], config["murmur"]["version"]) == (lineage.version.sha256, 17)
+    assert (config["murmur"]["sha256"], config["murmur"]["version"]) == (lineage.version.sha256, 2)
     assert (folder / "README.md").read_text().startswith("---\nlicense: unknown\n")
     assert len({file.stat().st_mode for file in folder.iterdir()}) == 1  # all files have the same permissions
     with pytest.raises(OperatorError, match="not empty"):
         write_folder(model, lineage, "", folder)
 
 
-def test_control_variates_stay_out_of_a_hubs_folder(model: Path, tmp_path: Path):
+def test_control_variates_stay_out_of_a_hubs_folder(model: Path, lineage: LineageView, tmp_path: Path):
     layout = read_layout(model)
     wide = with_controls(layout)
     beside = {t.name: torch.ones(t.shape) for t in wide.tensors if t.name.startswith("control/")}
     write_tensors(map_tensors(model, layout) | beside, tmp_path / "scaffold", wide.buffers)
-    folder = write_folder(tmp_path / "scaffold", demo().lineage("heart-disease", 17), "card", tmp_path / "hub")
+    folder = write_folder(tmp_path / "scaffold", lineage, "card", tmp_path / "hub")
     assert load_file(folder / "model.safetensors").keys() == {t.name for t in layout.tensors}
 
 
-def test_what_a_frozen_base_leaves_out_needs_the_task_and_is_then_whole(tmp_path: Path):
+def test_what_a_frozen_base_leaves_out_needs_the_task_and_is_then_whole(lineage: LineageView, tmp_path: Path):
     task = load_task(f"{TASKS}:Adapted", {})
     initial_model(task, 1, tmp_path / "model")
-    lineage = demo().lineage("heart-disease", 17)
     with pytest.raises(OperatorError, match="add --task"):
         write_folder(tmp_path / "model", lineage, "card", tmp_path / "hub")
     folder = write_folder(tmp_path / "model", lineage, "card", tmp_path / "hub", task=task)
