@@ -340,4 +340,8 @@ def test_a_sites_studies_show_mapping_and_check(site, tmp_path):
     assert "Your table fits the study" in somebody.post("/studies/heart", data=form, follow_redirects=True).text
     assert 'table = "t.csv"' in (tmp_path / "map.toml").read_text()
     assert somebody.post("/studies/heart", data=form).status_code == 409  # the form is outdated now
+    for extra, is_confirmed in (({}, False), ({"0.confirmed": "on"}, True)):
+        form["digest"] = somebody.get("/studies/heart").text.partition('name="digest" value="')[2][:64]
+        page = somebody.post("/studies/heart", data=form | {"0.guess": "similar name"} | extra, follow_redirects=True)
+        assert ("not confirmed: similar name" not in page.text) == is_confirmed
     assert somebody.get("/studies/other").status_code == 404
