@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from murmur.clients.engine.model.side_effects import attributes
 from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.task import Task, optional, task_imports
@@ -19,12 +20,17 @@ Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]
 
 
 class SameModel:
-    """Compares each client's model with the first one's. Functions that can't depend on the client run only once."""
+    """Compares each client's model with the first one's. Functions that can't depend on the client run only once.
+
+    interchangeable: the models differ only in tensors that a version replaces, and no task keeps anything of its model.
+    """
 
     def __init__(self) -> None:
         self._first = ""
         self._shapes: Shapes = {}
         self._model: Any = None
+        self._attributes: list[Any] = []
+        self.interchangeable = True
 
     def check(self, client: str, task: Task) -> None:
         """Raise OperatorError if the client's model has other tensors than the first one's."""
@@ -33,9 +39,13 @@ class SameModel:
         function = _independent(task.model)
         if function is not None and function is self._model:
             return
-        shapes = _shapes(task)
+        before = {**getattr(task, "__dict__", {})}
+        shapes, summary = _inspected(task)
+        keeps = any(value is not before.get(name) for name, value in getattr(task, "__dict__", {}).items())
+        if keeps or (self._first and summary != self._attributes):
+            self.interchangeable = False
         if not self._first:
-            self._first, self._shapes, self._model = client, shapes, function
+            self._first, self._shapes, self._model, self._attributes = client, shapes, function, summary
         elif shapes != self._shapes:
             names = (n for n in {**self._shapes, **shapes} if shapes.get(n) != self._shapes.get(n))
             name = next(names)
@@ -64,22 +74,29 @@ def _names(value: Any) -> tuple[Any, ...]:
     return value if isinstance(value, tuple) else (value,)
 
 
-def _shapes(task: Task) -> Shapes:
-    """Dtype and shape of each tensor that must be equal at all clients, without allocating weights."""
-    patterns = local_of(task)
+def _inspected(task: Task) -> tuple[Shapes, list[Any]]:
+    """The shapes and the attributes of the task's model, if possible without allocating weights."""
     with task_imports(task), seeded(0, torch.device("cpu")):
         try:
             with torch.device("meta"):
                 module: Any = task.model()
-        except Exception:  # the constructor computes with weights
+            summary = attributes(module, unsent=True)
+        except Exception:  # the constructor computes with weights, or the attributes need values
+            torch.default_generator.manual_seed(0)
             module = task.model()
-    if not isinstance(module, nn.Module):
-        return {}
-    tensors = {name: t for name, t in module.state_dict().items() if isinstance(t, Tensor)}
+            summary = attributes(module, unsent=True) if isinstance(module, nn.Module) else []
+    return _shapes(module, local_of(task)) if isinstance(module, nn.Module) else {}, summary
+
+
+def _shapes(module: nn.Module, patterns: tuple[str, ...]) -> Shapes:
+    """Dtype and shape of each tensor that must be equal at all clients."""
+    tensors = {
+        name: t for name, t in module.state_dict().items() if isinstance(t, Tensor) and not nn.parameter.is_lazy(t)
+    }
     return {
         name: (t.dtype, tuple(t.shape))
         for name, t in tensors.items()
-        if not any(fnmatchcase(name, pattern) for pattern in patterns)
+        if not nn.parameter.is_lazy(t) and not any(fnmatchcase(name, pattern) for pattern in patterns)
     }
 
 

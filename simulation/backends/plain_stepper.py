@@ -11,7 +11,7 @@ from torch.optim.sgd import SGD, sgd
 
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.training.gradient_hooks import FedAvg, Proximal
-from murmur.clients.engine.training.optimizer_step import Stepper
+from murmur.clients.engine.training.optimizer_step import Stepper, make_dense
 from murmur.clients.job import Job
 
 # The options that `sgd` supports.
@@ -69,6 +69,7 @@ class PlainStepper:
         if grads is None:
             if self._sgd is None:
                 return self._inner.step()
+            make_dense(self._parameters)
             self._inner.local.before_step()
             if self._clip_norm:
                 nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)
@@ -79,14 +80,14 @@ class PlainStepper:
         self._own += 1
         live = [k for k, grad in enumerate(grads) if grad is not None]
         parameters: list[Tensor] = [self._parameters[k] for k in live]
-        used = [grad for grad in grads if grad is not None]
+        used = [grad.to_dense() if grad.is_sparse else grad for grad in grads if grad is not None]
         with torch.no_grad():
             if self._plain:  # plain SGD
                 # torch's own optimizers use it; there is no public multi-tensor form.
                 torch._foreach_add_(parameters, used, alpha=-self._sgd["lr"])  # pyright: ignore
                 return None
             buffers = [self._buffers[k] for k in live]
-            sgd(parameters, used, buffers, has_sparse_grad=any(g.is_sparse for g in used), **self._sgd)
+            sgd(parameters, used, buffers, has_sparse_grad=False, **self._sgd)
         for k, buffer in zip(live, buffers, strict=True):
             self._buffers[k] = buffer
         return None

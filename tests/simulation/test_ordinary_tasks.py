@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
-from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
+from torch import nn
 from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
@@ -33,52 +32,6 @@ class Rows:
     def data(self, split: str) -> Any:
         inputs = torch.randn(20, 4, generator=torch.Generator().manual_seed(len(split)))
         return TensorDataset(inputs, (inputs[:, 0] > 0).long())
-
-
-class TwoInputs(Rows):
-    """forward(image, table) with dicts as examples."""
-
-    def model(self) -> nn.Module:
-        class Net(nn.Module):
-            def __init__(self) -> None:
-                super().__init__()
-                self.image, self.table = nn.Linear(3, 2), nn.Linear(1, 2)
-
-            def forward(self, image: Tensor, table: Tensor) -> Tensor:
-                return self.image(image) + self.table(table)
-
-        return Net()
-
-    def data(self, split: str) -> Any:
-        return [({"image": x[:3], "table": x[3:]}, y) for x, y in super().data(split)]
-
-
-class Packed(Rows):
-    """Sequences of different lengths."""
-
-    def model(self) -> nn.Module:
-        class Net(nn.Module):
-            def __init__(self) -> None:
-                super().__init__()
-                self.lstm, self.head = nn.LSTM(1, 4, batch_first=True), nn.Linear(4, 2)
-
-            def forward(self, given: tuple[Tensor, Tensor]) -> Tensor:
-                packed = pack_padded_sequence(*given, batch_first=True, enforce_sorted=False)
-                return self.head(self.lstm(packed)[1][0][-1])
-
-        return Net()
-
-    def data(self, split: str) -> Any:
-        return [(x[: 1 + number % 4, None], y) for number, (x, y) in enumerate(super().data(split))]
-
-    def collate(self, items: list[Any]) -> Any:
-        rows, classes = zip(*items, strict=True)
-        return (pad_sequence(rows, batch_first=True), torch.tensor([len(r) for r in rows])), torch.stack(classes)
-
-
-@pytest.mark.parametrize("kind", [TwoInputs, Packed])
-def test_it_trains(kind: type[Rows]) -> None:
-    assert simulate({"a": kind(), "b": kind()}, recipe()).final["loss"] > 0
 
 
 class Measures(Rows):

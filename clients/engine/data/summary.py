@@ -17,7 +17,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from murmur.protocol.errors import OperatorError
 
 from ...contract import Contract, Shape
-from .batches import load
+from .batches import as_pair, load, rows_in
 
 MANY_LABELS = 100  # more different integers are considered quantities, which must not be shown
 SHOWN = 5  # number of examples that are listed
@@ -95,6 +95,9 @@ def _pieces(dataset: Dataset[Any], examples: int, limit: int) -> Generator[tuple
     until = monotonic() + LOOK_S
     for index in dict.fromkeys(np.linspace(0, examples - 1, min(limit, examples)).astype(int).tolist()):
         item: Any = dataset[index]
+        item = rows_in([item])[0]
+        if isinstance(item, Mapping):
+            item = as_pair(item)
         if not isinstance(item, (tuple, list)) or len(item) != 2:
             kind = f"a {type(item).__name__}" + (f" of {len(item)}" if isinstance(item, (tuple, list)) else "")
             raise OperatorError(f"example {index} is {kind} instead of a pair (input, target)")

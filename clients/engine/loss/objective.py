@@ -82,15 +82,17 @@ class Objective:
         return mean * count
 
     def count(self, target: Any, examples: int) -> float:
-        """The denominator for these targets: the task's own count, torch's, or the number of examples."""
+        """The denominator for these targets: the task's own count, torch's, or the number of rows or examples."""
         if self._count is not None:
             return float(self._count(target))
-        return self.known.count(target) if self.known is not None else examples
+        if self.known is not None:
+            return self.known.count(target)
+        return examples if self.criterion is None else examples_of(target)  # an example may have several rows
 
     def counts_examples(self, target: Tensor | None = None) -> bool:
-        """Whether the denominator is the number of examples in each batch. target: all targets, if known."""
+        """Whether the denominator is the number of examples in each batch. target: what batches are rows of."""
         if self._count is not None or self.known is None:
-            return self._count is None
+            return self._count is None and (self.criterion is None or target is not None)
         if not self.known.is_cross_entropy or target is None:
             return False
         return target.ndim == 1 and not target.is_floating_point() and not bool((target < 0).any())
@@ -103,7 +105,7 @@ class Objective:
 
 def examples_of(target: Any) -> int:
     """The number of examples in a batch, derived from its target; 1 if that is impossible."""
-    return next((len(leaf) for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor) and leaf.ndim), 1)
+    return next((len(leaf) for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor) and leaf.ndim), 1) or 1
 
 
 def _described(value: object) -> str:

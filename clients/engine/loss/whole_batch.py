@@ -121,7 +121,13 @@ def joined(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
     found: list[Any] = []
     for leaves in zip(*(leaves for leaves, _ in flat), strict=True):
         first = leaves[0]
-        if isinstance(first, Tensor):
+        if isinstance(first, Tensor) and not first.ndim:
+            if len(leaves) > 1:
+                raise OperatorError(
+                    "the model returns a scalar, such as its own loss, and the batch is divided into parts: add "
+                    "count(target) to the task, the number of examples or tokens that the loss is a mean over"
+                )
+        elif isinstance(first, Tensor):
             try:
                 first = torch.cat(leaves) if len(leaves) > 1 else first
             except RuntimeError as error:
@@ -129,7 +135,7 @@ def joined(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
                     "the task's criterion or scores need all examples together, and their outputs or targets differ "
                     f"in shape ({error}): pad them to one shape"
                 ) from None
-            first = first if order is None else first[order.to(first.device)]
+            first = first if order is None or len(order) != len(first) else first[order.to(first.device)]
         elif any(leaf != first for leaf in leaves):
             raise OperatorError(
                 f"the task's criterion or scores need all examples together, and these differ in kind ({first!r}): "

@@ -35,16 +35,19 @@ class LoRALinear(nn.Linear):
         self.up = nn.Linear(rank, base.out_features, bias=False, **like)
         self.dropout = nn.Dropout(dropout)
         self.scale = alpha / rank
-        # The same uniform distribution as nn.Linear and the paper's code; drawn on the CPU, where it is the same
-        # everywhere.
-        drawn = torch.rand(self.down.weight.shape, generator=torch.Generator().manual_seed(seed))
+        self.seed = seed
         with torch.no_grad():
-            self.down.weight.copy_((2 * drawn - 1) / math.sqrt(base.in_features))
+            self.down.weight.copy_(self.initial_down())
             self.up.weight.zero_()
         self.down.weight.requires_grad_(not freeze_a)
         # torch's fused nn.TransformerEncoderLayer reads `weight` directly and skips this forward(), unless there is a
         # hook.
         self.register_forward_pre_hook(_called)
+
+    def initial_down(self) -> Tensor:
+        """Uniform like nn.Linear's weights; drawn on the CPU, where they are the same everywhere."""
+        drawn = torch.rand(self.down.weight.shape, generator=torch.Generator().manual_seed(self.seed))
+        return (2 * drawn - 1) / math.sqrt(self.in_features)
 
     def forward(self, input: Tensor) -> Tensor:
         base = super().forward(input)
@@ -85,13 +88,15 @@ def lora(
     targets: name patterns of the layers, for example "*.query". Layers of nn.MultiheadAttention get no adapter.
     train: name patterns of parameters to train completely, such as a new head.
     freeze_a: train and send only one of an adapter's two matrices. Its average over clients is exact, and updates are
-    half as
-        large. Source: Sun et al. 2024, FFA-LoRA, arXiv:2403.12313.
+        half as large. Source: Sun et al. 2024, FFA-LoRA, arXiv:2403.12313.
     seed: for the initial values of the adapters.
     Raises OperatorError for invalid settings and for patterns that match nothing.
     """
     if rank < 1 or not alpha > 0 or not 0 <= dropout < 1:
-        raise OperatorError(f"lora: rank = {rank}, alpha = {alpha:g}, dropout = {dropout:g}: none of them can be so")
+        raise OperatorError(
+            f"lora: rank = {rank}, alpha = {alpha:g}, dropout = {dropout:g}: rank must be at least 1, alpha positive, "
+            "and dropout in [0, 1)"
+        )
     parameters = dict(model.named_parameters())
     linear = {name: layer for name, layer in model.named_modules() if type(layer) is nn.Linear and name}
     whole = {name for name in parameters if _fits(name, train)}
@@ -174,4 +179,4 @@ def _check_patterns(what: str, patterns: Sequence[str], names: Iterable[str]) ->
         raise OperatorError(f"lora: {what} = {patterns!r}: write a tuple of name patterns, as ({patterns!r},)")
     if idle := [p for p in patterns if not any(fnmatchcase(n, p) for n in names)]:
         offered = ", ".join([*names][:5]) or "nothing"
-        raise OperatorError(f"lora: {what} names {idle[0]!r}, which fits none of what there is: {offered} …")
+        raise OperatorError(f"lora: {what} names {idle[0]!r}, which matches none of: {offered} …")

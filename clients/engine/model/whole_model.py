@@ -30,7 +30,8 @@ from ..training.optimizer_step import Precision, autocast, resolve_precision
 from .compiled import Graphs
 from .interface import not_empty
 from .local_state import read_local
-from .tensor_roles import local_of, still
+from .side_effects import UnsentTensors, attributes
+from .tensor_roles import TensorRoles, local_of, still
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +40,7 @@ class WholeModel:
     """The module on this rank's device; see `Model`.
 
     roles: which tensors are sent in this job, frozen, or stay at the site.
+    unsent: the tensors that training must not change; set by `load`.
     independent_for: the task for which DP-SGD has verified that examples do not influence each other.
     """
 
@@ -58,6 +60,8 @@ class WholeModel:
         self._wrapped: tuple[str, nn.Module] | None = None  # for this gradient exchange
         self._needs_company: bool | None = None
         self.independent_for: Task | None = None
+        self._attributes = attributes(self.module)
+        self._shapes = {name: b.shape for name, b in self.module.named_buffers()}
 
     @property
     def held(self) -> nn.Module:
@@ -92,8 +96,17 @@ class WholeModel:
         read_model(self.module, job.model, self.roles)
         if job.own is not None and self.roles.local:
             read_local(self.module, job.own, self.roles)
+        self.unsent = UnsentTensors(self.module, self.roles)
+
+    @property
+    def remembers(self) -> bool:
+        """Whether it has stored something that `load` does not reset, such as a cache of a site's data."""
+        buffers = dict(self.module.named_buffers())
+        resized = any(name not in self._shapes or b.shape != self._shapes[name] for name, b in buffers.items())
+        return resized or attributes(self.module) != self._attributes
 
     def trained(self, job: Job) -> Mapping[str, Tensor]:
+        self.unsent.check()
         return named_tensors(self.module)
 
     def train(self, mode: bool = True) -> None:
@@ -175,6 +188,20 @@ class WholeModel:
             with autocast(resolve_precision(job.train.precision, device), device):
                 loss = task.objective.loss(module(move(inputs, device)), move(target, device))
             loss.backward()
+
+    def only_computes(self, inputs: Any) -> bool:
+        """Whether a forward pass in training mode changes nothing in the model, and returns a tensor with rows."""
+        self.train()
+        with seeded(0, self._ranks.device), torch.no_grad():
+            saved = [(p, p.clone()) for p in self.parameters]
+            for p, _ in saved:  # an EMA copy only moves if it differs from the weights
+                p.add_(torch.rand_like(p), alpha=0.01)
+            everything = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
+            output = self.module(move(inputs, self._ranks.device))
+            changed = everything.changed() or self.remembers
+            for p, value in saved:
+                p.copy_(value)
+        return isinstance(output, Tensor) and output.ndim > 0 and not changed
 
     @contextmanager
     def _rehearsal(self) -> Generator[None]:

@@ -153,7 +153,7 @@ def train_by_itself(
     if count:
         found = {**found, TRAIN_LOSS: (total, count)}
     if ranks.rank == 0:
-        write_update(after, job.model, job.update)
+        write_update(session.model.trained(job), job.model, job.update)
         if session.model.local:
             write_own(job, LOCAL, session.model.local)
     seconds = monotonic() - started

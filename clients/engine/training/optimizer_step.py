@@ -44,6 +44,13 @@ def autocast(precision: Precision, device: torch.device) -> torch.autocast:
     return torch.autocast(device.type, dtype=DTYPES[precision], enabled=precision != "fp32")
 
 
+def make_dense(parameters: Sequence[nn.Parameter]) -> None:
+    """Convert sparse gradients, as of nn.Embedding(sparse=True): most optimizers and clipping need dense ones."""
+    for p in parameters:
+        if p.grad is not None and p.grad.is_sparse:
+            p.grad = p.grad.to_dense()
+
+
 class SplitParameters(Protocol):
     """Parameters that are parts of larger ones on other ranks: see `placement.Placement`."""
 
@@ -117,6 +124,7 @@ class Stepper:
             self._parts.collect()
             if self.scaler.is_enabled():
                 self._parts.spread_overflow()
+        make_dense(self.parameters)
         self.scaler.unscale_(self.optimizer)
         self.local.before_step()
         if self.clip_norm:

@@ -19,7 +19,7 @@ from murmur.protocol.errors import OperatorError
 from ...job import Job
 from ..compression import Shaping
 from ..data.batches import PoissonSchedule, Schedule
-from ..data.sources import Sets, sizes, target_of
+from ..data.sources import Sets, sizes
 from ..evaluation import Totals, counted
 from ..loss import whole_batch
 from ..loss.distillation import Teacher
@@ -93,7 +93,7 @@ def train_model(
     schedule: the steps, from `Session.schedule`. checkpoints: for resuming after a kill, with `metrics`, those of the
     incoming model. local: the hook of a local algorithm for `session.model.shared`; by default the job's.
     """
-    ranks, mesh, model, objective = session.ranks, session.mesh, session.model, session.objective
+    ranks, mesh, model = session.ranks, session.mesh, session.model
     watch = watch or Watch(ranks, schedule.steps)
     checkpoints = checkpoints or Checkpoints(replace(job, checkpoint=None), ranks, parts=mesh.splits_model)
     peers = exchange(job, ranks, model.parameters)
@@ -111,7 +111,7 @@ def train_model(
     save = Vote(ranks, checkpoints.due, tally.step)
     until = monotonic() + job.train_s
     spent = Vote(ranks, lambda: monotonic() >= until, tally.step)
-    counts_itself = not objective.counts_examples(target_of(dataset))
+    counts_itself = not session.loaded.counts_examples(dataset)
     loader_seed = derive_seed("loader", job.seed, job.round, job.client, mesh.replica)
     loader = session.batches(dataset, schedule.pieces(), loader_seed)
     for step in schedule:

@@ -39,6 +39,7 @@ LITTLE = 1 << 18  # products in a step; with more, two threads are at least a te
 BESIDE = 1 << 23  # the same after a `ConvPrefix`, whose threads would compete with torch's
 # largest accepted difference between a client's output in a group and alone, relative to the largest output
 NEAR = 1e-4
+NEAR_GRADIENT = 0.02  # the same for a gradient's norm; rounding may move a few activations across the kink of ReLU
 
 
 class BatchedModel:
@@ -67,8 +68,8 @@ class BatchedModel:
 
         Raises Unsuited if their results differ from those alone.
         """
-        if any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in self._module.modules()):  # pyright: ignore[reportPrivateUsage]: its public kinds are many
-            raise Unsuited("BatchNorm's statistics belong to one client's batches (GroupNorm has none)")
+        if any(p.is_complex() for p in self._parameters.values()):
+            raise Unsuited("the model has complex parameters")
         if self._draws and self._recipe.train.micro_batch:
             raise Unsuited("dropout draws new masks for each micro-batch (train.micro_batch)")
         reasons: list[str] = []
@@ -223,7 +224,7 @@ class BatchedModel:
             self._rest = after(self._made, name)
 
     def _try(self, sample: Sequence[Member]) -> None:
-        """Compare the outputs of these clients in a group with those of each alone."""
+        """Compare the outputs and gradients of these clients in a group with those of each alone."""
         recipe = self._recipe
         group = Group(sample, recipe.train, seed=recipe.seed, round=0, buffers=self._buffers, device=self._device)
         self._module.train()
@@ -231,21 +232,25 @@ class BatchedModel:
         self._copies.uses.clear()
         self.begin(group)
         step = next(iter(group))
-        together_AB = self.forward(step).detach().unflatten(0, (step.active, -1))
+        together_AB = self.forward(step).unflatten(0, (step.active, -1))
+        loss = torch.stack([_trial_loss(rows[:size]) for rows, size in zip(together_AB, step.sizes, strict=True)]).sum()
+        gradients = torch.autograd.grad(loss, [*self._stacked.values.values()], materialize_grads=True)
         given_AB = group.inputs_KN.flatten(0, 1)[step.at_R].unflatten(0, (step.active, -1))
-        before = {name: b.clone() for name, b in self._module.named_buffers()}
-        for m, size, given, found in zip(group.members, step.sizes, given_AB, together_AB, strict=False):
-            alone = self._alone(m, given[:size])
+        each = zip(group.members, step.sizes, given_AB, together_AB.detach(), strict=False)
+        for k, (m, size, given, found) in enumerate(each):
+            output = self._alone(m, given[:size])
+            alone = output.detach()
             if alone.shape != found[:size].shape:
                 raise Unsuited("its output has no row for each example")
-            if not isinstance(self._made, nn.Module) and not self._near(self._alone(m, given[:1]), alone[:1]):
+            if not isinstance(self._made, nn.Module) and not self._near(self._alone(m, given[:1]).detach(), alone[:1]):
                 raise Unsuited("its output for an example changes with the others of the batch")
             if not self._near(found[:size], alone):
                 raise Unsuited("its output for a client changes with the others'")
-        for name, b in self._module.named_buffers():
-            if not torch.equal(b, before[name]):
-                b.copy_(before[name])
-                raise Unsuited(f"its buffer {name!r} changes in training")
+            own = torch.autograd.grad(_trial_loss(output), [*self._parameters.values()], materialize_grads=True)
+            noise = NEAR * max(float(gradient.to_dense().norm()) for gradient in own)
+            for name, gradient, gradient_A in zip(self._parameters, own, gradients, strict=True):
+                if (gradient_A[k] - gradient).norm() > NEAR_GRADIENT * gradient.to_dense().norm() + noise:
+                    raise Unsuited(f"the gradient of {name!r} differs from that of a client alone")
 
     def _near(self, found: Tensor, alone: Tensor) -> bool:
         return torch.allclose(found, alone, rtol=NEAR, atol=NEAR * float(alone.abs().max()))
@@ -260,6 +265,11 @@ class BatchedModel:
 
         own = seeded(derive_seed("job", self._recipe.seed, 0, m.name, 0), self._device)
         with own, saved_tensors_hooks(keep, lambda t: t), attention_by_products():
-            found = self._module(given).detach()
+            found = self._module(given)
         self._activations = sum(kept.values()) / len(given)
         return found
+
+
+def _trial_loss(output: Tensor) -> Tensor:
+    """A scalar to which every output contributes differently."""
+    return (output.flatten() * torch.arange(output.numel(), device=output.device).cos()).sum()

@@ -1,13 +1,16 @@
 """A site's first model leaves unmasked, so it must not hold what the site has loaded or computed."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from murmur import lora
 from murmur.clients.engine.first_model import create_first_model
 from murmur.clients.error_text import public_text
 from murmur.protocol.errors import OperatorError
@@ -53,3 +56,20 @@ def test_loaded_rows_among_random_ones_stay_at_the_site(tmp_path: Path, dtype: t
     create(loaded=0)
     with pytest.raises(OperatorError, match="'weight' is not random"):
         create(loaded=100)
+
+
+@pytest.mark.parametrize("trained", [False, True])
+def test_only_fresh_adapters_count_as_random(trained: bool, tmp_path: Path) -> None:
+    class Adapters:
+        criterion = nn.MSELoss()
+
+        def model(self) -> nn.Module:
+            base = nn.Sequential(nn.Linear(16, 16, bias=False))
+            nn.init.eye_(base.get_parameter("0.weight"))
+            lora(base, rank=4).get_parameter("0.down.weight").data += trained
+            return base
+
+    task: Any = Adapters()
+    with pytest.raises(OperatorError, match="is not random") if trained else nullcontext():
+        create_first_model(task, 0, tmp_path / "first", random_only=True)
+    assert (tmp_path / "first").exists() != trained

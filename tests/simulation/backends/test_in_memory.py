@@ -40,13 +40,13 @@ class Deep(tasks.Line):
 
 
 class Counting(nn.Module):
-    """Multiplies by its number of calls, stored in a buffer that is not sent."""
+    """Multiplies by its number of calls, stored in a buffer."""
 
     used: Tensor
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("used", torch.ones(()), persistent=False)
+        self.register_buffer("used", torch.ones(()))
 
     def forward(self, x: Tensor) -> Tensor:
         self.used += 0.25

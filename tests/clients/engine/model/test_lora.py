@@ -103,9 +103,9 @@ def test_torchs_fused_encoder_layer_does_not_pass_adapters_by():
         ({"rank": 0}, "rank = 0"),
         ({"alpha": 0.0}, "alpha = 0"),
         ({"targets": "2"}, r"write a tuple of name patterns, as \('2',\)"),
-        ({"targets": ("2", "3")}, "targets names '3', which fits none of what there is: 0, 2"),
-        ({"train": ("head.*",)}, r"train names 'head\.\*', which fits none"),
-        ({"train": ("*",)}, r"targets names '\*', which fits none of what there is: nothing"),
+        ({"targets": ("2", "3")}, "targets names '3', which matches none of: 0, 2"),
+        ({"train": ("head.*",)}, r"train names 'head\.\*', which matches none"),
+        ({"train": ("*",)}, r"targets names '\*', which matches none of: nothing"),
     ],
 )
 def test_impossible_settings_are_reported(settings, words):

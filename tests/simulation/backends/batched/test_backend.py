@@ -284,7 +284,7 @@ REFUSED: dict[str, tuple[Any, dict[str, Any], str]] = {
     "pieces": (federation("dropout"), {"recipe": recipe({"micro_batch": 3})}, "train.micro_batch"),
     "mixed": (clients_of(Classes, Centred), {}, "changes with the others of the batch"),
     "drawn": (clients_of(Classes, Noisy), {}, "changes with the others'"),
-    "buffer": (clients_of(Classes, Counting), {}, "its buffer 'passes' changes"),
+    "buffer": (clients_of(Classes, Counting), {}, "changes its buffers"),
     "no sum": (clients_of(Softened, mlp), {}, "client-0 is not the cohort's"),
     "losses": ([Weighted(k) for k in range(5)], {}, "client-1 is not the cohort's"),
     "masks": (federation("mlp"), {"secure": True}, "masked one by one"),

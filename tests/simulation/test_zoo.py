@@ -1,0 +1,64 @@
+"""Every ordinary task gives the model of a plain FedAvg loop, or is refused with a remedy."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+import torch
+
+from murmur.clients.engine import evaluation
+from murmur.protocol.errors import OperatorError
+from murmur.simulation import simulate
+
+from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, masks, sites
+
+# "auto" trains clients together if it can, "sequential" in memory, and masked rounds with the loop of real agents.
+WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
+
+
+def assert_equals_script(case: Case, **how: Any) -> None:
+    (state, loss), tasks = fedavg(case), sites(case)
+    history = simulate(tasks, rounds=ROUNDS, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
+    for name, tensor in history.state_dict().items():
+        expected = torch.view_as_real(state[name]) if state[name].is_complex() else state[name]
+        torch.testing.assert_close(tensor, expected, rtol=1e-4, atol=1e-5, msg=lambda text, n=name: f"{n}: {text}")
+    if not any(getattr(task.criterion, "weight", None) is not None for task in tasks):  # else sites count by weight
+        assert history.final["loss"] == pytest.approx(loss, rel=1e-4)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", ZOO)
+def test_task_equals_a_plain_loop_or_is_refused(name: str, way: str) -> None:
+    case = ZOO[name]
+    if not case.refusal:
+        return assert_equals_script(case, **WAYS[way])
+    with pytest.raises(OperatorError, match=case.refusal):
+        simulate(sites(case), rounds=1, train={"epochs": EPOCHS}, **WAYS[way])
+    return None
+
+
+def test_test_examples_may_differ_in_shape() -> None:
+    def data(task: Any, split: str) -> Any:
+        return [(task.x[: 2 if split == "train" else 1 + n], task.x[n, :2].sigmoid()) for n in range(len(task.x))]
+
+    case = Case(lambda _: Net(lambda net, x: net.head(x.mean(1))), dice, members={"data": data})
+    losses = [dice(task.model()(x[None]), y[None]).item() for task in sites(case) for x, y in task.data("test")]
+    assert simulate(sites(case), rounds=1).versions[0]["loss"] == pytest.approx(sum(losses) / len(losses))
+
+
+def test_evaluation_keeps_few_outputs(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows: list[int] = []
+    monkeypatch.setattr(evaluation, "KEPT_BYTES", 1)
+    case = Case(criterion=lambda output, target: rows.append(len(target)) or dice(output, target), data=masks)
+    history = simulate(sites(case), rounds=0, train={"batch_size": 2}, backend="sequential")
+    assert max(rows) == 2
+    losses = [len(task.x) * dice(task.model()(task.x), (task.x[:, :2] > 1).float()).item() for task in sites(case)]
+    assert history.final["loss"] == pytest.approx(sum(losses) / sum(SIZES))
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_scores_are_reported_over_the_sites_where_they_are_defined(way: str) -> None:
+    case = Case(members={"scores": lambda task, output, target: {"site": task.number or math.nan}})
+    assert simulate(sites(case), rounds=1, **WAYS[way]).final["site"] == pytest.approx((8 * 1 + 11 * 2) / 19)
