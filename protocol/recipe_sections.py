@@ -24,6 +24,7 @@ from .thresholds import MaskGraph, default_threshold, holders, mask_graph
 
 Algorithm = Literal["plain", "scaffold", "fednova"]
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
+MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}$")]
 
 
@@ -117,7 +118,9 @@ class Strategy(Section):
     weighting: Literal["examples", "uniform"] = Field(
         default="examples", description="Weight of an update: the client's number of examples, or the same for all"
     )
-    max_weight: int = Field(default=65_536, ge=1, le=1 << 31, description="Maximum weight of an update, in examples")
+    max_weight: int = Field(
+        default=MAX_WEIGHT, ge=1, le=1 << 31, description="Maximum weight of an update, in examples"
+    )
     combine: Literal["mean", "median", "trimmed_mean", "krum"] = Field(
         default="mean", description="How updates are combined; all except the mean limit the effect of poisoned updates"
     )
@@ -162,6 +165,11 @@ class Strategy(Section):
     def weight_cap(self) -> int:
         """The largest weight of an update. The lower it is, the more precise are masked sums."""
         return 1 if self.weighting == "uniform" else self.max_weight
+
+    @property
+    def narrow_weight_cap(self) -> int:
+        """`weight_cap` for numbers that lack the bits for the default."""
+        return 1 << 16 if self.weight_cap == MAX_WEIGHT else self.weight_cap
 
     @model_validator(mode="after")
     def _check_name(self) -> Strategy:
@@ -391,10 +399,16 @@ class Parallel(Section):
 
 
 RINGS = (16, 24, 32)  # bits of an element of a masked update
-CLIPPED = 1e-3  # share of all values; a warning is logged if more are clipped
+CLIPPED = 1e-3  # share of a tensor's values; a warning is logged if more are clipped
+CLIPPED_IN = "clipped."  # prefix of a round's fact that names the tensor with the largest share
 ROUNDING = 0.01  # rounding error relative to the mean; a warning is logged above it
 LEAST_BITS = 8  # per value, including the sign; with fewer, the rounding is as large as the update
 SMALLEST_SUM = 3  # in a sum of two, each client could compute the other's update; and a median needs three groups
+
+
+def clipped_tensors(facts: Mapping[str, Any]) -> str:
+    """The names of the most clipped tensors in a round's facts; empty if they are unknown."""
+    return ", ".join(key.removeprefix(CLIPPED_IN) for key in facts if key.startswith(CLIPPED_IN))
 
 
 def ring_room(n: int, ring_bits: int) -> int:

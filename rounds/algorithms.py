@@ -232,7 +232,7 @@ class AlgorithmServer:
             version,
             name=self.name,
             sha256=self.sha256,
-            max_weight=self.recipe.strategy.weight_cap,
+            max_weight=self.recipe.strategy.narrow_weight_cap,
             bits=bits_for(self.recipe.cohort.asked),
             clip_value=self.recipe.secure.clip_value if self.recipe.secure.on else 1.0,
         )

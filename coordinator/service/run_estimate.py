@@ -8,6 +8,7 @@ from dataclasses import replace
 from murmur.aggregation.control_variates import with_controls
 from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
+from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.messages import OF_TRAINING, TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
@@ -44,5 +45,6 @@ def _upload(recipe: Recipe, version: Layout) -> Layout:
     if not recipe.secure.on:
         return version.update(recipe.train.wire)
     trained = OF_TRAINING if recipe.strategy.name == "fednova" else (TRAIN_LOSS,)
-    block = Block(metrics=(*trained, *recipe.metrics), integers=version.integer_numel)
+    block = Block(metrics=(*trained, *recipe.metrics), integers=version.integer_numel, long=True)
+    block = block if recipe.dp.of_clients else with_tensors(block, version)
     return masked_layout(version.float_numel, block.size, recipe.secure.ring_bits)

@@ -86,3 +86,22 @@ def test_vectors_of_another_shape_are_errors():
     for wrong in (np.zeros(4, np.uint64), np.zeros(5, np.int64)):
         with pytest.raises(ValueError, match="uint64"):
             block.decode(wrong)
+
+
+@given(st.lists(st.floats(-1e23, 1e23), min_size=3, max_size=7))
+@settings(max_examples=50, derandomize=True)
+def test_a_long_block_sums_numbers_of_any_ordinary_size(values: list[float]):
+    block = Block(metrics=("loss",), integers=1, clients=len(values), long=True, tensors=2, statistics=1)
+    fixed = {"weight": 1, "clipped": 3, "integers": np.array([-1]), "clipped_T": np.array([0, 3])}
+    blocks = [block.encode(metrics={"loss": (v, 1)}, statistics=np.array([v]), capped=v > 0, **fixed) for v in values]
+    totals, n = block.decode(np.sum(blocks, 0)), len(values)
+    near = pytest.approx(sum(values), abs=1e-5 + 1e-14 * max(map(abs, values)))
+    assert (totals.metrics["loss"], totals.statistics[0]) == ((near, n), near)
+    assert ([*totals.clipped_T], [*totals.integers], totals.capped) == ([0, 3 * n], [-n], sum(v > 0 for v in values))
+
+
+def test_high_words_of_small_numbers_are_zero_and_huge_statistics_are_refused():
+    block = Block(metrics=("loss",), clients=10, long=True, statistics=1)
+    assert not block.encode(weight=1, clipped=0, metrics={"loss": (-1e9, 5)}, statistics=np.array([-1e5]))[-3:].any()
+    with pytest.raises(BadUpdate, match="too large"):
+        block.encode(weight=1, clipped=0, metrics={}, statistics=np.array([1e30]))

@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 import torch
+from torch import nn
+from torch.utils.data import TensorDataset
 
 from murmur.clients.engine import evaluation
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe_sections import Strategy
 from murmur.simulation import simulate
 
-from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, masks, sites
+from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, masks, prices, sites
 
 # "auto" trains clients together if it can, "sequential" in memory, and masked rounds with the loop of real agents.
 WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
@@ -62,3 +65,24 @@ def test_evaluation_keeps_few_outputs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_scores_are_reported_over_the_sites_where_they_are_defined(way: str) -> None:
     case = Case(members={"scores": lambda task, output, target: {"site": task.number or math.nan}})
     assert simulate(sites(case), rounds=1, **WAYS[way]).final["site"] == pytest.approx((8 * 1 + 11 * 2) / 19)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("cap", "share"), [({}, 10 / 12), ({"max_weight": 140_000}, 2 / 4)])
+def test_sites_weigh_by_size_or_the_run_says_so(
+    cap: dict[str, Any], share: float, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def data(task: Any, split: str) -> Any:
+        rows = (70_000, 70_000, 700_000)[task.number] if split == "train" else 1
+        return TensorDataset(torch.ones(1, 1).expand(rows, 1), torch.tensor(task.number // 2.0).expand(rows, 1))
+
+    tasks = sites(Case(lambda _: nn.Linear(1, 1, bias=False), nn.MSELoss(), members={"data": data}))
+    history = simulate(tasks, strategy=Strategy(**cap), rounds=1, train={"lr": 0.5, "steps": 1}, **WAYS[way])
+    assert history.state_dict()["weight"].item() == pytest.approx(share, abs=1e-6)  # each site reaches its target
+    assert ("max_weight" in caplog.text) == bool(cap)
+
+
+def test_clipping_in_a_small_tensor_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    case = Case(lambda _: Net(lambda net, x: net.head(0 * x), wide=nn.Linear(100, 100)), nn.MSELoss(), prices)
+    assert simulate(sites(case), rounds=1, secure="ideal").rounds[0].clipped == 1
+    assert "values of head.bias were clipped" in caplog.text

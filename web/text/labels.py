@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipe_sections import CLIPPED, Dp
+from murmur.protocol.recipe_sections import CLIPPED, Dp, clipped_tensors
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
 from .language import Spoken, _, many
@@ -132,6 +132,16 @@ EVENTS = {
         "Version {version} created from {contributors} clients; {clipped} of their values were clipped to "
         "secure.clip_value",
     ),
+    ("model", "tensor_clipped"): (
+        "warn",
+        "Version {version} created from {contributors} clients; {clipped} of the values of {tensor} were clipped to "
+        "secure.clip_value",
+    ),
+    ("model", "capped"): (
+        "warn",
+        "Version {version} created from {contributors} clients; the weight of large clients was capped. Set "
+        "strategy.max_weight above their size",
+    ),
     ("model", "unmoved"): (
         "warn",
         "Version {version} has the weights of the one before: fp16 overflowed in every training step, or all gradients "
@@ -209,7 +219,7 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
     if isinstance(data.get("cohort"), list):
         words["cohort"] = f"{len(data['cohort']):,}"
     if e.kind == "model" and "clipped" in data:
-        words["clipped"] = f"{data['clipped']:.2%}"
+        words |= {"clipped": f"{data['clipped']:.2%}", "tensor": clipped_tensors(data)}
     if "accountant" in data:
         words["accountant"] = words["accountant"].upper()
     if level := LEVEL.get(str(data.get("unit"))):
@@ -258,7 +268,9 @@ def _happened(e: EventView, *, final: bool) -> str:
     if e.kind == "model" and "unmoved" in data:
         return "unmoved"
     if e.kind == "model" and data.get("clipped", 0.0) > CLIPPED:
-        return "clipped"
+        return "tensor_clipped" if clipped_tensors(data) else "clipped"
+    if e.kind == "model" and "capped" in data:
+        return "capped"
     return str(state or data.get("said") or data.get("action") or ("online" if data.get("online") else ""))
 
 

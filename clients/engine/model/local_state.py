@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.protocol.errors import BadUpdate, OperatorError
+from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import read_layout
 
 from ...job import Job
@@ -60,7 +61,7 @@ def write_own(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
     whole = {name: t for name, t in others.items() if not name.startswith(prefix)}
     for name, tensor in tensors.items():
         if tensor.is_floating_point() and not tensor.isfinite().all():
-            raise OperatorError(f"training ended in NaN or infinity ({name!r}), in a part that stays at the site")
+            raise OperatorError(Why.LOCAL_PART_DIVERGED(name=name))
         whole[prefix + name] = tensor
     write_tensors(whole, job.own_after)
 

@@ -16,7 +16,7 @@ from rich.table import Table
 from murmur.client import Client
 from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
-from murmur.protocol.recipe_sections import CLIPPED
+from murmur.protocol.recipe_sections import CLIPPED, clipped_tensors
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
@@ -101,7 +101,10 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     elif event.kind == "model" and "unmoved" in data:
         yield f"[yellow]round {data['version']}[/] changed no weight: see train.precision"
     elif event.kind == "model" and (clipped := data.get("clipped", 0.0)) > CLIPPED:
-        yield f"[yellow]round {data['version']}[/]: {clipped:.2%} of the values were clipped"
+        where = f" of {plain(names)}" if (names := clipped_tensors(data)) else ""
+        yield f"[yellow]round {data['version']}[/]: {clipped:.2%} of the values{where} were clipped"
+    elif event.kind == "model" and "capped" in data:
+        yield f"[yellow]round {data['version']}[/]: the weight of large clients was capped: see strategy.max_weight"
     elif event.kind == "run" and (said := _pause(event)):
         yield said
 

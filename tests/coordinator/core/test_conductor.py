@@ -147,6 +147,17 @@ def test_attempts_without_a_known_sum_of_weights_use_the_wide_ring(world: World,
     np.testing.assert_allclose(world.model(run)["w"], 2e-5, atol=2e-9)  # 32 bits round the first update to 0
 
 
+@pytest.mark.parametrize(("current", "terms"), [(4, (True, 1 << 24)), (3, (False, 1 << 16))])
+def test_the_long_block_needs_current_agents(world: World, agents: list[Agent], current: int, terms: tuple[bool, int]):
+    for agent in agents[:current]:
+        agent.knows += (messages.WIDE_RING, messages.LONG_BLOCK)
+        agent.poll()
+    run = world.start(secure={"on": True})
+    masked_up_to(world, agents, "advert")
+    world.restart()
+    assert (world.store.rounds.load(Key(run, 1, 1)).long_block, agents[0].context().max_weight) == terms
+
+
 @SLOW_ON_POSTGRES
 def test_one_older_agent_keeps_the_cohort_in_the_usual_ring(world: World, agents: list[Agent]):
     for agent in agents[1:]:

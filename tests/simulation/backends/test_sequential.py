@@ -167,7 +167,7 @@ def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_els
 def test_clipped_values_are_counted_in_masked_rounds(caplog: pytest.LogCaptureFixture) -> None:
     tight = recipe(secure={"on": True, "clip_value": 1e-3}, cohort={"min": 3}, rounds=1)
     assert simulate(tasks.lines(), tight, secure=None).rounds[0].clipped > 0.5
-    assert [r.message for r in caplog.records] == ["values were clipped: raise secure.clip_value"]
+    assert [r.message for r in caplog.records] == ["values of 0.weight were clipped: raise secure.clip_value"]
     assert simulate(tasks.lines(), recipe(rounds=1), secure="real").rounds[0].clipped == 0
 
 

@@ -155,6 +155,8 @@ def test_a_long_value_is_cut() -> None:
 def test_a_version_of_which_many_values_were_cut_says_so() -> None:
     facts = {"version": 3, "contributors": 4, "sha256": "ab"}
     assert event("model", **facts, clipped=0.001)[0] == "Version 3 created from 4 clients"
+    assert "2.00% of the values of 0.bias" in event("model", **facts, clipped=0.02, **{"clipped.0.bias": 0.02})[0]
+    assert "max_weight" in event("model", **facts, capped=1.0)[0]
     said, tone = event("model", **facts, clipped=0.0234)
     assert said == "Version 3 created from 4 clients; 2.34% of their values were clipped to secure.clip_value"
     assert tone == "warn"
