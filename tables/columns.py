@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
@@ -77,6 +78,7 @@ def event_of(column: Column) -> str | None:
         return column.event or None
     first, second = column.categories
     names = [(column.labels.get(code) or code).strip().casefold() for code in column.categories]
+    names = [re.sub(r"^\d+[\W_]+(?=[^\W\d])", "", name) for name in names]  # 1_yes, 0 = No
     for words in (names, [first.casefold(), second.casefold()]):
         answers = [YES_NO.get(word) for word in words]
         if answers in (["no", "yes"], ["yes", "no"]):

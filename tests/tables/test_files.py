@@ -22,8 +22,9 @@ from murmur.tables.study import Mapping, Study
 from murmur.tables.suggest import propose
 from murmur.tables.values import convert
 
-from .test_study import REDCAP
-
+REDCAP = """field_name,field_type,field_label,select_choices_or_calculations,field_note,\
+text_validation_type_or_show_slider_number,text_validation_min,text_validation_max,identifier
+"""
 LABELLED = Path(__file__).parent / "patients.sav"  # sex: 1 female, 2 male; weight: 999 is missing
 
 
@@ -117,7 +118,7 @@ def test_a_dictionary_is_proposed_from_a_table(tmp_path: Path):
 
 def test_redcaps_record_id_sliders_and_negative_codes(tmp_path: Path):
     fields = 'record_id,text,ID,,,,,,\npain,slider,<b>Rate</b> <50 or >120,,,,,,\nh,checkbox,H,"1, A | -1, B",,,,,\n'
-    (tmp_path / "d.csv").write_text(REDCAP.partition("\n")[0] + "\n" + fields)
+    (tmp_path / "d.csv").write_text(REDCAP + fields)
     imported = import_dictionary(tmp_path / "d.csv")
     assert (imported.person, [*imported.columns]) == ("record_id", ["record_id", "pain", "h___1", "h____1"])
     assert imported.columns["pain"] == Column(range=(0, 100), label="Rate <50 or >120")

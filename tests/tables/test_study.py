@@ -147,6 +147,7 @@ def test_a_unit_in_a_name_is_not_ignored_if_it_cannot_be_converted():
     [
         ({"type": "yes/no"}, "yes"),
         ({"categories": ["Yes", "No"]}, "Yes"),
+        ({"categories": ["1_yes", "0_no"]}, "1_yes"),
         ({"categories": [1, 0]}, "1"),
         ({"categories": [1, 2], "labels": {"1": "Yes", "2": "No"}}, "1"),
         ({"categories": [0, 1], "labels": {"0": "Yes", "1": "No"}}, "0"),
