@@ -8,6 +8,7 @@ import os
 import secrets
 import ssl
 import time
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -150,23 +151,24 @@ class Client:
         ```
 
     Args:
-        url: The coordinator's address. By default `MURMUR_URL`, or else the coordinator on this machine.
+        access: The coordinator's address, or an `Access`. By default `MURMUR_URL`, or else the coordinator on this
+            machine.
         token: An API token from `murmur coordinator token`. By default `MURMUR_TOKEN`.
+        url: The address as a keyword, instead of the first argument.
         ca: A PEM file with the certificate authority to trust. By default `MURMUR_CA`, or else the system's.
         answer_s: The timeout for responses, in seconds. By default 60.
-        access: Address, token and CA in one object, from `find_access`. It can also be the first argument.
     """
 
     _access = Access(url="", token="")
 
     def __init__(
         self,
-        url: str | Access | None = None,
+        access: str | Access | None = None,
         token: str | None = None,
         *,
+        url: str | None = None,
         ca: str | Path | None = None,
         answer_s: float | None = None,
-        access: Access | None = None,
     ) -> None:
         access = _choose_access(url or access, token, ca)
         try:
@@ -229,6 +231,7 @@ class Client:
         after: str = "",
         before: str = "",
         limit: int | None = None,
+        **query: Any,
     ) -> list[RunView]:
         """List runs, newest first.
 
@@ -242,8 +245,9 @@ class Client:
             after: Start after this cursor of a `RunPage`.
             before: End before this cursor.
             limit: The maximum number of runs, up to 500. By default, all.
+            **query: Other keywords are ignored, with a warning.
         """
-        query: dict[str, Any] = dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
+        query |= dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
         runs: list[RunView] = []
         while True:
             page = self.run_page(**query, after=after, limit=MOST if limit is None else limit)
@@ -264,10 +268,13 @@ class Client:
         after: str = "",
         before: str = "",
         limit: int = PAGE,
+        **query: Any,
     ) -> RunPage:
         """Get one page of runs, with their total and the cursors of its neighbours. Arguments are as for `runs`."""
+        if query:
+            warnings.warn(f"runs have no filter {', '.join(query)}: it is ignored", stacklevel=2)
         try:
-            query = RunQuery(
+            filters = RunQuery(
                 search=search,
                 name=name,
                 state=state,
@@ -280,7 +287,7 @@ class Client:
             )
         except ValidationError as error:
             raise BadRequest(in_one_line(error.errors())) from None
-        answer = self._answer("GET", "/runs", params=query.model_dump(exclude_defaults=True) | {"limit": limit})
+        answer = self._answer("GET", "/runs", params=filters.model_dump(exclude_defaults=True) | {"limit": limit})
         runs = [RunView.model_validate(row) for row in _json_of(answer)]
         cursors = {
             name: httpx.URL(answer.links[rel]["url"]).params[name]
