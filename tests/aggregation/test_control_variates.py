@@ -43,7 +43,7 @@ def test_every_parameter_has_a_control_variate_that_does_not_train() -> None:
     assert without_extras(with_controls(MODEL)) == MODEL == without_extras(MODEL)
 
 
-def test_a_parameter_that_is_called_control_is_no_control_variate() -> None:
+def test_a_parameter_that_is_called_control_is_not_a_control_variate() -> None:
     odd = Layout((TensorSpec("control/w", "F32", (1,)),))
     assert controls(odd) == () and without_extras(odd) == odd
 

@@ -154,7 +154,7 @@ def test_two_poisoned_of_nine_stay_within_the_honest_range_and_ruin_the_mean(tmp
     assert np.abs(combined(given, UPDATE, Strategy())["w"]).max() > 1e4
 
 
-def test_a_weight_buys_nothing_and_a_weight_of_zero_is_no_vote(tmp_path: Path) -> None:
+def test_a_weight_buys_nothing_and_a_weight_of_zero_is_not_a_vote(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [k, k], "steps": k} for k in (1, 2, 3, 90)])
     greedy = [*given[:3], Contribution(client="d", path=given[3].path, weight=1e6)]
     assert combined(greedy, UPDATE, Strategy(combine="median"))["w"].tolist() == [2.5, 2.5]

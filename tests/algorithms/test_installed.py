@@ -41,7 +41,7 @@ def test_a_file_gives_its_algorithm_with_options_of_the_right_type(tmp_path: Pat
         (None, "mine.py", {}, "the algorithm's file cannot be read"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_said(
+def test_what_is_wrong_with_a_file_is_reported(
     tmp_path: Path, text: str | None, reference: str, options: dict[str, object], said: str
 ) -> None:
     (tmp_path / "neighbour.py").write_text("")

@@ -45,7 +45,7 @@ def test_two_keys_are_never_the_same(tmp_path):
     assert create_identity(tmp_path / "a").public_key != create_identity(tmp_path / "b").public_key
 
 
-def test_what_is_no_key_is_refused(tmp_path):
+def test_an_invalid_key_is_refused(tmp_path):
     other = X25519PrivateKey.generate().private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -68,5 +68,5 @@ def test_a_missing_key_says_what_to_do(tmp_path):
         create_identity(tmp_path / "none" / "key.pem")
 
 
-def test_a_key_does_not_stand_in_its_repr(tmp_path):
+def test_a_key_does_not_appear_in_its_repr(tmp_path):
     assert "PrivateKey" not in repr(create_identity(tmp_path / "key.pem"))

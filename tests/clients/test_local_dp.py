@@ -34,7 +34,7 @@ def charges(party, name="alpha"):
     return [(c.state, c.event.count) for c in party.site(name).ledger.charges()]
 
 
-def test_a_round_is_charged_by_each_site_and_tells_no_metrics(double, party):
+def test_a_round_is_charged_by_each_site_and_reports_no_metrics(double, party):
     coordinator = double(train=Train(batch_size=20))
     party.talk(coordinator)
     for name in NAMES:

@@ -243,7 +243,7 @@ def test_a_client_that_gets_another_model_cannot_continue(fleet, context, identi
 # Information in the sum: limits
 
 
-def test_an_index_that_one_client_alone_touches_stands_in_the_sum(fleet, monkeypatch):
+def test_an_index_that_one_client_alone_touches_appears_in_the_sum(fleet, monkeypatch):
     """With embeddings, a word that only one client uses reveals that client's row (arXiv:2508.04285). A limit."""
     round_ = fleet(5, 100)
     rows = {u: np.repeat(np.float32([0.25, 0.0]), 50) for u in round_.context.cohort}

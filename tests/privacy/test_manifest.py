@@ -66,7 +66,7 @@ def test_nothing_at_all_is_not_good():
     assert not verify({}).ok
 
 
-def test_no_secret_share_reveal_or_upload_stands_in_it(texts: list[str]):
+def test_it_contains_no_secret_share_reveal_or_upload(texts: list[str]):
     fleet = Fleet(make_context(4, 10, settings_sha256=settings_digest(SETTINGS), model_sha256=model(0)), seed="round 1")
     fleet.until_reveal()
     assert (
@@ -238,7 +238,7 @@ def places(value: Any, *path: Any) -> list[tuple[Any, ...]]:
     return [path] * bool(path) + [found for key, item in inside for found in places(item, *path, key)]
 
 
-def test_nothing_that_stands_in_a_manifest_stops_the_check(texts: list[str]):
+def test_no_content_of_a_manifest_stops_the_check(texts: list[str]):
     """For any replaced value there is a report, which is only positive if the value is not signed."""
     free = {"task", "server", "metrics", "dp", "previous", "version", "sum_sha256"}
     for path in places(json.loads(texts[1])):

@@ -131,7 +131,7 @@ def test_the_shares_of_fewer_than_t_clients_do_not_rebuild_a_secret(fleet):
         assert shamir.combine({x: pair[place] for x, pair in few.items()}) != secret
 
 
-def test_secrets_stand_in_no_message_and_no_repr(fleet):
+def test_secrets_appear_in_no_message_and_no_repr(fleet):
     round_ = fleet(4).until_agree()
     for u, client in round_.clients.items():
         secrets = client._secrets

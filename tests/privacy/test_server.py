@@ -39,7 +39,7 @@ def spoil(round_, forge, holder, dealer):
     round_.reveals[holder] = forge(round_.reveals[holder], {"self": shown["self"]}, by=holder)
 
 
-def test_a_wrong_share_is_refused_at_the_door_and_its_holder_named(fleet, forge):
+def test_a_wrong_share_is_refused_on_arrival_and_its_holder_named(fleet, forge):
     round_ = fleet(5).until_reveal()
     spoil(round_, forge, "c01", "c03")
     args = ("c01", round_.reveals["c01"], round_.adverts, round_.shares, round_.told)
@@ -154,7 +154,7 @@ def test_a_message_of_another_client_is_refused(fleet):
         check("c02", body, *rest)
 
 
-def test_strangers_are_refused_at_every_door(fleet):
+def test_clients_outside_the_cohort_are_refused_in_every_phase(fleet):
     round_ = fleet(5).until_reveal()
     server = round_.server
     refuses("not_in_cohort", server.check_advert, "zoe", round_.adverts["c02"])

@@ -101,6 +101,6 @@ def test_splits_that_would_leak_or_fail_are_errors(secret, positions, threshold)
 
 
 @pytest.mark.parametrize("share", [b"", bytes(31), bytes(33), PRIME.to_bytes(32, "big"), b"\xff" * 32])
-def test_what_is_no_share_is_not_read_as_one(share):
+def test_an_invalid_share_is_refused(share):
     with pytest.raises(ValueError, match="not a share"):
         shamir.parse_share(share)

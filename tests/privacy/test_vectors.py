@@ -32,7 +32,7 @@ def test_the_script_still_makes_every_byte_of_the_vectors():
     assert json.loads(json.dumps(script.round_vector(script.EIGHT, degree=4))) == REGULAR
 
 
-def test_the_round_on_a_ring_passes_every_door_and_unmasks_to_its_sum():
+def test_the_round_on_a_ring_passes_validation_and_unmasks_to_its_sum():
     """Eight clients with two neighbours on either side. hazel drops out after distributing its shares.
 
     Four of five holders remain for each secret of it and its neighbours.
@@ -79,7 +79,7 @@ def test_fixed_point_of_the_vector():
     assert vector["words"] == [round(min(max(x, -2), 2) * 3 * unit) % 2**32 for x in vector["values"]]
 
 
-def test_every_message_of_the_vector_passes_its_door(server):
+def test_every_message_of_the_vector_passes_validation(server):
     adverts, shares, told = ROUND["adverts"], ROUND["shares"], ROUND["survivors"]
     assert Context(**ROUND["context"]).digest().hex() == ROUND["context_sha256"]
     for u in ROUND["context"]["cohort"]:

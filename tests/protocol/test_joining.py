@@ -86,7 +86,7 @@ def test_an_unreadable_join_string_is_not_created():
         format_join(token=TOKEN, host="192.168.1.5", port=1, ca=None)
 
 
-def test_the_token_does_not_stand_in_the_repr():
+def test_the_token_does_not_appear_in_the_repr():
     assert TOKEN not in repr(parse_join(f"murmur+http://{TOKEN}@localhost:80"))
 
 

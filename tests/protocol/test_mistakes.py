@@ -40,7 +40,7 @@ class Settings(BaseModel):
     folder: str = Field(default="", exclude=True)  # set by Murmur
 
 
-def test_what_is_no_key_of_the_file_is_not_proposed():
+def test_what_is_not_a_key_of_the_file_is_not_proposed():
     with pytest.raises(ValidationError) as found:
         Settings.model_validate({"foldr": "x"})
     assert [str(m) for m in mistakes(found.value, Settings)] == ["foldr: there is no such key; there are name"]

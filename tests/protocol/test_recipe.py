@@ -58,7 +58,7 @@ def test_what_cannot_work_is_named(change, words):
         parse_recipe({**SMALLEST, **change})
 
 
-def test_what_release_0_1_0_did_not_know_is_not_told_to_it_unless_it_is_asked_for():
+def test_fields_unknown_to_release_0_1_0_are_sent_only_when_set():
     plain = parse_recipe(SMALLEST).model_dump(mode="json")
     assert not {"steps", "compile"} & plain["train"].keys() and plain["parallel"] == {"data": 0}
     asked = {"train": {"steps": 5, "compile": True}, "parallel": {"reduce": "gossip", "sync_every": 4}}
@@ -182,14 +182,14 @@ def test_changes_override_the_file(tmp_path):
         ('name = "a"\ntask = "t"\n', {"cohort__min": 2}, "needs cohort.min of 3"),
     ],
 )
-def test_a_file_that_is_no_recipe_is_refused(tmp_path, text, changes, words):
+def test_a_file_that_is_not_a_recipe_is_refused(tmp_path, text, changes, words):
     path = tmp_path / "recipe.toml"
     path.write_bytes(text.encode(errors="surrogateescape"))
     with pytest.raises(OperatorError, match=words):
         load_recipe(path, **changes)
 
 
-def test_what_only_tune_reads_is_no_part_of_a_run(tmp_path):
+def test_what_only_tune_reads_is_not_part_of_a_run(tmp_path):
     path = tmp_path / "recipe.toml"
     path.write_text('name = "a"\ntask = "t"\n[tune.train]\nlr = [0.1, 0.2]\n')
     assert load_recipe(path) == Recipe(name="a", task="t")

@@ -174,14 +174,14 @@ def test_a_layout_that_no_file_can_have_is_refused():
         ),
     ],
 )
-def test_what_differs_is_said(tmp_path, given, words):
+def test_differences_are_reported(tmp_path, given, words):
     layout = Layout(given)
     write_file(tmp_path / "f", {t.name: np.zeros(t.shape, DTYPES[t.dtype]) for t in layout.tensors}, layout)
     with pytest.raises(BadUpdate, match=words):
         check_file(tmp_path / "f", SMALL)
 
 
-def test_metadata_that_differs_is_said(tmp_path):
+def test_metadata_that_differs_is_reported(tmp_path):
     layout = Layout(SMALL.tensors, frozenset({"n"}))
     write_file(tmp_path / "f", {"w": np.zeros((2, 3), np.float32), "n": np.zeros((), np.int64)}, layout)
     with pytest.raises(BadUpdate, match="metadata differs"):

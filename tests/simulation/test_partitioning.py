@@ -39,7 +39,7 @@ def test_every_method_is_tried_here():
 
 
 @pytest.mark.parametrize("method", MADE)
-def test_every_example_stands_at_exactly_one_client_in_order(method: str):
+def test_every_example_belongs_to_exactly_one_client_in_order(method: str):
     made = MADE[method]()
     assert sorted(np.concatenate(made.parts).tolist()) == list(range(1000))
     assert all((np.diff(part) > 0).all() for part in made.parts)
@@ -162,7 +162,7 @@ def test_distance_of_mixes_by_hand():
         (lambda: by_group([1, 2, 3], smallest=2), "lower smallest"),
     ],
 )
-def test_what_cannot_be_divided_is_refused_in_words(make: Callable[[], Partition], words: str):
+def test_what_cannot_be_divided_is_refused_with_a_reason(make: Callable[[], Partition], words: str):
     with pytest.raises(OperatorError, match=words):
         make()
 

@@ -89,7 +89,7 @@ def test_the_first_and_the_newest_version_are_kept_or_all(tmp_path: Path, versio
     stored.close()
 
 
-def test_what_broke_a_run_off_stands_at_it_and_what_cannot_work_ends_it(
+def test_an_interrupted_run_shows_its_cause_and_an_impossible_one_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = cut_in(2, tmp_path, monkeypatch, tasks.lines(), recipe())

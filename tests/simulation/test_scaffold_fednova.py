@@ -222,7 +222,7 @@ def replace_strategy(wanted: Recipe, **values: Any) -> Recipe:
     ],
     ids=str,
 )
-def test_an_update_of_fednova_without_its_steps_is_refused_at_the_door(steps: Any, words: str, world: World) -> None:
+def test_an_update_of_fednova_without_its_steps_is_refused_on_arrival(steps: Any, words: str, world: World) -> None:
     agents = [world.agent(name) for name in ("a", "b", "c")]
     world.start(strategy={"name": "fednova"}, secure={"on": False})
     world.tick()

@@ -76,7 +76,7 @@ def test_only_summaries_are_left_out(tmp_path: Path, text: str, rows: int):
     assert len(read_table(tmp_path / "t.csv")) == rows
 
 
-def test_a_parquet_files_path_is_no_pattern_and_its_floats_keep_their_digits(tmp_path: Path):
+def test_a_parquet_files_path_is_not_a_pattern_and_its_floats_keep_their_digits(tmp_path: Path):
     import duckdb
 
     (folder := tmp_path / "weight=2").mkdir()

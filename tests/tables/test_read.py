@@ -76,14 +76,14 @@ def test_what_is_doubtful_is_refused_with_its_place(tmp_path: Path, text: str | 
         read(tmp_path, text)
 
 
-def test_single_quotation_marks_are_no_part_of_the_values(tmp_path: Path):
+def test_single_quotation_marks_are_not_part_of_the_values(tmp_path: Path):
     text = "'age','ward','crp'\n'61','surgery','1.5'\n'47','medicine','20.25'\n'70','surgery','3.5'\n"
     assert cells(read(tmp_path, text)) == ROWS
     names = [["61", "d'Arc", "1"], ["47", "'s Hertog", "2"]]
     assert cells(read(tmp_path, "age,ward,crp\n" + "\n".join(map(",".join, names)))) == names
 
 
-def test_rows_above_the_names_are_told(tmp_path: Path):
+def test_rows_above_the_names_are_reported(tmp_path: Path):
     assert read(tmp_path, "a,b,c\n1,2,3\n" + PLAIN).notes == ["2 rows above the column names left out"]
 
 
@@ -97,7 +97,7 @@ def test_rows_are_numbered_as_spreadsheets_show_them(tmp_path: Path):
     assert (table.header, table.rows, table.notes) == (3, [4, 6, 7], ["1 empty row was left out"])
 
 
-def test_a_row_of_units_is_no_patient(tmp_path: Path):
+def test_a_row_of_units_is_not_a_patient(tmp_path: Path):
     table = read(tmp_path, PLAIN.replace("crp\n", "crp\nyears,,[mg/L]\n"))
     assert cells(table) == ROWS
     assert table.units == {"age": "years", "crp": "mg/L"}

@@ -63,7 +63,7 @@ def test_each_flaw_is_found(sound: str, broken: str, flaw: str) -> None:
     assert SOUND.count(sound) == 1 and flaw in flaws(SOUND.replace(sound, broken), "en")
 
 
-def test_what_has_the_focus_is_seen() -> None:
+def test_the_focus_is_visible() -> None:
     """One rule shows the focus everywhere, and no other rule removes it."""
     css = "".join(path.read_text() for path in STATIC.glob("*.css"))
     assert ":focus-visible {" in css and "outline: none" not in css and "outline: 0" not in css

@@ -132,7 +132,9 @@ def test_the_run_page_follows_the_run(window: Callable, address: str, federation
     assert page.complaints == []
 
 
-def test_what_one_looks_at_survives_a_replaced_fragment(window: Callable, address: str, federation: Federation) -> None:
+def test_focus_and_scroll_position_survive_a_replaced_fragment(
+    window: Callable, address: str, federation: Federation
+) -> None:
     page = window()
     page.goto(address + RUN)
     page.get_by_text("Live", exact=True).wait_for()
@@ -185,7 +187,7 @@ def test_stopping_is_asked_twice_and_the_button_goes_with_the_run(
     assert not other.locator(".stop").is_visible()
 
 
-def test_what_a_button_unfolds_is_put_away_by_escape_or_a_click_elsewhere(window: Callable, address: str) -> None:
+def test_a_confirmation_is_closed_by_escape_or_a_click_elsewhere(window: Callable, address: str) -> None:
     page = window()
     page.goto(address + RUN)
     stop = page.get_by_role("button", name="Stop this run")

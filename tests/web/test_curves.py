@@ -14,7 +14,7 @@ def series(name: str, ink: str, *ys: float) -> Series:
     return Series(name=name, ink=ink, points=[Point(x=x, y=y) for x, y in enumerate(ys)])
 
 
-def test_panels_stand_in_rows_under_one_legend() -> None:
+def test_panels_are_arranged_in_rows_under_one_legend() -> None:
     panels = {f"part {n} <&>": [series("first", "a", 1, 2), series("second", "b", 3, n)] for n in range(3)}
     drawn = curves("what & why", panels, x_label="round", columns=2, width=600)
     root = ElementTree.fromstring(drawn)  # raises for invalid XML, so names are escaped

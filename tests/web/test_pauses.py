@@ -129,7 +129,7 @@ def test_a_run_that_asks_more_clients_than_it_needs_says_so(admin: TestClient, f
     assert "the first of" not in text_of(admin.get("/runs/heart-pilot").text)
 
 
-def test_those_of_one_reason_stand_together_and_many_are_counted() -> None:
+def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
     gone = [(f"site-{i}", "no contact for 60 s") for i in range(5)]
     assert refusals.absent([("va", "no progress for 300 s"), *gone]) == [
         "site-0, site-1, site-2 and 2 more: no contact for 60 s",

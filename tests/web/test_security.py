@@ -49,7 +49,7 @@ def test_a_wrong_password_gives_no_cookie_and_no_reason(stranger: TestClient) ->
 
 
 @pytest.mark.parametrize("path", ["/login", "/settings/password"])
-def test_too_many_wrong_passwords_are_said_on_the_form(admin: TestClient, console: Service, path: str) -> None:
+def test_too_many_wrong_passwords_are_reported_on_the_form(admin: TestClient, console: Service, path: str) -> None:
     def refuse(*_: object) -> str | None:
         raise TooManyTries("too many wrong passwords for this name; try again in 42 s", retry_after_s=42)
 

@@ -106,7 +106,7 @@ def test_a_sparkline_goes_from_bottom_left_to_top_right() -> None:
     assert of_class(root, "stroke")[0].get("d") == "M0 24 L50 4 L100 14"  # 4 pixels of margin, 20 of height
 
 
-def test_one_value_is_no_sparkline() -> None:
+def test_one_value_is_not_a_sparkline() -> None:
     assert svg.sparkline([0.5], label="loss") == ""
 
 

@@ -199,7 +199,7 @@ def test_an_installed_package_brings_its_own_which_no_name_of_this_process_hides
         ("fedprox", {"proximal_mu": 0.1}, "tells its clients proximal-mu, .* strategy.mu"),
     ],
 )
-def test_what_cannot_be_used_is_refused_in_words(make: Any, options: dict[str, Any], words: str) -> None:
+def test_what_cannot_be_used_is_refused_with_a_reason(make: Any, options: dict[str, Any], words: str) -> None:
     with pytest.raises(OperatorError, match=words):
         find(recipe(make, options))
 
@@ -515,7 +515,7 @@ def test_a_recipe_that_says_two_things_is_refused(strategy: dict[str, Any], word
         parse_recipe({"name": "t", "task": "t", "strategy": strategy})
 
 
-def test_options_keep_their_kinds_and_what_is_not_said_is_not_written() -> None:
+def test_options_keep_their_types_and_unset_ones_are_not_written() -> None:
     options = {"num_malicious_nodes": 1, "eta": 1.0, "on": True, "weighted_by_key": "n"}
     written = Strategy.model_validate_json(flower("krum", **options).model_dump_json())
     assert [type(value) for value in written.flower_options.values()] == [int, float, bool, str]

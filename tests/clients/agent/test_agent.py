@@ -317,7 +317,7 @@ def descendants(pid):
     return found - {pid}
 
 
-def test_a_directory_that_is_not_enrolled_is_said_in_one_line(tmp_path):
+def test_a_directory_that_is_not_enrolled_is_reported_in_one_line(tmp_path):
     process = begin(tmp_path)
     _, text = process.communicate(timeout=60)
     assert process.returncode == 1

@@ -306,7 +306,7 @@ def test_an_update_that_is_not_finite_never_leaves(double, party):
     assert coordinator.counted() == ["beta", "delta", "gamma"]
 
 
-def test_a_round_that_ended_is_left_without_a_word_and_training_stops(double, party):
+def test_a_round_that_ended_is_left_silently_and_training_stops(double, party):
     coordinator = double()
     party.trainers["alpha"].hold.clear()
     threads = party.start(coordinator, "alpha")
@@ -319,7 +319,7 @@ def test_a_round_that_ended_is_left_without_a_word_and_training_stops(double, pa
     assert left_of(party, "alpha") == []
 
 
-def test_a_heartbeat_hears_that_the_round_went_on(double, party, monkeypatch):
+def test_a_heartbeat_learns_that_the_round_has_moved_on(double, party, monkeypatch):
     coordinator = double()
     party.trainers["alpha"].hold.clear()
     monkeypatch.setattr(coordinator, "step", lambda name, after: None)  # the long poll never answers

@@ -121,7 +121,7 @@ def test_another_machine_with_its_own_ca_gets_no_token(tmp_path, authority):
     assert not (home / "ca.pem").exists() and not (home / "client.toml").exists()
 
 
-def test_a_machine_that_copies_the_ca_certificate_but_has_no_key_of_it_hears_no_token(tmp_path, authority):
+def test_a_machine_with_the_ca_certificate_but_without_its_key_receives_no_token(tmp_path, authority):
     other = Authority.new()
     server, home = Enrolling(authority.pem), tmp_path / "site"
     with (
@@ -150,7 +150,7 @@ def test_a_second_certificate_after_the_right_one_is_refused(tmp_path, authority
         enrol(join_of(url, authority.fingerprint), tmp_path / "site", name="alpha")
 
 
-def test_an_invitation_that_is_used_up_is_said_and_can_be_replaced(tmp_path):
+def test_an_invitation_that_is_used_up_is_reported_and_can_be_replaced(tmp_path):
     server, home = Enrolling(), tmp_path / "site"
     with serve(server.handle) as url:
         with pytest.raises(NotAllowed, match="used"):
@@ -176,7 +176,7 @@ def test_a_client_is_enrolled_once(tmp_path):
             enrol(join_of(url), tmp_path / "site", name="alpha")
 
 
-def test_what_the_person_typed_wrong_is_said_before_anything_is_sent(tmp_path):
+def test_what_the_person_typed_wrong_is_reported_before_anything_is_sent(tmp_path):
     server = Enrolling()
     with serve(server.handle) as url:
         with pytest.raises(OperatorError, match="enrolment: name: use up to 64 lowercase"):

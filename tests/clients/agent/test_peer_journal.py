@@ -150,7 +150,7 @@ def test_a_key_is_trusted_on_first_use_and_then_for_good(tmp_path):
     assert refused.value.reason == "changed_key"
 
 
-def test_the_policy_file_stands_above_what_was_seen(tmp_path):
+def test_the_policy_file_overrides_what_was_seen(tmp_path):
     memory = PeerJournal(tmp_path)
     memory.remember_peers({"beta": OLD})
     memory.check_peers({"beta": NEW}, SitePolicy(trusted={"beta": b64(NEW)}))

@@ -81,7 +81,7 @@ def test_faults_between_other_troubles_are_not_counted_together():
 
 
 @pytest.mark.parametrize("status", [200, 204, 302, 404, 502])
-def test_what_a_proxy_says_in_a_coordinators_place_is_no_answer(status):
+def test_what_a_proxy_says_in_a_coordinators_place_is_not_an_answer(status):
     script = Script(httpx.Response(status, content=b"<html>login</html>"), ok({"next_poll_s": 1}))
     assert script.link.poll(POLL).next_poll_s == 1
 
@@ -192,7 +192,7 @@ def test_an_endless_answer_is_cut_off(monkeypatch):
 # Unavailable coordinators
 
 
-def test_a_coordinator_that_is_away_for_an_hour_is_no_error(caplog):
+def test_a_coordinator_that_is_away_for_an_hour_is_not_an_error(caplog):
     """With average pauses, and a clock that only advances during pauses."""
     clock = [0.0]
 

@@ -270,7 +270,7 @@ def test_a_plan_that_cannot_work_is_refused_before_a_process_starts(plan, settin
     ],
     ids=str,
 )
-def test_a_plan_that_never_works_is_no_plan(plan, words):
+def test_a_plan_that_never_works_is_not_a_plan(plan, words):
     with pytest.raises(ValueError, match=words):
         Parallel(**plan)
 
@@ -293,7 +293,7 @@ def test_a_plan_that_never_works_is_no_plan(plan, words):
         ("TwoSets", {"pipeline": 2}, "join several with torch.utils.data.ConcatDataset"),
     ],
 )
-def test_a_model_that_does_not_fit_the_plan_is_refused_in_words(task, plan, words, make, trainers):
+def test_a_model_that_does_not_fit_the_plan_is_refused_with_a_reason(task, plan, words, make, trainers):
     with pytest.raises(OperatorError, match=words):
         trainers(task, 2).run(make(task, plan=plan))
 

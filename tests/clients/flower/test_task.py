@@ -187,7 +187,7 @@ def test_what_a_run_cannot_start_from_is_refused_with_words(tmp_path: Path, init
         ("flower:/nowhere", "neither package.module:app nor an app's folder"),
     ],
 )
-def test_an_app_that_is_none_is_refused_with_words(reference: str, words: str):
+def test_an_invalid_app_is_refused_with_a_reason(reference: str, words: str):
     with pytest.raises(OperatorError, match=words):
         load_task(reference, {})
 

@@ -114,7 +114,7 @@ def test_the_first_page_has_the_runs_the_messages_and_the_policy(somebody):
     assert "x:y" not in text  # codes are for programs; pages have texts
 
 
-def test_why_this_site_refused_is_said_in_the_language_of_who_reads_it(somebody, site):
+def test_the_reason_for_a_refusal_is_shown_in_the_viewers_language(somebody, site):
     for detail in (refusal().detail, ""):
         body = json.dumps({"fence": 3, "code": "privacy_refusal:policy_stopped", "detail": detail}).encode()
         site.before_sending(httpx.Request("POST", f"{URL}/v1/assignments/{A.id}/failure", content=body))
@@ -129,7 +129,7 @@ def test_a_message_that_came_inside_another_has_its_own_size(somebody, site):
     assert "49 B" in row
 
 
-def test_that_no_run_waits_is_said_where_runs_are_asked_about(party):
+def test_a_site_that_approves_runs_shows_that_none_is_waiting(party):
     for name, ask, said in (("alpha", True, "No run is waiting"), ("beta", False, "allows runs without approval")):
         party.policies[name] = {"ask": ask}
         assert said in _Site(party.site(name), PORT, KEY, lambda: False)._parts("en")["site_notice"]
@@ -186,7 +186,7 @@ def test_what_is_left_of_an_epsilon_is_the_budget_without_what_was_spent(party, 
     [(math.inf, None, "unlimited, no budget"), (1.25, None, "1.25 spent, no budget"),
      (math.inf, 3.0, "none of 3 left"), (4.0, 3.0, "none of 3 left")],
 )  # fmt: skip
-def test_an_epsilon_without_a_bound_or_beyond_it_is_said_so(spent, budget, said):
+def test_an_epsilon_without_a_bound_or_beyond_it_is_marked(spent, budget, said):
     about = page_content.Budget(dataset="all", spent=spent, budget=budget, trainings=1)
     assert page_content.budget_left(about) == said
 
@@ -224,7 +224,7 @@ SAME = (  # the same in all languages: runs with their outcomes, names, paths an
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_its_pages_speak_the_language_of_who_reads_them_and_can_be_heard(furnished, language):
+def test_its_pages_are_translated_and_accessible(furnished, language):
     for path in PAGES:
         html = furnished.get(path, headers={"accept-language": language}).text
         assert flaws(html, language) == [], path

@@ -29,7 +29,7 @@ def test_a_masked_round_of_an_installed_task_is_taken():
     check(assignment())
 
 
-def test_a_plain_round_needs_the_sites_leave():
+def test_a_plain_round_needs_the_sites_permission():
     plain = assignment().model_copy(update={"secure": None})
     with pytest.raises(PrivacyRefusal, match="would see a single update"):
         check(plain)

@@ -101,7 +101,7 @@ def test_a_message_is_on_the_record_before_its_first_byte_leaves(open_record):
     assert record.sent()[0].said == {"code": "x", "detail": "y"}
 
 
-def test_what_cannot_be_noted_does_not_leave(tmp_path, open_record):
+def test_nothing_is_sent_that_cannot_be_recorded(tmp_path, open_record):
     (tmp_path / FILE).write_text("no database" * 100)
     script = Script(ok({"accepted": True}))
     script.link.before_sending = open_record().leaves
@@ -154,7 +154,7 @@ def test_a_run_waits_for_its_sites_consent_and_then_continues(double, noted, par
     assert coordinator.totals()[1].clients == 4 and record.assignments()[0].state == "delivered"
 
 
-def test_a_run_that_is_denied_hears_so_in_words(double, party):
+def test_a_run_that_is_denied_gets_a_reason(double, party):
     party.policies["alpha"] = {"ask": True}
     coordinator, site = double(), party.site("alpha")
     site.record.consent(coordinator.assignments["alpha"])

@@ -155,7 +155,7 @@ def test_a_lost_rank_ends_the_job_and_ranks_that_come_again_do_the_next(make, tr
     assert apart(job) <= 1e-6
 
 
-def test_without_ranks_a_job_fails_in_words_or_is_called_off(make, trainer):
+def test_without_ranks_a_job_fails_with_a_reason_or_is_called_off(make, trainer):
     waits = trainer(wait_s=0.3)
     with pytest.raises(
         OperatorError, match=r"no ranks have connected from this client's 2 nodes: start them with murmur"

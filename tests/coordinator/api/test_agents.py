@@ -231,7 +231,7 @@ def test_a_secure_answer_in_a_plain_round_is_refused(callers: list[Caller]):
     refused(callers[0].signed(f"/v1/assignments/{assignment.id}/answers/hello?fence=1", {}), 422, "bad_request")
 
 
-def test_a_cloned_agent_is_refused_and_the_first_one_is_told(
+def test_a_cloned_agent_is_refused_and_the_first_one_is_notified(
     http: TestClient, parts: Parts, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(agents_api, "PARK_S", 0.01)

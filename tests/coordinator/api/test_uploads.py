@@ -124,7 +124,7 @@ def test_a_coordinator_of_release_0_1_gets_the_model_at_once(app: FastAPI, tmp_p
     assert [m for m, *_ in client.asked][:4] == ["POST", "PUT", "PUT", "POST"]
 
 
-def test_what_is_no_model_is_refused(app: FastAPI, tmp_path: Path):
+def test_an_invalid_model_is_refused(app: FastAPI, tmp_path: Path):
     path = tmp_path / "x"
     path.write_bytes(b"no model")
     with pytest.raises(BadUpdate):

@@ -200,7 +200,7 @@ def test_a_reserve_is_left_for_the_database(tmp_path: Path, total: int, reserve:
     ("size", "words"),
     [(0, "0 bytes"), (999, "999 bytes"), (1000, "1.0 kB"), (12_345_678, "12.3 MB"), (2e15, "2000.0 TB")],
 )
-def test_sizes_are_said_as_people_say_them(size: int, words: str):
+def test_sizes_are_shown_in_readable_units(size: int, words: str):
     assert in_words(size) == words
 
 

@@ -6,7 +6,7 @@ from murmur.coordinator.core.cloned_agents import ALIVE_S, ClonedAgents
 from murmur.protocol.errors import Conflict
 
 
-def test_the_second_agent_is_refused_and_the_first_is_told():
+def test_the_second_agent_is_refused_and_the_first_is_notified():
     now = [0.0]
     agents = ClonedAgents(lambda: now[0])
     for process in ("first", "second", "first", "second", "first"):

@@ -204,7 +204,9 @@ def test_no_sum_of_fewer_than_three_is_opened(world: World, agents: list[Agent],
     assert states(world, run)[late.name] == "dropped"
 
 
-def test_with_too_few_groups_the_attempt_fails_in_words_and_another_one_is_opened(world: World, agents: list[Agent]):
+def test_with_too_few_groups_the_attempt_fails_with_a_reason_and_another_one_is_opened(
+    world: World, agents: list[Agent]
+):
     run = start(world)
     masked_up_to(world, agents)
     lost = [members(world, run, agents, n)[0] for n in (1, 2, 3)]
@@ -258,7 +260,7 @@ def test_a_group_with_two_clients_online_is_skipped_while_the_others_start(world
     assert groups(world, run, 2) == {name: n for name, n in first.items() if n != small}
 
 
-def test_a_round_waits_in_words_while_too_few_groups_have_three_online(world: World, agents: list[Agent]):
+def test_a_round_waits_with_a_reason_while_too_few_groups_have_three_online(world: World, agents: list[Agent]):
     run = start(world, rounds=2)
     masked_up_to(world, agents, "advert", "share")
     placed = groups(world, run)

@@ -74,7 +74,7 @@ def test_a_masked_run_with_a_drop_out_and_its_evaluation_can_be_checked_from_its
     assert not checked(world, run, agents[:3]).ok  # d's key is not on that list
 
 
-def test_a_plain_run_says_what_little_can_be_said(world: World, agents: list[Agent]):
+def test_a_plain_run_reports_the_little_that_is_known(world: World, agents: list[Agent]):
     run = world.start(**PLAIN | {"rounds": 1})
     plain_round(world, agents, [1.0] * 4, [1, 2, 3, 4])
     report = checked(world, run, agents)

@@ -29,7 +29,7 @@ def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         yield made
 
 
-def test_a_clone_at_another_coordinator_is_refused_and_the_first_agent_is_told(pair: Pair):
+def test_a_clone_at_another_coordinator_is_refused_and_the_first_agent_is_notified(pair: Pair):
     (_, here), (_, there) = pair
     here.check("clinic", "first")
     there.check("clinic", "first")

@@ -213,7 +213,7 @@ def test_an_attempt_that_fails_before_the_reveal_costs_nothing_and_one_after_it_
     assert spent(world, run) == [PrivacyEvent(noise_multiplier=4.0)]
 
 
-def test_a_sum_beyond_the_budget_ends_the_run_in_words(world: World):
+def test_a_sum_beyond_the_budget_ends_the_run_with_a_reason(world: World):
     agents = agents_of(world)
     one = PrivacyEvent(noise_multiplier=4.0)
     budget = epsilon([one], 1e-5, unit="client").value + 0.01

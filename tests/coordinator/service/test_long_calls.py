@@ -9,7 +9,7 @@ import pytest
 from murmur.coordinator.service.long_calls import LongCalls
 
 
-def test_a_result_that_arrives_as_the_wait_ends_is_no_error():
+def test_a_result_that_arrives_as_the_wait_ends_is_not_an_error():
     interval = sys.getswitchinterval()
     calls = LongCalls(wait_s=0)
     sys.setswitchinterval(1e-6)  # lets work end between any two steps of the caller

@@ -318,7 +318,7 @@ def test_mlflow_is_given_no_model_of_a_run_that_did_not_finish_or_where_none_is_
     assert server.params["train.optimizer_options.o99"] == "99.0" and server.tokens == {"Bearer secret"}
 
 
-def test_an_experiment_that_mlflow_refuses_is_no_fault_of_an_event():
+def test_an_experiment_that_mlflow_refuses_is_not_a_fault_of_an_event():
     def refuse(request: httpx.Request) -> httpx.Response:
         return httpx.Response(400, json={"error_code": "INVALID_PARAMETER_VALUE"})
 
@@ -359,7 +359,7 @@ def test_the_password_in_mlflow_s_address_is_not_shown(caplog: pytest.LogCapture
     assert not [r for r in caplog.records if r.name.startswith("murmur") and "s3cret" in str(vars(r))]
 
 
-def test_a_404_that_is_not_mlflows_own_is_no_missing_experiment():
+def test_a_404_that_is_not_mlflows_own_is_not_a_missing_experiment():
     def astray(request: httpx.Request) -> httpx.Response:
         return httpx.Response(404, text="no such page") if "get-by-name" in request.url.path else Mlflow()(request)
 
@@ -461,7 +461,7 @@ def webhook(
 
 
 @pytest.mark.parametrize(("level", "told"), [("bad", 1), ("warn", 2), ("all", 8)])
-def test_a_webhook_hears_what_needs_somebodys_eyes(level: Any, told: int):
+def test_a_webhook_receives_events_that_need_attention(level: Any, told: int):
     sink, heard = webhook(level)
     tell(sink, Coordinator(), pull, EVENTS)
     said = [json.loads(request.read()) for request in heard]
@@ -557,7 +557,7 @@ def test_an_unreachable_webhook_is_notified_again():
             sink.event(EVENTS[2])
 
 
-def test_a_webhook_hears_no_event_twice_when_a_later_one_was_refused():
+def test_a_webhook_receives_no_event_twice_when_a_later_one_was_refused():
     sink, heard = webhook("all", answer=lambda n: 500 if n == 3 else 200)
     with pytest.raises(Unavailable):
         tell(sink, Coordinator(), pull, EVENTS[:3])
@@ -565,7 +565,7 @@ def test_a_webhook_hears_no_event_twice_when_a_later_one_was_refused():
     assert [r.headers["webhook-id"] for r in heard] == ["event-1", "event-2", "event-3", "event-3"]
 
 
-def test_a_webhook_hears_once_that_a_client_refuses_a_run():
+def test_a_webhook_receives_once_that_a_client_refuses_a_run():
     sink, heard = webhook()
     for n, reason in enumerate(("privacy_refusal:policy_dp", "no contact for 60 s") * 2, 1):
         sink.event(event(n, "client", client="va", state="failed", round=n, attempt=1, reason=reason))
@@ -658,7 +658,7 @@ def test_a_sink_that_fails_for_long_is_tried_every_minute(sink: Breaking, tmp_pa
     assert len(said) == 2  # an hour later
 
 
-def test_a_follower_that_ends_tells_what_there_is_and_closes_its_sinks(sink: Breaking, tmp_path: Path):
+def test_a_follower_that_ends_sends_pending_events_and_closes_its_sinks(sink: Breaking, tmp_path: Path):
     sink.whole = True
     follower = Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink})
     follower.start()
@@ -674,7 +674,7 @@ def test_a_restarted_follower_continues_where_it_was(sink: Breaking, tmp_path: P
     assert sink.heard == [1, 2, 3, 4, 5, 6, 7] and again.heard == []
 
 
-def test_a_coordinator_that_does_not_lead_tells_nothing(sink: Breaking, tmp_path: Path):
+def test_a_coordinator_that_is_not_the_leader_reports_nothing(sink: Breaking, tmp_path: Path):
     follower = Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink})
     follower.leads = lambda: False
     follower.look()

@@ -54,7 +54,7 @@ def test_the_log_keeps_one_event_of_progress(world: World, agents: list[Agent]):
     assert [e.kind for e in world.store.events.recent()].count("progress") == 1
 
 
-def test_a_client_that_repeats_itself_is_heard_but_gets_no_further(world: World, agents: list[Agent]):
+def test_repeated_heartbeats_count_as_contact_but_not_as_progress(world: World, agents: list[Agent]):
     run = working(world, agents)
     for _ in range(8):  # never silent for 10 s; an unknown client may be silent for five times that between two steps
         world.now += 9

@@ -87,7 +87,7 @@ def test_only_the_attempt_that_created_the_version_is_shown(world: World, agents
     assert (version.n, version.who, version.missing) == (1, ("b", "c", "d"), ())
 
 
-def test_another_runs_missing_clients_are_not_told_of(world: World, agents: list[Agent]):
+def test_the_missing_clients_of_another_run_are_not_reported(world: World, agents: list[Agent]):
     other = world.start(**PLAIN)
     world.tick()
     for agent in agents[:3]:

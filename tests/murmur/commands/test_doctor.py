@@ -123,7 +123,7 @@ def test_an_old_sqlite_is_a_finding(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (old.level, schema.level) == ("red", "green") and "3.37 or newer is needed" in old.said
 
 
-def test_a_file_that_is_no_database_is_a_finding_and_no_traceback(tmp_path: Path):
+def test_a_file_that_is_not_a_database_is_a_finding_and_no_traceback(tmp_path: Path):
     (tmp_path / "murmur.db").write_bytes(b"not a database" * 100)
     (tmp_path / "operator.json").write_text(json.dumps({"url": "http://127.0.0.1:9", "token": "x"}))
     done = murmur("doctor", "--data", tmp_path, "--json")

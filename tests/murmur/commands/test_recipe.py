@@ -90,7 +90,7 @@ def test_a_command_that_is_not_there_names_the_nearest():
     assert "'watch'" in murmur("run", "wacth").err
 
 
-def test_a_meaning_stands_above_its_line_where_both_have_more_than_112_letters():
+def test_a_description_is_above_its_line_if_both_exceed_112_characters():
     short, long = "m" * 102, "m" * 103
     assert [*explained("lr = 0.100", short)] == [f"lr = 0.100{' ' * 22}  # {short}"]
     assert [*explained("lr = 0.100", long)] == [f"# {long}", "lr = 0.100"]

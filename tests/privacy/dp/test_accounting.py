@@ -189,7 +189,7 @@ def test_an_event_that_makes_no_sense_is_refused(wrong: dict):
         PrivacyEvent(**wrong)
 
 
-def test_what_an_accountant_cannot_take_is_refused_in_words():
+def test_what_an_accountant_cannot_take_is_refused_with_a_reason():
     fixed = PrivacyEvent(noise_multiplier=1.0, sampling="without_replacement", taken=1, of=9, relation="replace")
     with pytest.raises(OperatorError, match="rdp"):
         value([fixed], accountant="pld")

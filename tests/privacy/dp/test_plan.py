@@ -57,7 +57,7 @@ def test_the_adaptive_count_has_noise_of_a_twentieth_of_the_cohort_by_itself():
     )
 
 
-def test_a_recipe_without_dp_tells_clients_nothing_of_it():
+def test_a_recipe_without_dp_sends_clients_no_dp_settings():
     assert recipe(mode="off", delta=1e-7).dp_of_round() == Dp()
     check_run(recipe(mode="off"), Layout((TensorSpec("count", "I64", ()),)))
 

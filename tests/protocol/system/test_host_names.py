@@ -39,7 +39,7 @@ def test_names_get_the_form_that_certificates_have(given: str, found: str):
         ("ä" * 70, "not a host name"),
     ],
 )
-def test_what_is_no_host_name_is_refused_with_the_reason(given: str, why: str):
+def test_an_invalid_host_name_is_refused_with_the_reason(given: str, why: str):
     with pytest.raises(OperatorError, match=why):
         host_name(given)
 

@@ -13,7 +13,7 @@ def test_toml_is_read_as_windows_editors_save_it(tmp_path: Path, encoding: str):
     assert toml.parse("\ufeffa = 1") == {"a": 1}
 
 
-def test_what_is_no_toml_is_refused_with_its_place(tmp_path: Path):
+def test_invalid_toml_is_refused_with_its_position(tmp_path: Path):
     (tmp_path / "a.toml").write_text("a = 1\nb =\n")
     with pytest.raises(OperatorError, match=r"a\.toml is not valid TOML.*line 2"):
         toml.read(tmp_path / "a.toml", missing="")

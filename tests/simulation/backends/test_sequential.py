@@ -266,7 +266,7 @@ def test_ideal_sums_in_groups_are_the_masked_ones_as_well() -> None:
     assert real.model.read_bytes() == ideal.model.read_bytes()
 
 
-def test_an_unknown_kind_of_secure_is_refused_in_words() -> None:
+def test_an_unknown_kind_of_secure_is_refused_with_a_reason() -> None:
     with pytest.raises(OperatorError, match='secure = "perfect": "real", "ideal" or "off"'):
         simulate(tasks.lines(), recipe(), secure="perfect")  # pyright: ignore[reportArgumentType]: what is refused
     assert simulate(tasks.lines(), recipe(secure={"on": True}, rounds=1), secure="off").recipe.secure.on is False

@@ -172,7 +172,7 @@ def test_half_a_training_spends_half_of_a_site_s_privacy() -> None:
     assert {c: e.count for c, (e,) in history.spent.items()} == {c: 2 * epochs for c, epochs in did.items()}
 
 
-def test_the_same_seed_lives_through_the_same_world_and_another_through_another() -> None:
+def test_the_same_seed_gives_the_same_world_and_another_seed_a_different_one() -> None:
     def told(seed: int) -> dict[str, Any]:
         world = {"like": "phones", "dropout": 0.3, "buffered": {"size": 3}}
         history = simulate(tasks.lines(clients=8), recipe(), world=world, seed=seed)

@@ -76,7 +76,7 @@ def test_a_viewer_sees_what_a_rollback_would_lead_to_and_may_not(viewer: TestCli
 
 
 @pytest.mark.parametrize("alias", ["37", "Production", "a b", "", "<script>", "x" * 65])
-def test_a_name_that_is_no_alias_is_refused_in_words(admin: TestClient, console: Service, alias: str) -> None:
+def test_an_invalid_alias_is_refused(admin: TestClient, console: Service, alias: str) -> None:
     before = console.alias_history("heart-disease")
     assert admin.post(f"{RUN}/17/promote", data={"alias": alias}).status_code == 422
     assert console.alias_history("heart-disease") == before
@@ -115,7 +115,7 @@ def facts_of(card: str) -> dict[str, str]:
     return dict(line.strip().split(": ", 1) for line in head.splitlines() if ": " in line)
 
 
-def test_a_card_says_what_where_from_how_good_and_what_it_does_not_know(console: Service) -> None:
+def test_a_card_states_identity_origin_metrics_and_limits(console: Service) -> None:
     card = card_of(console)
     facts = facts_of(card)
     assert facts["sha256"] == f'"{sha("heart-disease", 17)}"' and facts["parent"] == f'"{sha("heart-disease", 16)}"'
@@ -149,7 +149,7 @@ def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(cons
     assert "in the ledger of each" in card_of(console, run=local)
 
 
-def test_a_card_of_a_first_version_says_that_nobodys_data_is_in_it(console: Service) -> None:
+def test_the_card_of_a_first_version_says_that_it_contains_no_data(console: Service) -> None:
     card = card_of(console, 0)
     assert "No organization's data is in it." in card and "nothing: it is what the run started from" in card
     inherited = card_of(console, 0, origin=VersionRef(run="pilot", n=9))

@@ -235,7 +235,7 @@ def test_a_run_is_stopped_once(admin: TestClient, console: Service) -> None:
     "path",
     ["/runs/none", "/runs/none/rounds", "/runs/heart-disease/versions/99", "/clients/none", "/models?run=none"],
 )
-def test_what_is_not_there_is_a_page_too(admin: TestClient, path: str) -> None:
+def test_an_unknown_address_gets_an_error_page(admin: TestClient, path: str) -> None:
     answer = admin.get(path)
     assert answer.status_code == 404
     assert "Not found" in answer.text and answer.headers["content-type"].startswith("text/html")

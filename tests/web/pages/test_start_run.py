@@ -105,7 +105,7 @@ def test_an_estimate_comes_before_the_start(admin: TestClient, console: Service,
     assert (console.versions(run.id)[0].sha256, run.created_by) == (MODEL, "ada")
 
 
-def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, federation: Federation) -> None:
+def test_a_mistake_is_shown_at_its_field_and_nothing_is_lost(admin: TestClient, federation: Federation) -> None:
     private = {"dp__mode": "central", "dp__noise_multiplier": "5", "dp__clip_norm": "1"}
     private |= {"strategy__weighting": "uniform", "cohort__size": "4", "secure__on": "false"}
     for changes, key, said in (
@@ -127,7 +127,7 @@ def test_a_mistake_is_said_at_its_field_and_nothing_is_lost(admin: TestClient, f
     assert started(federation) == []
 
 
-def test_a_mistake_is_said_in_the_viewers_language(admin: TestClient) -> None:
+def test_a_mistake_is_shown_in_the_viewers_language(admin: TestClient) -> None:
     admin.headers["accept-language"] = "zh-Hans"
     page = admin.post("/runs/new", data=sent(rounds="-1", cohort__min="9", cohort__size="4")).text
     assert said_at(page, "rounds") == "请填 0 或更大的数。"
@@ -151,7 +151,7 @@ def test_a_recipe_can_be_written_as_toml(admin: TestClient, federation: Federati
 
 
 @pytest.mark.parametrize("action", ["check", "fields"])
-def test_a_wrong_text_is_kept_and_said(admin: TestClient, action: str) -> None:
+def test_invalid_text_is_kept_and_explained(admin: TestClient, action: str) -> None:
     for text, said in (
         ("name = ", "Invalid TOML"),
         ("[" * 5000, "Invalid TOML"),

@@ -44,7 +44,7 @@ def test_the_highest_loss_is_the_worst_and_equal_values_are_not_marked():
     assert found is not None and found.worst == ("b", 0.7) and found.largest is None and not found.one_is_half
 
 
-def test_one_client_or_none_or_a_value_that_is_no_number_is_no_comparison():
+def test_one_client_or_none_or_a_value_that_is_not_a_number_is_not_a_comparison():
     assert fairness(detail()) is None
     assert fairness(detail(("a", 1, {"accuracy": 0.5}))) is None
     assert fairness(detail(("a", 1, {"accuracy": 0.5}), ("b", 1, {}))) is None

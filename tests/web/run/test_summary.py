@@ -96,7 +96,7 @@ def test_rounds_of_a_long_run_share_cells(console: Service) -> None:
     assert "Rounds 1 to 8: done" in strip
 
 
-def test_accuracy_stands_before_loss_and_other_metrics(console: Service) -> None:
+def test_accuracy_comes_before_loss_and_other_metrics(console: Service) -> None:
     detail = console.run("heart-disease")
     extra = detail.metrics[0].model_copy(update={"name": "auc"})
     found = summary.charts(detail.model_copy(update={"metrics": (extra, *detail.metrics)}))
@@ -104,7 +104,7 @@ def test_accuracy_stands_before_loss_and_other_metrics(console: Service) -> None
     assert found[0].version == 17 and found[2].change is None
 
 
-def test_a_metrics_hover_says_how_many_examples_stand_behind_it(console: Service) -> None:
+def test_the_tooltip_of_a_metric_shows_its_number_of_examples(console: Service) -> None:
     (accuracy, _) = summary.charts(console.run("heart-disease"))
     assert "Version 9: 0.741 over 720 examples" in accuracy.picture  # 303 + 294 + 123: va was lost
 

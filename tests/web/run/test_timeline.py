@@ -91,11 +91,11 @@ def test_a_client_that_only_waits_may_be_asking_its_organization() -> None:
     assert drawn(held, now=15).rows[0].why == ""
 
 
-def test_a_client_that_is_heard_has_no_deadline() -> None:
+def test_a_client_with_heartbeats_has_no_deadline() -> None:
     assert marks(drawn(part("a", "working", ("training", 0), heard=30, phase="training"), now=35)) == []
 
 
-def test_who_takes_half_as_long_again_as_the_middle_one_is_behind() -> None:
+def test_a_client_that_takes_half_as_long_again_as_the_median_is_behind() -> None:
     sent = [part(name, "uploaded", ("training", 0), ("sent", 10)) for name in "ab"]
     slow = part("c", "working", ("training", 0), heard=15, phase="training")
     assert drawn(*sent, slow, now=15).rows[2].why == ""

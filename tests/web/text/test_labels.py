@@ -79,7 +79,7 @@ def test_an_evaluation_measures_and_does_not_train() -> None:
         ({"state": "working", "phase": "resting"}, True, ("Resting", "live")),
     ],
 )
-def test_a_clients_part_is_said_in_words(given: dict[str, Any], secure: bool, said: tuple[str, str]) -> None:
+def test_a_clients_part_is_shown_as_text(given: dict[str, Any], secure: bool, said: tuple[str, str]) -> None:
     assert labels.assignment(AssignmentView.model_validate({"client": "va", **given}), secure=secure) == said
 
 
@@ -138,7 +138,7 @@ def test_an_unknown_event_is_shown_as_it_is() -> None:
     assert event("weather", to="rain", p=0.12345) == ("weather: to rain, p 0.1235", "mute")
 
 
-def test_an_event_that_lacks_a_word_is_shown_as_it_is() -> None:
+def test_an_event_without_a_label_is_shown_as_it_is() -> None:
     assert event("client", client="va", state="active") == ("client: client va, state active", "ok")
 
 

@@ -43,7 +43,7 @@ def test_a_choice_comes_before_what_the_browser_asks_for(cookie: str | None, acc
     assert preferred(cookie, accepted) == language
 
 
-def test_words_are_those_of_who_is_spoken_to_and_values_are_escaped() -> None:
+def test_texts_are_in_the_viewers_language_and_values_are_escaped() -> None:
     at = datetime(2026, 3, 2, 9, 5, tzinfo=UTC)
     assert (many(1, "client"), many(1200, "client"), labels.date(at)) == (
         "1 client",
@@ -159,7 +159,7 @@ def test_a_page_that_answers_a_form_offers_no_language(admin: TestClient) -> Non
     assert "murmur://" in page and "/language" not in page
 
 
-def test_fragments_of_one_page_speak_two_languages(console: Service) -> None:
+def test_fragments_of_one_page_are_rendered_in_two_languages(console: Service) -> None:
     renderer = Renderer(console)
     english = renderer.fragments("run", "heart-disease", ["run_head"], "en")["run_head"]
     chinese = renderer.fragments("run", "heart-disease", ["run_head"], "zh-Hans")["run_head"]

@@ -134,7 +134,7 @@ def test_workers_give_the_same_batches():
     assert ours == theirs == [[0, 1, 2, 3], [10, 11, 12]]
 
 
-def test_data_that_is_no_pair_is_refused():
+def test_data_that_is_not_a_pair_is_refused():
     with pytest.raises(OperatorError, match=r"a tuple of 1 instead of a pair"):
         next(load(TensorDataset(torch.zeros(3)), [torch.arange(2)]))
 

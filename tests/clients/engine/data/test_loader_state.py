@@ -18,6 +18,6 @@ def test_a_state_comes_back_as_it_was():
 
 
 @pytest.mark.parametrize(("value", "kind"), [({1, 2}, "set"), (object(), "object"), ({(1, 2): 3}, "dict")])
-def test_what_is_no_plain_value_is_refused(value, kind):
+def test_what_is_not_a_plain_value_is_refused(value, kind):
     with pytest.raises(TypeError, match=f"a {kind} is neither"):
         packed({"state": [value]}, "stream")

@@ -169,7 +169,7 @@ def test_a_mixture_that_does_not_fit_the_data_is_refused(settings, data, words, 
         sampler_for(make_job(**settings), data, None)
 
 
-def test_a_weight_for_a_set_that_a_site_lacks_is_no_mistake(make_job):
+def test_a_weight_for_a_set_that_a_site_lacks_is_not_a_mistake(make_job):
     how = sampler_for(make_job(mixture=Mixture(weights={"ct": 1, "pet": 5})), sets(ct=3), None)
     assert isinstance(how, Mixed) and sorted(drawn(how, 1)) == [0, 1, 2]
 

@@ -138,7 +138,7 @@ def test_a_mean_called_loss_is_refused_with_advice(name, job):
         run_job(AsLoss(name), job(name))
 
 
-def test_a_sum_with_a_penalty_is_no_mean(job):
+def test_a_sum_with_a_penalty_is_not_a_mean(job):
     """The penalty is 100 times as large as the sum, and independent of the batch size."""
     task = AsLoss("Plain")
     task.loss = lambda output, target: nn.functional.cross_entropy(output, target, reduction="sum") + 1000

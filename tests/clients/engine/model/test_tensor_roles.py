@@ -165,7 +165,7 @@ def test_a_checkpoint_omits_the_base_and_resumes_bit_identical(task, make_job, t
 
 
 @pytest.mark.parametrize("base", ["", "0" * 63, "G" * 64, "0" * 65, 5, None, ["0" * 64]], ids=str)
-def test_a_header_whose_base_is_no_digest_is_refused(base, tmp_path):
+def test_a_header_whose_base_is_not_a_digest_is_refused(base, tmp_path):
     for facts in ({"base": base}, {"base": base, "buffers": "w"}, {"buffers": "w", "base": "0" * 64}):
         text = json.dumps(
             {"__metadata__": facts, "w": {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}}, separators=(",", ":")

@@ -12,7 +12,7 @@ def rank(number: int, world: int = 2) -> Ranks:
     return Ranks(rank=number, world=world, device=torch.device("cpu"))
 
 
-def test_a_rank_alone_sums_to_itself_and_stops_at_its_own_word():
+def test_a_single_rank_sums_to_itself_and_decides_alone_when_to_stop():
     assert rank(0, 1).sum([1, 2.5]) == [1.0, 2.5]
     wishes = iter([False, True])
     stop = Vote(rank(0, 1), lambda: next(wishes))

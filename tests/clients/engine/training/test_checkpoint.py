@@ -134,7 +134,7 @@ def test_an_unsuitable_checkpoint_is_deleted_and_the_job_starts_over(change, why
 
 
 @pytest.mark.parametrize("left", [b"", b"x" * 100, b"\xff" * 8])
-def test_a_file_that_is_no_checkpoint_is_deleted(left, kept, task, caplog):
+def test_a_file_that_is_not_a_checkpoint_is_deleted(left, kept, task, caplog):
     for path in files(kept.checkpoint):
         path.unlink()
     odd = kept.checkpoint / f"000000000007.0.{hashlib.sha256(left).hexdigest()}.safetensors"

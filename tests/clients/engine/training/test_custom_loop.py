@@ -113,7 +113,7 @@ def test_a_site_whose_time_is_over_sends_what_there_is(tmp_path: Path) -> None:
     torch.testing.assert_close(update(job), by_hand(task, job, steps=1), atol=1e-6, rtol=0)
 
 
-def test_a_model_that_comes_back_with_other_tensors_is_no_update(tmp_path: Path) -> None:
+def test_a_model_that_comes_back_with_other_tensors_is_not_an_update(tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"changed the tensors of context.model \(2.bias\)"):
         run_job(Hand("grown"), make(tmp_path))
 

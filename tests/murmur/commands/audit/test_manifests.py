@@ -119,7 +119,7 @@ def test_what_cannot_be_read_is_wrong_usage(folder: Path, tmp_path: Path, wrong:
 
 
 @pytest.mark.parametrize("content", ["[]", "nonsense", '{"a": 1}'])
-def test_a_list_of_keys_that_is_none_says_what_one_looks_like(folder: Path, tmp_path: Path, content: str):
+def test_an_invalid_list_of_keys_is_refused_with_the_expected_format(folder: Path, tmp_path: Path, content: str):
     (tmp_path / "keys.json").write_text(content)
     done = murmur("audit", "verify", folder, "--trusted", tmp_path / "keys.json")
     assert done.exit_code == 2 and "is not a JSON object of names and keys" in done.output

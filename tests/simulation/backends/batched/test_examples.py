@@ -144,7 +144,7 @@ def test_groups_stay_over_the_rounds_and_a_smaller_cohort_is_spread_over_them(mo
         assert {group_of.setdefault(name, place % 3) for name in cohort} == {place % 3}
 
 
-def test_groups_without_masks_are_refused_in_words() -> None:
+def test_groups_without_masks_are_refused_with_a_reason() -> None:
     with pytest.raises(OperatorError, match=r"secure\.groups = 3 needs masks"):
         simulate(lines(Line, 9), recipe())
     with pytest.raises(OperatorError, match="needs 9, 3 in each of 3 groups"):
