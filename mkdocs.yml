@@ -72,6 +72,7 @@ nav:
       - "Python: Client": docs/reference/client.md
       - "Python: tasks and algorithms": docs/reference/training.md
       - "Python: simulation": docs/reference/simulation.md
+      - "Python: studies": docs/reference/studies.md
       - Glossary: docs/glossary.md
       - Benchmarks: docs/benchmarks.md
   - Internals:
