@@ -97,7 +97,10 @@ def _next_step(directory: Path, *, fits: bool) -> str:
     from murmur.commands.client.site import running
 
     if not fits:
-        return f"Correct the table or map.toml, then: {_command('check', directory)}"
+        return (
+            "The site can't take part in analyses that need a red column, but may join for the others. Correct the "
+            f"table or map.toml, then: {_command('check', directory)}"
+        )
     return "The agent is already running." if running(directory) else f"Next: {_command('join', directory)}"
 
 
