@@ -28,7 +28,7 @@ NOTES = {
     "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
     "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
-    "quartiles": "Quartiles follow Hyndman and Fan's type {type}.",
+    "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",
     "to_check": "Sites still have to check or confirm these columns: {columns}.",
 }
@@ -254,7 +254,7 @@ class Fit(Model):
     def note_values(self) -> Iterator[Note]:
         yield from self._basis()
         if self.time:
-            yield "time", {"time": self.heading(self.time)}
+            yield "time", {"time": self.label(self.time)}
         if self.references:
             yield "references", {"categories": "; ".join(self._equals(*pair) for pair in self.references.items())}
         if unused := [self._equals(name, code) for name, codes in self.unused.items() for code in codes]:

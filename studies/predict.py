@@ -18,7 +18,7 @@ from murmur.tables.blocks import RowBlock, open_blocks
 from murmur.tables.columns import Column, Source
 from murmur.tables.export import write_rows
 from murmur.tables.study import Mapping as TableMapping
-from murmur.tables.study import Study, check_units, read_study
+from murmur.tables.study import Study, check_labels, check_units, read_study
 from murmur.tables.values import Value, convert
 
 from .bins import binned
@@ -118,6 +118,7 @@ def write_predictions(
         units = {name: table.units.get(table.places[there], "") for name, there in named.items()}
         for name, source in sources.items():
             check_units(units, name, study.columns[name], source)
+            check_labels(table.labels.get(table.places[named[name]], {}), name, study.columns[name], source)
         header = [*table.header, model.name, "missing"]
         for block in table.blocks:
             columns: dict[str, Array] = {}

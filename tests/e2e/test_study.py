@@ -79,7 +79,10 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         watched = murmur("study", "fit", "heart", formula, "--watch", "--data", sites.data).out
         assert "fitting 743 complete rows; missing values: rate 54" in watched
         maps = [f"{hospital}/heart/map.toml" for hospital in HEADERS]
-        assert json.loads(murmur("study", "fit", "heart.toml", formula, *maps, "--json").out) == fitted
+        assert fitted.pop("to_check")["rate"] == [*HEADERS]  # nobody has confirmed the proposed mappings
+        assert "rate (cleveland, hungarian, va)" in watched
+        local = json.loads(murmur("study", "fit", "heart.toml", formula, *maps, "--json").out)
+        assert local.pop("to_check")["rate"] == maps and local == fitted
 
         assert murmur("model", "promote", "heart", "--as", "production", "--data", sites.data).code == 0
         for version in ("heart", "heart@production"):
@@ -87,7 +90,8 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
             assert json.loads(murmur("study", "result", "model.safetensors", "--json").out) == fitted
 
         with Client(find_access(sites.data)) as client:
-            assert client.study("heart").fit(formula).to_dict() == fitted
+            assert fitted.items() < client.study("heart").fit(formula).to_dict().items()
+        assert fitted.items() < sites.told("study", "result", "heart@production").items()
 
         changed = STUDY.replace("240", "230")
         Path("heart.toml").write_text(changed)
@@ -99,7 +103,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert refused.code == 1 and "has accepted an earlier dictionary" in refused.err
 
         with Client(find_access(sites.data)) as client:
-            assert client.study("heart").result().to_dict() == fitted
+            assert fitted.items() <= client.study("heart").result().to_dict().items()
             before, new = client.runs()[0].recipe, client.study("heart").sha256  # asked past the command's own check
             options = before.strategy.options | {"study": new}
             strategy = before.strategy.model_copy(update={"options": options})
