@@ -38,6 +38,19 @@ EVENTS: list[Event] = [
     Abandoned("why"),
 ]
 
+# Written out, so that a change of the coordinator's table fails here.
+ALLOWED = {
+    "selecting": {"PlainCohortChosen": "collecting", "SecureCohortChosen": "keys", "Abandoned": "failed"},
+    "keys": {"KeysIn": "shares", "Abandoned": "failed"},
+    "shares": {"SharesIn": "collecting", "Abandoned": "failed"},
+    "collecting": {"UpdatesIn": "aggregating", "MaskedUpdatesIn": "agreeing", "Abandoned": "failed"},
+    "agreeing": {"SignaturesIn": "revealing", "Abandoned": "failed"},
+    "revealing": {"SharesRevealed": "aggregating", "Abandoned": "failed"},
+    "aggregating": {"ResultPublished": "committed", "Abandoned": "failed"},
+    "committed": {},
+    "failed": {},
+}
+
 
 def walk(*events: Event) -> State:
     state = State.SELECTING
@@ -56,12 +69,16 @@ def test_a_masked_round_is_committed_in_seven_steps():
 
 
 @pytest.mark.parametrize(("state", "event"), list(itertools.product(State, EVENTS)), ids=str)
-def test_every_row_leads_on_and_every_hole_is_refused(state: State, event: Event):
-    if (state, type(event)) in NEXT:
-        assert advance(state, event) == NEXT[state, type(event)]
+def test_each_event_leads_to_its_state_or_is_refused(state: State, event: Event):
+    if after := ALLOWED[state].get(type(event).__name__):
+        assert advance(state, event) == after
     else:
         with pytest.raises(IllegalTransition, match=type(event).__name__):
             advance(state, event)
+
+
+def test_every_kind_of_event_is_tried():
+    assert {type(event) for event in EVENTS} == {kind for _, kind in NEXT}
 
 
 def test_nothing_follows_an_end_and_everything_else_can_be_abandoned():

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from sqlalchemy import NullPool, create_engine, select, text, update
+from sqlalchemy import NullPool, create_engine, inspect, select, text, update
 
 from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.sql import engine
@@ -26,8 +26,18 @@ def test_the_migrations_make_exactly_the_tables(world: World):
 
 
 def test_opening_a_store_twice_changes_nothing(world: World):
-    again = Store(world.url, clock=lambda: world.now)
-    again.close()
+    def contents() -> dict[str, list[str]]:
+        with world.store.db.read() as c:
+            names = inspect(c).get_table_names()
+            return {name: sorted(map(repr, c.execute(text(f'SELECT * FROM "{name}"')))) for name in names}
+
+    world.agent("a")
+    world.start(secure={"on": False})
+    before = contents()
+    assert before["client"] and before["run"] and before["alembic_version"]
+    world.now += 100
+    Store(world.url, clock=lambda: world.now).close()
+    assert contents() == before
 
 
 def test_a_database_of_a_newer_release_is_refused_and_left_alone(world: World):
