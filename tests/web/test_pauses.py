@@ -148,7 +148,7 @@ def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
             "refused: its update was already summed with other clients (over 4 clients)",
         ),
         ("privacy_refusal:of_tomorrow: two moons", True, "refused: two moons"),
-        ("privacy_refusal:of_tomorrow", False, "refused: of_tomorrow"),
+        ("privacy_refusal:of_tomorrow: ", False, "refused: of_tomorrow"),
         ("no contact for 60 s", False, "no contact for 60 s"),
     ],
 )
@@ -156,12 +156,12 @@ def test_a_refusal_is_shown_as_text(reason: str, brief: bool, said: str) -> None
     assert refusals.in_words(reason, brief=brief) == said
 
 
-def test_a_refusal_is_in_words_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:
-    reason = "privacy_refusal:policy_min_clients: 4 clients in the cohort, this site asks for 5"
+def test_a_refusal_is_explained_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:
+    reason = "privacy_refusal:policy_min_clients: 4 clients in the cohort, this site requires 5"
     federation.fail_client("heart-disease", "hungarian", reason)
     said = text_of(admin.get(RUN).text)
     asks = "refused: its policy requires more clients in a sum"
-    assert f"{asks} (4 clients in the cohort, this site asks for 5)" in said
+    assert f"{asks} (4 clients in the cohort, this site requires 5)" in said
     assert f"hungarian: {asks} " in said and f"hungarian failed in round 18: {asks} " in said
     assert "privacy_refusal" not in said
 

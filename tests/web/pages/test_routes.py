@@ -119,7 +119,7 @@ def test_a_run_in_groups_shows_each_with_its_size_or_why_it_was_dropped(
     why = "its group 1 was dropped: 2 clients left while keys, 3 needed"
     federation.store.rounds.drop_group(federation.attempt("grouped").key, 1, why)
     said = text_of(admin.get("/runs/grouped").text)
-    assert "Group 1: dropped: 2 clients left while keys, 3 needed" in said
+    assert "Group 1: dropped: 2 clients left while exchanging keys, 3 needed" in said
     assert "Group 2: 3 clients" in said and "hungarian group 2" in said
 
 
@@ -220,7 +220,7 @@ def test_a_name_that_no_client_may_have_is_refused(admin: TestClient, console: S
 
 
 def test_an_invitation_that_conflicts_says_why(admin: TestClient) -> None:
-    assert "'va' is enrolled already" in unescape(admin.post("/invitations", data={"name": "va"}).text)
+    assert "'va' is already enrolled" in unescape(admin.post("/invitations", data={"name": "va"}).text)
 
 
 def test_a_run_is_stopped_once(admin: TestClient, console: Service) -> None:

@@ -64,7 +64,7 @@ def test_a_new_user_gets_a_link_that_is_shown_once(admin: TestClient, console: S
     assert link not in admin.get("/settings").text
     assert federation.store.accounts.role("bo") == "researcher"
     taken = admin.post("/settings/users", data={"name": "bo", "role": "viewer"})
-    assert taken.status_code == 409 and "is a user named 'bo' already" in unescape(taken.text)
+    assert taken.status_code == 409 and "user named 'bo' already exists" in unescape(taken.text)
     wrong = admin.post("/settings/users", data={"name": "Operator", "role": "viewer"})
     assert wrong.status_code == 422 and "is reserved" in wrong.text
 

@@ -59,7 +59,7 @@ def test_the_last_ones_that_others_wait_for_are_named(console: Service, federati
         ("out_of_memory: Training ran out of memory", "train.micro_batch=16"),
         ("operator_error: training ended in NaN or infinity ('w'), in a part that stays at the site", "train.lr=0.005"),
         ("no contact for 60 s while collecting", "cohort.patience_s=120"),
-        ("privacy_refusal:policy_plain", ""),  # the run is masked already
+        ("privacy_refusal:policy_plain: secure only", ""),  # the run is masked already
         ("task_error: KeyError", ""),
     ],
 )
