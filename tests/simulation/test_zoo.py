@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import TensorDataset, default_collate
 
 from murmur.clients.engine import evaluation
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Strategy
 from murmur.simulation import simulate
 
-from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, masks, prices, sites
+from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, layers, linear, masks, prices, sites, twice
 
 # "auto" trains clients together if it can, "sequential" in memory, and masked rounds with the loop of real agents.
 WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
@@ -38,8 +41,25 @@ def test_task_equals_a_plain_loop_or_is_refused(name: str, way: str) -> None:
     if not case.refusal:
         return assert_equals_script(case, **WAYS[way])
     with pytest.raises(OperatorError, match=case.refusal):
-        simulate(sites(case), rounds=1, train={"epochs": EPOCHS}, **WAYS[way])
+        simulate(sites(case), rounds=1, train={"epochs": EPOCHS} | case.train, **WAYS[way])
     return None
+
+
+@given(
+    st.lists(
+        st.sampled_from([linear, nn.Tanh, nn.PReLU, lambda: nn.LayerNorm(4), lambda: linear().requires_grad_(False)]),
+        max_size=3,
+    ),
+    st.sampled_from(["linear", "class weights", "soft labels", "positive weight", "dice"]),
+    st.sampled_from([default_collate, twice]),
+    st.sampled_from([0, 1, 4]),
+    st.sampled_from([*WAYS]),
+)
+@settings(max_examples=15, derandomize=True, deadline=None)
+def test_combinations_equal_a_plain_loop(parts: list[Any], loss: str, collate: Any, micro_batch: int, way: str) -> None:
+    members = {"collate": staticmethod(twice)} if collate is twice else {}
+    case = replace(ZOO[loss], model=layers(*parts), batch=collate, members=members, train={"micro_batch": micro_batch})
+    assert_equals_script(case, **WAYS[way])
 
 
 def test_test_examples_may_differ_in_shape() -> None:

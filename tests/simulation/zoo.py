@@ -315,5 +315,17 @@ ZOO = {
         data=lambda x, y: [(x[: 1 + n % 4], y[n]) for n in range(len(x))],
         refusal="collate.*micro_batch = 1",
     ),
+    "criterion that looks at types": Case(criterion=lambda out, y: CE(out * 2 if isinstance(out, Tensor) else out, y)),
+    "micro-batches": Case(criterion=dice, data=masks, train={"micro_batch": 4}),
+    "micro-batches of a batch's mean": Case(
+        lambda _: Net(lambda net, x: net.head(x - x.mean(0))), train={"micro_batch": 4}, refusal="micro_batch = 0"
+    ),
+    "micro-batches of own loss": Case(
+        lambda _: Transformer(4, 2),
+        lambda output, target: output["loss"],
+        members={"count": staticmethod(len)},
+        train={"micro_batch": 4},
+        **keyed("input_ids", "attention_mask", target="labels"),
+    ),
     "momentum": Case(train={"optimizer_options": {"momentum": 0.9, "weight_decay": 0.1}}),
 }

@@ -35,6 +35,10 @@ class Objective:
         self.whole = self.criterion is not None and self.known is None and not self.undecided
         self.advice = ""
 
+    def call_criterion(self) -> None:
+        """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
+        self.known, self.whole = None, True
+
     @property
     def total(self) -> Any:
         """The function of (output, target) that returns the sum, without checks."""
