@@ -24,17 +24,20 @@ from murmur.protocol.recipe_sections import changed_train
 
 from ...job import Job, Result
 from ...task import Task, optional, task_imports
+from ..data.batches import move
 from ..data.sources import as_tensors, sizes
-from ..model.local_state import read_own, write_own
+from ..evaluation import evaluate, evaluation_batches
+from ..model.local_state import LOCAL, read_own, write_own
 from ..parallel.mesh import Mesh
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
 from ..state import write_tensors
 from .gradient_hooks import FedAvg, effective_steps
-from .rank_training import train_model, training_data
+from .rank_training import Term, train_model, training_data
 
 STATE = "state/"  # prefix of an algorithm's state in the client's local state
+BUFFERS = "buffers/"  # the same for the model's buffers that the algorithm does not send
 
 
 def custom_algorithm(job: Job, task: Task, mesh: Mesh) -> Algorithm | None:
@@ -87,6 +90,10 @@ class EngineSite:
         self.state: dict[str, Any] = {}
         if job.own is not None:
             self.state = {name: _on(device, v) for name, v in unpack(read_own(job.own, STATE))[0].items()}
+        self._hook: _Hook | None = None  # during `train`
+        if has_model and job.own is not None:
+            for name, value in read_own(job.own, BUFFERS).items():
+                session.module.get_buffer(name).copy_(value)
         self.steps = self.examples = self._trainings = 0
         self.effective_steps = 0.0
         self._watch: Watch | None = None  # of a training, during `work`
@@ -131,7 +138,8 @@ class EngineSite:
         for name, before in start.items():
             if before.dtype != torch.bool:
                 dtype = wire_dtype(before)
-                found[name] = now[name].detach().to(dtype) - before.to(now[name].device, dtype)
+                after, start_value = now[name].detach().to(dtype), before.to(now[name].device, dtype)
+                found[name] = (after - start_value).masked_fill_(after == start_value, 0)  # also for a mask of -inf
         return found
 
     def data(self, split: str = "train") -> Dataset[Any] | None:
@@ -148,8 +156,40 @@ class EngineSite:
             raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
         return tuple(found)
 
+    def loss(self, split: str = "train") -> float:
+        dataset, session, training = self.data(split), self._session, self.module.training
+        if dataset is None or not sum(sizes(dataset)):
+            raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it')
+        watch = self._watch or Watch(session.ranks, 0)
+        watch.steps += evaluation_batches(self._job, dataset, session.mesh)
+        total, count = evaluate(session, replace(self._job, metrics=()), dataset, watch)["loss"]
+        session.model.train(training)
+        return total / count
+
+    def gradients(self) -> Tensors:
+        hook, session = self._hook, self._session
+        if hook is None or not hook.batch:
+            raise OperatorError(f"{self.who} calls site.gradients() outside of the function given to train()")
+        if session.ranks.world > 1 or (session.objective.whole and len(hook.batch) > 1):
+            raise OperatorError(f"{self.who} computes gradients again: train with train.micro_batch = 0 in one process")
+        total = Tensors({name: torch.zeros_like(p) for name, p in hook.chosen.items()})
+        for piece in hook.batch:
+            inputs, target = move((piece.inputs, piece.target), session.ranks.device)
+            with torch.enable_grad():
+                loss = session.objective.loss(self.module(inputs), target) * piece.scale
+                gradients = torch.autograd.grad(loss, [*hook.chosen.values()], materialize_grads=True)
+            for summed, gradient in zip(total.values(), gradients, strict=True):
+                summed += gradient
+        return total
+
     def train(
-        self, gradients: Gradients | None = None, *, only: str | None = None, but: str | None = None, **settings: Any
+        self,
+        gradients: Gradients | None = None,
+        *,
+        term: Term | None = None,
+        only: str | None = None,
+        but: str | None = None,
+        **settings: Any,
     ) -> None:
         _ = self.module
         if self._watch is None:
@@ -164,8 +204,9 @@ class EngineSite:
         dataset, examples = training_data(session, job)
         schedule = session.schedule(job, dataset, examples)
         self._watch.steps += schedule.steps
-        local = _Hook(self._parameters, gradients, chosen, self.who)
-        trained = train_model(session, job, dataset, schedule, watch=self._watch, local=local)
+        self._hook = _Hook(self._parameters, gradients, chosen, self.who)
+        trained = train_model(session, job, dataset, schedule, watch=self._watch, local=self._hook, term=term)
+        self._hook = None
         session.mesh.average(session.model.statistics)
         self.steps += trained.steps
         self.effective_steps += effective_steps(trained.steps, train)
@@ -200,11 +241,18 @@ class EngineSite:
         with user_code(self._algorithm, "work"):
             given = self._algorithm.work(self)
         update = to_update(custom, given, self._version, self.who)
-        if self._version.buffers and not custom.is_statistic:  # buffers, such as running means, are sent with the model
-            update |= self._moved(self._version.buffers)
+        buffers = self._version.buffers if self._has_model and not custom.is_statistic else Tensors()
+        kept = {name for name in buffers if custom.model is not None and name not in custom.model}
+        if buffers:
+            update |= self._moved(Tensors({name: value for name, value in buffers.items() if name not in kept}))
         if self._session.ranks.rank == 0:
             write_tensors(update, job.update)
             write_own(job, STATE, pack(self.state, f"{self.who}.work"))
+            if kept:
+                now = {name: self.module.get_buffer(name) for name in sorted(kept)}
+                write_own(job, BUFFERS, {n: b for n, b in now.items() if not b.cpu().equal(buffers[n])})
+            if self._has_model and self._session.model.local:
+                write_own(job, LOCAL, self._session.model.local)
         return self.steps, {"train_loss": self._loss} if self._loss[1] else {}
 
 
@@ -215,8 +263,8 @@ class _Hook(FedAvg):
         self, named: Mapping[str, nn.Parameter], gradients: Gradients | None, chosen: Iterable[str], who: str
     ) -> None:
         super().__init__(named)
-        self._gradients, self._who, self._chosen = gradients, who, {name: named[name] for name in chosen}
-        self._left = [p for name, p in named.items() if name not in self._chosen]
+        self._gradients, self._who, self.chosen = gradients, who, {name: named[name] for name in chosen}
+        self._left = [p for name, p in named.items() if name not in self.chosen]
 
     @torch.no_grad()
     def before_step(self) -> None:
@@ -224,11 +272,11 @@ class _Hook(FedAvg):
             p.grad = None
         if self._gradients is None:
             return
-        for p in self._chosen.values():
+        for p in self.chosen.values():
             if p.grad is None:  # unused, but the function may change it
                 p.grad = torch.zeros_like(p)
-        found = Tensors({name: p.grad for name, p in self._chosen.items() if p.grad is not None})
-        changed = self._gradients(found, Tensors({name: p.detach() for name, p in self._chosen.items()}))
+        found = Tensors({name: p.grad for name, p in self.chosen.items() if p.grad is not None})
+        changed = self._gradients(found, Tensors({name: p.detach() for name, p in self.chosen.items()}))
         if not isinstance(changed, Mapping) or changed.keys() != found.keys():  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
             raise OperatorError(f"{self._who}: the function given to train() must return all gradients, changed")
         for name, gradient in found.items():

@@ -9,7 +9,7 @@ skipped, and including those before a kill.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -22,6 +22,7 @@ from murmur.protocol.tensors import Layout, read_layout
 
 from ...job import Job
 from ..state import map_tensors
+from .training_step import Piece
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +42,9 @@ class LocalOutcome:
 
 
 class FedAvg:
-    """FedAvg: only the optimizer's steps; base class of the others."""
+    """FedAvg: only the optimizer's steps; base class of the others. batch: of the current step."""
+
+    batch: Sequence[Piece] = ()
 
     def __init__(self, named: Mapping[str, nn.Parameter]) -> None:
         """named: the trained parameters."""

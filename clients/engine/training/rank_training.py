@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,6 +23,7 @@ from ..data.sources import Sets, sizes
 from ..evaluation import Totals, counted
 from ..loss import whole_batch
 from ..loss.distillation import Teacher
+from ..loss.objective import examples_of
 from ..model.local_state import read_own
 from ..parallel.gradient_exchange import Exchange, exchange
 from ..parallel.ranks import Ranks, Vote
@@ -36,6 +37,8 @@ from .optimizer_step import SCALER, Stepper, autocast
 from .training_step import Piece, TrainingStep
 
 log = logging.getLogger(__name__)
+
+Term = Callable[[Any, Any, Any], Tensor]  # of inputs, target and output: a mean that is added to the task's loss
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -87,6 +90,7 @@ def train_model(
     metrics: Totals | None = None,
     private: DpSgd | None = None,
     local: FedAvg | None = None,
+    term: Term | None = None,
 ) -> Trained:
     """Train the session's model from its current weights, with the settings in `job.train`; writes no update.
 
@@ -106,6 +110,7 @@ def train_model(
     stepper.restore_scale(read_own(job.own, SCALER) if job.own is not None else {})
     stepper.kept |= peers.state
     take_step = RankTrainingStep(session, wrapped, stepper, peers, Shaping(session.module, job.train), teacher, private)
+    take_step.term = term
     tally = checkpoints.begin(model.held, stepper, metrics or {}, dataset)
     schedule = replace(schedule, done=tally.step)
     save = Vote(ranks, checkpoints.due, tally.step)
@@ -138,6 +143,7 @@ def train_model(
         found = zip(batches, step.pieces, step.real, strict=True)
         taken = stepper.taken
         pieces = [Piece(*pair, scale if real else 0.0, examples=len(rows), counted=real) for pair, rows, real in found]
+        local.batch = pieces
         losses = take_step(pieces)
         while stepper.repeats:  # else rounds of few steps would only look for the loss scale
             losses = take_step(pieces)
@@ -164,6 +170,7 @@ class RankTrainingStep(TrainingStep):
     """A training step in the job's precision whose gradients are summed over the ranks."""
 
     optimizer: Stepper
+    term: Term | None = None
 
     def __init__(
         self,
@@ -182,7 +189,7 @@ class RankTrainingStep(TrainingStep):
         # Gradients are summed once per step, in its last backward pass.
         self.waits = session.ranks.world > 1 and peers.by_ddp and private is None
         self.sharing = Ranks.alone(str(self.device)) if peers.apart else session.ranks  # ranks that share a batch
-        self.whole = session.objective.whole
+        self.whole, self.count = session.objective.whole, session.objective.count
         self.shares_loss = self.whole and self.sharing.world > 1  # each rank has the loss of all examples
         if self.whole and (self.held.pipeline or session.mesh.size("tensor") > 1 or teacher or private):
             raise OperatorError(
@@ -220,6 +227,11 @@ class RankTrainingStep(TrainingStep):
         return losses
 
     def _together(self, batch: Sequence[Piece]) -> Tensor:
+        if self.term is not None:
+            raise OperatorError(
+                "the task's criterion needs whole batches, so an algorithm can't add a term to their parts: train with "
+                "train.micro_batch = 0 in one process"
+            )
         return whole_batch.backward(
             batch,
             partial(self._output, self.wrapped),
@@ -243,4 +255,7 @@ class RankTrainingStep(TrainingStep):
         with autocast(self.optimizer.precision, self.device):
             output = self.wrapped(inputs)
             loss = self.loss(output, target)
-            return loss, loss + self.teacher.loss(inputs, output) if self.teacher else loss
+            minimized = loss + self.teacher.loss(inputs, output) if self.teacher else loss
+            if self.term is not None:
+                minimized = minimized + self.term(inputs, target, output) * self.count(target, examples_of(target))
+            return loss, minimized
