@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -37,7 +39,9 @@ def start_run(
     task: Annotated[
         str, typer.Option(help="task whose model() is the first model: file.py:Class or module:Class")
     ] = "",
-    init: Annotated[Path | None, typer.Option(help="file of the first model instead (safetensors)")] = None,
+    init: Annotated[
+        Path | None, typer.Option(help="first weights: a safetensors file, or a version such as heart@3")
+    ] = None,
     option: Option = None,
     set_: Set = None,
     watch_: Annotated[bool, typer.Option("--watch", help="follow the run")] = False,
@@ -54,9 +58,24 @@ def start_run(
         wanted = load_recipe(recipe, **parse_changes(set_))
         if option and not (task or init):
             fail("--option needs --task: sites have their options in their own client.toml", USAGE)
-        first = beginning(task, parse_values(option), wanted, init) if task or init else nullcontext((None, wanted))
-        with first as (path, wanted), connected(data) as c:
-            _follow(c, c.start_run(wanted, path, code=code_of(task)), watch_=watch_, timeout=timeout, json_=json_)
+        with _weights(init, data) as file:
+            first = beginning(task, parse_values(option), wanted, file) if task or file else nullcontext((None, wanted))
+            with first as (path, wanted), connected(data) as c:
+                _follow(c, c.start_run(wanted, path, code=code_of(task)), watch_=watch_, timeout=timeout, json_=json_)
+
+
+@contextmanager
+def _weights(init: Path | None, data: Path | None) -> Generator[Path | None]:
+    """The file that --init names; a version is downloaded."""
+    from murmur.commands.run.report import find_version
+
+    if init is None or init.exists() or init.suffix == ".safetensors" or len(init.parts) > 1:
+        yield init
+        return
+    with TemporaryDirectory() as folder:
+        with connected(data) as c:
+            c.pull(find_version(c, str(init)).sha256, file := Path(folder) / "version.safetensors")
+        yield file
 
 
 def _follow(c: Client, run_id: str, *, watch_: bool, timeout: float | None, json_: bool) -> None:

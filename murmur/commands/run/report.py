@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from murmur.client import Client
+from murmur.commands.run.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.protocol.views.run_lists import PAGE
@@ -36,11 +36,11 @@ def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path |
 @contextmanager
 def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[tuple[Path, Recipe]]:
     """The initial model, and the recipe with defaults from a Flower app."""
-    if bool(task) == bool(init):
+    if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
-    if init is not None:
-        read_layout(init)
-        yield init, recipe
+    if init is not None and not task:
+        with tempfile.TemporaryDirectory() as folder:
+            yield as_model_file(init, Path(folder) / "model.safetensors"), recipe
         return
     from murmur.clients.engine.state import initial_model
     from murmur.clients.task import load_task, recipe_defaults
@@ -48,7 +48,10 @@ def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | N
 
     with tempfile.TemporaryDirectory() as folder:
         path, found = Path(folder) / "model.safetensors", load_task(task, options)
-        initial_model(found, recipe.seed, path)
+        if init is None:
+            initial_model(found, recipe.seed, path)
+        else:
+            as_model_file(init, path, found)
         if brought := recipe_defaults(found, recipe):
             values = recipe.model_dump(exclude_unset=True)
             recipe = parse_recipe(values | brought | {"train": values.get("train", {}) | brought.get("train", {})})

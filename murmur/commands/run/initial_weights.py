@@ -1,0 +1,58 @@
+"""Converts the weights that `run start --init` names to a model's file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from murmur.protocol.errors import BadUpdate, OperatorError
+from murmur.protocol.tensors import STATISTICS, read_layout
+
+if TYPE_CHECKING:
+    from murmur.clients.task import Task
+
+
+def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Path:
+    """`given` if it is a model's file already, else `converted` with the same weights.
+
+    task: says which tensors are buffers, frozen, tied or local. Without it, all are sent, and BatchNorm's statistics
+    are the only buffers; sites refuse the model if that is wrong. Raises OperatorError if the weights do not fit.
+    """
+    with suppress(BadUpdate):  # other programs write other headers
+        layout = read_layout(given)
+        if task is None and (layout.buffers or not _statistics(t.name for t in layout.tensors)):
+            return given
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    from murmur.clients.engine.model.tensor_roles import local_of
+    from murmur.clients.engine.state import built, named_tensors, parts_of, tied_names, write_model, write_tensors
+
+    try:
+        weights = load_file(given)
+    except SafetensorError as error:
+        raise OperatorError(f"{given.name} is not a safetensors file: {error}") from None
+    if task is None:
+        write_tensors(weights, converted, _statistics(weights))
+        return converted
+    module = built(task)
+    roles, tensors, tied = parts_of(module, local_of(task)), named_tensors(module), tied_names(module)
+    weights = {tied.get(name, name): tensor for name, tensor in weights.items()}
+    if missing := [name for name in roles.travels if name not in weights]:
+        raise OperatorError(f"{given.name} has no tensor {missing[0]!r}, which the task's model needs")
+    for name, tensor in weights.items():
+        if name not in tensors or tensor.shape != tensors[name].shape:
+            raise OperatorError(
+                f"the task's model has no tensor {name!r} of shape {[*tensor.shape]}, as in {given.name}"
+            )
+        if name in roles.frozen and not tensors[name].equal(tensor.to(tensors[name])):
+            raise OperatorError(f"{name!r} is frozen and differs in {given.name}: load it in the task's model()")
+        tensors[name].copy_(tensor)
+    write_model(module, converted, roles)
+    return converted
+
+
+def _statistics(names: Iterable[str]) -> frozenset[str]:
+    return frozenset(name for name in names if name.rpartition(".")[2] in STATISTICS)
