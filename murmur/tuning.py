@@ -49,7 +49,7 @@ def tune(
         recipe: A recipe file, a folder with one, or its values. Its table [tune] can have the settings below.
         federation: As for `simulate`, with `clients` and `options`; by default, the recipe's folder.
         space: Values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
-        metric: "accuracy", "loss" (minimized), "name:min" or "name:max".
+        metric: "accuracy", "loss", or with a direction "name:min" or "name:max".
         budget: Maximum epsilon of all trials together; by default dp.budget of the recipe.
         folder: Where the search is stored. The same call continues an interrupted search.
         clients: As for `simulate`.

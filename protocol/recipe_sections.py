@@ -26,6 +26,7 @@ Algorithm = Literal["plain", "scaffold", "fednova"]
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
 MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}$")]
+MetricName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}(:min|:max)?$")]
 
 
 def _is_free(name: str) -> str:
@@ -478,9 +479,9 @@ class Stop(Section):
     patience: int = Field(
         default=0, ge=0, le=1_000_000, description="Rounds without a better value before the run ends. 0: never"
     )
-    metric: Name = Field(
+    metric: MetricName = Field(
         default="loss",
-        description="One of the recipe's metrics. The loss should fall, any other metric should rise.",
+        description="One of the recipe's metrics; name:min or name:max also states its direction",
     )
 
 

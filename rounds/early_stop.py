@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from murmur.protocol.metrics import Direction, lower_is_better, parse_metric
 from murmur.protocol.reasons import Why
 
-FALLING = "loss"  # the metric that improves when it falls
 
-
-def why_stop(metric: str, patience: int, values: Sequence[tuple[int, float]], *, unit: str = "rounds") -> str:
+def why_stop(
+    metric: str,
+    patience: int,
+    values: Sequence[tuple[int, float]],
+    directions: Mapping[str, Direction] | None = None,
+    *,
+    unit: str = "rounds",
+) -> str:
     """Why a run ends now; empty if it continues.
 
     patience: number of measurements without improvement that ends the run; 0: never. values: (version, value) of the
-    metric, in the order of the versions.
+    metric, in the order of the versions. directions: of the recipe.
     """
     if not patience or len(values) <= patience:
         return ""
-    sign = -1 if metric == FALLING else 1
-    best = max(values, key=lambda found: (sign * found[1], -found[0]))  # the first one, if several are equal
+    sign = -1 if lower_is_better(metric, directions) else 1
+    best = max(values, key=lambda point: (sign * point[1], -point[0]))  # the first one, if several are equal
     if values.index(best) >= len(values) - patience:
         return ""
     code = Why.NO_BETTER_TEST if unit == "tests" else Why.NO_BETTER_ROUND
-    return code(name=metric, patience=patience, value=best[1], n=best[0])
+    return code(name=parse_metric(metric)[0], patience=patience, value=best[1], n=best[0])

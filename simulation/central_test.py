@@ -10,11 +10,11 @@ from pathlib import Path
 from murmur.clients.engine.state import built
 from murmur.clients.task import Task, load_task
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.metrics import Totals, parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.rounds.early_stop import why_stop
 
 from .federation import Federation
-from .history import Totals
 from .measuring import measured_on, totals_of
 
 
@@ -28,6 +28,7 @@ class CentralTest:
         task: Use this task's test data instead ("module:Class" or "file.py:Class", or the task itself).
         every: Number of rounds between tests; the first and the last version are always tested.
         patience: The run ends if `metric` has not improved in this many tests; 0: never.
+    metric: "name", or "name:min" or "name:max" to state its direction.
     """
 
     clients: int = 0
@@ -41,6 +42,7 @@ class CentralTest:
             raise OperatorError("a central test needs either clients or task")
         if self.clients < 0 or self.every < 1 or self.patience < 0:
             raise OperatorError("a test needs clients >= 0, every >= 1 and patience >= 0")
+        parse_metric(self.metric)
 
 
 def hold_out(federation: Federation, count: int, seed: int) -> tuple[Federation, Federation]:
@@ -57,7 +59,8 @@ class CentralTestRunner:
     def __init__(self, test: CentralTest, held: Federation | None, recipe: Recipe) -> None:
         """held: the clients that are held out. Raises OperatorError for a task that can't be evaluated here."""
         self._test, self._rounds = test, recipe.rounds
-        self._metrics = tuple(dict.fromkeys((*recipe.metrics, test.metric)))
+        self._name, self._directions = parse_metric(test.metric)[0], recipe.directions
+        self._metrics = tuple(dict.fromkeys((*recipe.metrics, self._name)))
         if held:
             tasks = {client: held.task(client) for client in held.ids}
         else:
@@ -71,13 +74,13 @@ class CentralTestRunner:
     def test(self, version: Path) -> Totals:
         """Sums and counts of the metrics over the whole test set."""
         found = totals_of(version, self._module, self._members, self._metrics)
-        if self._test.patience and self._test.metric not in found:
+        if self._test.patience and self._name not in found:
             known = ", ".join(found) or "none"
-            raise OperatorError(f"the test measures no {self._test.metric!r} to wait for: name one of {known}")
+            raise OperatorError(f"the test measures no {self._name!r} to wait for: name one of {known}")
         return found
 
     def enough(self, tests: Sequence[tuple[int, Totals]]) -> str:
         """Why the run ends now, empty if it continues. tests: of versions in order, empty for untested ones."""
-        name = self._test.metric
+        name = self._name
         values = [(n, totals[name][0] / totals[name][1]) for n, totals in tests if totals]
-        return why_stop(name, self._test.patience, values, unit="tests")
+        return why_stop(self._test.metric, self._test.patience, values, self._directions, unit="tests")

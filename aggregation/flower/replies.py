@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from murmur.protocol.messages import TRAIN_LOSS
+from murmur.protocol.metrics import Totals
 from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
 from murmur.protocol.wire import from_bf16
-
-from ..metrics import Sums
 
 if TYPE_CHECKING:
     pass
@@ -30,11 +29,11 @@ class Reply:
 
     client: str
     weight: float
-    metrics: Sums
+    metrics: Totals
     update: Callable[[str], Array]
 
 
-def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Sums) -> Reply:
+def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Totals) -> Reply:
     """A plain update from a file with layout `wire`; raises BadUpdate for another layout."""
     check_file(path, wire)
     mapped, narrow = map_file(path, wire), {t.name for t in wire.tensors if t.dtype == "BF16"}
@@ -45,7 +44,7 @@ def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Sums)
     return Reply(client=client, weight=weight, metrics=metrics, update=update)
 
 
-def of_all(mean: Mapping[str, Array], metrics: Sums) -> Reply:
+def of_all(mean: Mapping[str, Array], metrics: Totals) -> Reply:
     """A cohort's mean as one update. Its weight is the number of training examples, if known."""
     weight = metrics.get(TRAIN_LOSS, (0.0, 0.0))[1] or 1.0
     return Reply(client="", weight=weight, metrics=metrics, update=lambda name: mean[name])

@@ -8,10 +8,10 @@ from typing import Any
 
 from sqlalchemy import func, insert, select, update
 
-from murmur.protocol.views.run_lists import falls
+from murmur.protocol.metrics import Direction, lower_is_better
 
 from .sql.database import Transaction
-from .tables import metric, result, version
+from .tables import metric, result, run, version
 
 
 def add_version(t: Transaction, values: Mapping[str, Any]) -> None:
@@ -31,18 +31,24 @@ def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Mapping[str,
         return
     t.execute(insert(metric), rows)
     known = {r["name"]: dict(r) for r in t.execute(select(result).where(result.c.run == run_id)).mappings()}
-    found: dict[str, dict[str, Any]] = {}
+    directions = directions_of(t.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one())
+    changed: dict[str, dict[str, Any]] = {}
     for row in rows:
-        before = found.get(row["name"]) or known.get(row["name"])
-        found[row["name"]] = _with(before, row)
-    for name, values in found.items():
+        before = changed.get(row["name"]) or known.get(row["name"])
+        changed[row["name"]] = _with(before, row, lower=lower_is_better(row["name"], directions))
+    for name, values in changed.items():
         if name in known:
             t.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))
         else:
             t.execute(insert(result).values(run=run_id, name=name, **values))
 
 
-def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any]) -> dict[str, Any]:
+def directions_of(recipe: Mapping[str, Any]) -> Mapping[str, Direction]:
+    """`Recipe.directions` of a stored recipe, without the cost of validating it."""
+    return recipe.get("directions", {})
+
+
+def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any], *, lower: bool) -> dict[str, Any]:
     """A row of `result` after another version was measured."""
     n, value = row["version"], row["value"]
     if before is None:
@@ -50,7 +56,7 @@ def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any]) -> dict[str,
     kept = {key: before[key] for key in ("version", "value", "best_version", "best")}
     if n >= before["version"]:
         kept |= {"version": n, "value": value}
-    sign = -1 if falls(row["name"]) else 1
+    sign = -1 if lower else 1
     if math.isnan(before["best"]) or sign * value > sign * before["best"]:
         kept |= {"best_version": n, "best": value}
     return kept

@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, and_, insert, select, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import Why, stored
 from murmur.protocol.recipe import Recipe
 
@@ -23,8 +24,6 @@ from .results import add_metrics, add_version
 from .runs import end_run, start_run
 from .sql.database import Database, Transaction
 from .tables import alias, attempt, round_, run, version
-
-Sums = Mapping[str, tuple[float, float]]  # by metric: a sum and its denominator
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -98,7 +97,7 @@ class Simulations:
         key: Key,
         fence: int,
         made: Made,
-        metrics: Mapping[int, Sums],
+        metrics: Mapping[int, Totals],
         kept: Mapping[str, Any],
         *,
         spent: Spent | None = None,
@@ -125,7 +124,7 @@ class Simulations:
             kind = "train" if key.round < recipe.rounds else "evaluate"
             _open(t, key.run, key.round + 1, kind, clip_norm)
 
-    def finish(self, key: Key, fence: int, metrics: Sums, why: str = "") -> None:
+    def finish(self, key: Key, fence: int, metrics: Totals, why: str = "") -> None:
         """Write the final version's evaluation, and end the run. why: the reason for ending before the last round."""
         with self._db.write() as t:
             _check(t, key.run, fence)
@@ -223,6 +222,6 @@ def _close(t: Transaction, key: Key, kept: Mapping[str, Any], **values: Any) -> 
     t.append("phase", key.run, round=key.round, attempt=1, state=State.COMMITTED)
 
 
-def _counted(metrics: Mapping[int, Sums]) -> dict[int, dict[str, tuple[float, float]]]:
+def _counted(metrics: Mapping[int, Totals]) -> dict[int, dict[str, tuple[float, float]]]:
     """The metrics that have examples behind them."""
     return {n: {name: (total, count) for name, (total, count) in sums.items() if count} for n, sums in metrics.items()}

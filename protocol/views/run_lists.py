@@ -16,7 +16,6 @@ from . import RunView, View
 PAGE = 50  # runs on a page
 MOST = 500  # runs in one answer
 METRIC, BEST = "metric.", "best."  # before the name of a metric: its newest value, its best value
-FALLING = {"loss", "error", "mse", "rmse", "mae", "perplexity", "brier"}  # lower is better, also for train_loss
 
 State = Literal["", "running", "paused", "interrupted", "finished", "failed", "stopped", "going", "over"]
 NO_CURSOR = "the cursor is not one of this list: open its first page"
@@ -34,11 +33,6 @@ def _sort(value: str) -> str:
 
 
 Sort = Annotated[str, AfterValidator(_sort)]
-
-
-def falls(metric: str) -> bool:
-    """Whether lower values of a metric are better."""
-    return not FALLING.isdisjoint(metric.lower().replace(".", "_").replace("-", "_").split("_"))
 
 
 class RunQuery(BaseModel):

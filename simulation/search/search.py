@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import logging
 import math
 import random
 from collections.abc import Callable, Generator, Mapping
@@ -22,6 +23,7 @@ import numpy as np
 
 from murmur.privacy.dp.accounting import Epsilon
 from murmur.protocol.errors import MurmurError, NotAllowed, NotAuthenticated, OperatorError, Unavailable
+from murmur.protocol.metrics import lower_is_better, parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .privacy_cost import Spent, epsilons, read_spent, together, written
@@ -29,6 +31,8 @@ from .space import Space, Value, grid, with_changes
 
 if TYPE_CHECKING:
     import optuna
+
+log = logging.getLogger(__name__)
 
 FILE = "search.sqlite"
 TRIALS = 20  # default if neither the caller nor a grid sets the number
@@ -153,14 +157,15 @@ def search(
 ) -> Search:
     """Try values from the space in the base recipe until there are `trials` trials, including those of earlier calls.
 
-    metric: for example "accuracy", "loss" (the only name that is minimized by default), "auc:max" or "error:min".
+    metric: for example "accuracy", "loss", "auc:max" or "ece:min"; without a suffix, the recipe or the name decides.
     trials: 0 means one for each point of a grid, otherwise 20. A space of at most `trials` combinations is tried
     completely.
     budget: the epsilon that all trials together may spend, 0 for no limit. A trial that could exceed it is not started.
     Raises OperatorError if the folder has another search, or another process is running this one.
     """
     optuna = _optuna()
-    name, direction = _metric(metric)
+    name = parse_metric(metric)[0]
+    wanted = "minimize" if lower_is_better(metric, parse_recipe(deepcopy(dict(base))).directions) else "maximize"
     points = grid(space)
     most = trials or len(points) or TRIALS
     if len(points) > most:
@@ -172,11 +177,14 @@ def search(
             storage=storage,
             study_name="murmur",
             load_if_exists=True,
-            direction=direction,
+            direction=wanted,
             pruner=_pruner(pruner),
         )
         about = {"recipe": base, "space": {k: repr(d) for k, d in space.items()}, "metric": metric, "seed": seed}
         _same_search(study, folder, json.loads(json.dumps(about | {"pruner": pruner})))
+        direction = "minimize" if study.direction.name == "MINIMIZE" else "maximize"  # a stored search keeps its own
+        if direction != wanted:
+            log.warning(f"the search in {folder} continues to {direction} {name}; to {wanted} it, give another --dir")
         for point in points:
             study.enqueue_trial(point, skip_if_exists=True)
         most = min(most, len(points) or most)
@@ -309,14 +317,6 @@ def _found(
         epsilons=epsilons(parse_recipe(deepcopy(dict(base))), spent),
         stopped=stopped,
     )
-
-
-def _metric(said: str) -> tuple[str, Literal["maximize", "minimize"]]:
-    name, _, way = said.partition(":")
-    if way not in ("", "min", "max") or not name:
-        raise OperatorError(f"{said!r} is not a metric: use accuracy, loss, or name:min or name:max")
-    least = way == "min" or (not way and name in ("loss", "train_loss"))
-    return name, "minimize" if least else "maximize"
 
 
 def _pruner(name: Pruner) -> optuna.pruners.BasePruner:

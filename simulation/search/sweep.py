@@ -12,7 +12,9 @@ from itertools import product
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
 from murmur.protocol.recipe import parse_recipe
+from murmur.tables.export import safe
 from murmur.web.curves import curves
 from murmur.web.svg import INKS, Point, Series
 
@@ -64,16 +66,14 @@ def grid(varied: Mapping[str, Sequence[Value]]) -> list[dict[str, Value]]:
 def ranked(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
     """Trials sorted by `metric`, "name", "name:min" or "name:max"; those without it are last.
 
-    Without a direction, names with "loss" or "error" are minimized, others maximized. Raises OperatorError for a metric
-    that no trial has.
+    Without a suffix, the recipe or the name decides. Raises OperatorError for a metric that no trial has.
     """
-    name, _, way = metric.partition(":")
-    if way not in ("", "min", "max"):
-        raise OperatorError(f"{metric!r}: name, name:min or name:max")
+    name = parse_metric(metric)[0]
     if trials and not any(name in t.final for t in trials) and any(t.final for t in trials):
         has = ", ".join(sorted({n for t in trials for n in t.final}))
         raise OperatorError(f"no metric {name!r}: there are {has}")
-    sign = 1.0 if way == "min" or (not way and any(word in name for word in ("loss", "error"))) else -1.0
+    directions = stated_directions(t.history.get("recipe", {}).get("directions", {}) for t in trials if t.history)
+    sign = 1.0 if lower_is_better(metric, directions) else -1.0
 
     def key(trial: SweepResult) -> float:
         value = trial.final.get(name, math.nan)
@@ -118,13 +118,14 @@ def curves_csv(trials: Sequence[SweepResult]) -> str:
 
 def _csv(lines: list[list[Any]]) -> str:
     out = io.StringIO()
-    csv.writer(out, lineterminator="\n").writerows(lines)
+    cells = ([safe(cell) if isinstance(cell, str) else cell for cell in line] for line in lines)  # numbers stay exact
+    csv.writer(out, lineterminator="\n").writerows(cells)
     return out.getvalue()
 
 
 def picture(trials: Sequence[SweepResult], metric: str) -> str:
     """A complete SVG file with the metric by version, of the first trials that have it."""
-    name = metric.partition(":")[0]
+    name = parse_metric(metric)[0]
     shown = [t for t in trials if name in t.final][:DRAWN]
     series: list[Series] = []
     for ink, t in zip(INKS, shown, strict=False):
@@ -138,7 +139,7 @@ def picture(trials: Sequence[SweepResult], metric: str) -> str:
 
 def notebook(title: str, metric: str) -> str:
     """A Jupyter notebook (nbformat 4.5) that shows table.csv, curves.csv and sweep.svg; it needs no library."""
-    name = metric.partition(":")[0]
+    name = parse_metric(metric)[0]
     cells = [
         ("markdown", f"# {title}\n\nThe files beside this notebook: `table.csv`, `curves.csv`, `sweep.svg`."),
         ("code", 'from IPython.display import SVG\n\nSVG(filename="sweep.svg")'),

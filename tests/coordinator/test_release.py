@@ -26,8 +26,9 @@ from murmur.coordinator.store import tables
 from murmur.coordinator.store.sql.migrate import SCRIPTS
 from murmur.privacy.verification import verify
 from murmur.protocol.messages import StepKind
+from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.tensors import masked_layout
-from murmur.protocol.views.run_lists import RunQuery, falls
+from murmur.protocol.views.run_lists import RunQuery
 
 from ..fixtures.release import FOLDER, Member, recall, restore
 from .harness import MODEL, SLOW_ON_POSTGRES, World, masked_round, plain_file
@@ -112,7 +113,7 @@ def test_runs_and_versions_of_the_previous_release_are_listed(upgraded: tuple[Wo
     assert set(found) == {r.id for r in world.store.runs.all()} and len(found) == 2
     assert metrics, "the fixture has measured versions"
     for m in metrics:
-        run, fall = found[m.run], falls(m.name)
+        run, fall = found[m.run], lower_is_better(m.name)
         values = {p.version: p.value for p in metrics if (p.run, p.name) == (m.run, m.name)}
         assert run.latest[m.name] == values[max(values)]
         assert run.best[m.name].value == (min if fall else max)(values.values())

@@ -9,6 +9,7 @@ from typing import Literal
 
 from markupsafe import Markup
 
+from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
 from murmur.protocol.views import RoundView, RunDetail, VersionView
 
 from .. import svg
@@ -20,7 +21,6 @@ from . import recipe_form
 MOST = 4  # number of runs, limited by the distinguishable colours
 Axis = Literal["version", "seconds", "bytes"]
 AXES: dict[Axis, str] = {"version": "versions", "seconds": "seconds", "bytes": "bytes"}
-FALLING = ("loss",)  # metrics that are better when lower
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -138,9 +138,10 @@ def _x(p: VersionPoint, by: Axis) -> float:
     return {"version": float(p.version), "seconds": p.seconds, "bytes": float(p.bytes)}[by]
 
 
-def costs(runs: Sequence[Compared], name: str) -> tuple[float, list[Cost]] | None:
+def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | None:
     """The best value of a metric that all runs have reached, and each run's cost; None if there is none."""
-    low = name in FALLING
+    low = lower_is_better(metric, stated_directions(run.detail.run.recipe.directions for run in runs))
+    name = parse_metric(metric)[0]
     best = [(min if low else max)((p.value for p in run.points.get(name, ())), default=None) for run in runs]
     reached = [b for b in best if b is not None]
     if not reached:

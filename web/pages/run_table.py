@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
@@ -11,8 +11,9 @@ from markupsafe import Markup
 from pydantic import ValidationError
 
 from murmur.protocol.errors import BadRequest
+from murmur.protocol.metrics import Direction, lower_is_better, stated_directions
 from murmur.protocol.views import RunView
-from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery, falls
+from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery
 
 from ..run import summary
 from ..text import labels
@@ -104,15 +105,15 @@ def columns(chosen: Choice, runs: Sequence[RunView]) -> list[RunColumn]:
     if not keys:
         names = summary.main_metrics(name for run in runs for name in run.latest) or ["accuracy"]
         keys = [f"{BEST}{names[0]}", *(f"{METRIC}{name}" for name in names)]
-    return [column(key) for key in keys]
+    return [column(key, stated_directions(run.recipe.directions for run in runs)) for key in keys]
 
 
-def column(key: str) -> RunColumn:
+def column(key: str, directions: Mapping[str, Direction] | None = None) -> RunColumn:
     if not key.startswith((METRIC, BEST)):
         return RunColumn(key=key, title=key)
     kind, _dot, name = key.partition(".")
     title = labels.metric(name)
-    sort = key if falls(name) else f"-{key}"
+    sort = key if lower_is_better(name, directions) else f"-{key}"
     return RunColumn(key=key, title=_("Best {metric}", metric=title.lower()) if kind == "best" else title, sort=sort)
 
 

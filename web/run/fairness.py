@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.views import RunDetail
-from murmur.protocol.views.run_lists import falls
 
 from ..text import labels
 from ..text.language import _, many
@@ -58,7 +58,7 @@ def fairness(detail: RunDetail) -> Fairness | None:
     )
     if len(values) < 2:
         return None
-    low = falls(metric)
+    low = lower_is_better(metric, detail.run.recipe.directions)
     weights = {r.client: r.weight for r in detail.reports}
     most = max(weights, key=lambda c: (weights[c], c))
     alike = len(set(weights.values())) == 1

@@ -18,6 +18,7 @@ from torch import nn
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
+from murmur.protocol.metrics import Totals
 from murmur.protocol.recipe_sections import Train
 
 from ...job import Cancelled, Job, JobProgress, Result
@@ -30,7 +31,6 @@ from ..state import named_tensors, write_update
 REPORT_EVERY_S = 1.0
 # settings in a recipe's `train` that the loop must implement
 BY_THE_LOOP = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile")
-Totals = dict[str, tuple[float, float]]
 Report = Callable[[JobProgress], None] | None
 Asked = Callable[[], bool] | None
 

@@ -15,12 +15,13 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.metrics import Totals
 
 from ...job import Job
 from ..compression import Shaping
 from ..data.batches import PoissonSchedule, Schedule
 from ..data.sources import Sets, sizes
-from ..evaluation import Totals, counted
+from ..evaluation import counted
 from ..loss import whole_batch
 from ..loss.distillation import Teacher
 from ..loss.objective import examples_of

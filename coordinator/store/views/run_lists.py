@@ -20,12 +20,14 @@ from sqlalchemy import (
     tuple_,
 )
 
+from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, SimulationView
 from murmur.protocol.views.registry import BestVersion
-from murmur.protocol.views.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, falls, place
+from murmur.protocol.views.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, place
 
 from ..attempts import NOT_LATE
+from ..results import directions_of
 from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
 
@@ -80,13 +82,18 @@ def every(c: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[
 
 
 def best_of(c: Connection, newest: RunView) -> BestVersion | None:
-    """The best version of a run's model, by the metric of its newest run that has measured something."""
-    measured = select(result).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
+    """The best version of a run's model, by the metric of its newest run that has measured something.
+
+    Runs that gave the metric the opposite direction are left out: their best version is their worst.
+    """
+    measured = select(result, run.c.recipe).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
+    if not newest.metric and (earlier := c.scalar(measured.order_by(run.c.created_at.desc()).limit(1))):
+        newest = views(c, [earlier])[0]
     metric = newest.metric
-    if not metric and (earlier := c.scalar(measured.order_by(run.c.created_at.desc()).limit(1))):
-        metric = views(c, [earlier])[0].metric
-    ranked = measured.order_by(result.c.best if falls(metric) else result.c.best.desc(), run.c.created_at)
-    row = c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR).limit(1)).first()  # without NaN
+    lower = lower_is_better(metric, newest.recipe.directions)
+    ranked = measured.order_by(result.c.best if lower else result.c.best.desc(), run.c.created_at)
+    with c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR)) as rows:  # without NaN
+        row = next((r for r in rows if lower_is_better(metric, directions_of(r.recipe)) == lower), None)
     return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best) if row else None
 
 

@@ -16,6 +16,7 @@ from murmur.commands.run.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
+from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
 from murmur.protocol.views.registry import LineageView
@@ -208,10 +209,11 @@ def show_comparison(
         fail(f"name two to {MOST} runs", USAGE)
     runs = compared(details, versions)
     known = names(runs)
-    if metric and metric not in known:
+    if metric and parse_metric(metric)[0] not in known:
         raise OperatorError(f"no run has the metric {metric!r}; there are {', '.join(known) or 'none'}")
     metric = metric or next(iter(known), "")
-    target, found = costs(runs, metric) or (None, [])
+    target, found = (costs(runs, metric) if metric else None) or (None, [])
+    metric = metric and parse_metric(metric)[0]
     differ = differing(runs)
     if as_json:
         rows = [

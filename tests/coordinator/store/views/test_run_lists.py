@@ -6,7 +6,7 @@ import pytest
 
 from murmur.coordinator.store.results import add_metrics, add_version
 from murmur.protocol.errors import BadRequest
-from murmur.protocol.views.run_lists import RunPage, RunQuery, cursor, falls
+from murmur.protocol.views.run_lists import RunPage, RunQuery, cursor
 
 from ...harness import World
 
@@ -110,7 +110,3 @@ def test_the_first_version_with_the_best_value_is_remembered(world: World):
     assert view.latest == {"accuracy": pytest.approx(0.7), "train_loss": 2}
     assert {name: b.version for name, b in view.best.items()} == {"accuracy": 1, "train_loss": 1}
     assert view.metric == "accuracy" and view.best["train_loss"].value == 1
-
-
-def test_errors_fall_and_scores_rise():
-    assert all(map(falls, ("loss", "train_loss", "RMSE"))) and not any(map(falls, ("accuracy", "f1", "lossless")))

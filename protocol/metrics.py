@@ -1,0 +1,48 @@
+"""What a metric is: a sum and a count, so that adding clients is exact, and the direction in which it improves."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Literal
+
+from .errors import OperatorError
+
+Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
+Direction = Literal["min", "max"]
+
+# Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae.
+_LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|perplexity|brier")
+
+
+def add_metrics(totals: Totals, more: Mapping[str, tuple[float, float]]) -> None:
+    """Add the metrics of a client or group. A metric that only some report is the mean of these."""
+    for name, (total, count) in more.items():
+        before = totals.get(name, (0.0, 0.0))
+        totals[name] = (before[0] + total, before[1] + count)
+
+
+def parse_metric(metric: str) -> tuple[str, Direction | None]:
+    """The name and the stated direction of "name", "name:min" or "name:max". Raises OperatorError for other text."""
+    name, colon, direction = metric.partition(":")
+    if name and not colon:
+        return name, None
+    if name and direction in ("min", "max"):
+        return name, direction
+    raise OperatorError(f"{metric!r} is not a metric: use name, name:min or name:max")
+
+
+def lower_is_better(metric: str, directions: Mapping[str, Direction] | None = None) -> bool:
+    """Whether a metric improves when it falls.
+
+    Its suffix ":min" or ":max" decides, otherwise its entry in a recipe's `directions`, otherwise its name.
+    """
+    name, direction = parse_metric(metric) if metric.endswith((":min", ":max")) else (metric, None)
+    if direction := direction or (directions or {}).get(name):
+        return direction == "min"
+    return any(_LOWER.fullmatch(word) for word in re.split(r"[_.-]", name.lower()))
+
+
+def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str, Direction]:
+    """The directions for comparing several runs: for each metric, that of the first run that states one."""
+    return {name: direction for stated in reversed([*of_runs]) for name, direction in stated.items()}
