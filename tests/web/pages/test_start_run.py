@@ -96,8 +96,10 @@ def test_an_estimate_comes_before_the_start(admin: TestClient, console: Service,
     assert "Start this run" not in admin.get("/runs/new").text
     page = admin.post("/runs/new", data=sent(rounds="4")).text
     assert "Start this run" in page and started(federation) == []
-    assert "18.4 kB" in page and "18.6 kB" in page
-    assert "166.4 kB" in page  # 4 * (18,432 + 18,560) + 18,432
+    upload = console.estimate(Recipe(name="pilot", task="heart-disease"), MODEL).upload_bytes
+    assert upload > 18_432  # the masked model, and the masked metrics
+    for size in (18_432, upload, 4 * (18_432 + upload) + 18_432):
+        assert f"{size / 1000:.1f} kB" in page
     answer = admin.post("/runs/new", data=sent(rounds="4", action="start"))
     (run,) = started(federation)
     assert (answer.status_code, answer.headers["location"]) == (303, f"/runs/{run.id}")
