@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import copy
 import json
+import re
+from collections.abc import Iterator
 from pathlib import Path
 from string import Formatter
 
@@ -33,6 +36,34 @@ def test_every_wording_is_recorded_and_has_the_values_of_its_code() -> None:
         assert template in RELEASED[code.name.lower()] and fields(template) == fields(code.value)
     for code, template in WITHOUT_VALUES.items():
         assert template in RELEASED[code.name.lower()] and not fields(template)
+
+
+def producers() -> Iterator[tuple[Path, ast.AST]]:
+    """The files that use the table, outside of the pages and commands, which only read reasons."""
+    for folder in ("aggregation", "clients", "coordinator", "privacy", "protocol", "rounds", "simulation"):
+        for path in (ROOT / folder).rglob("*.py"):
+            if path.name != "reasons.py" and b"Why." in (source := path.read_bytes()):
+                yield path, ast.parse(source)
+
+
+def test_the_code_gives_every_reason_from_the_table_with_its_values() -> None:
+    shapes = {re.sub(r"\{.+?\}", "{}", code.value) for code in Why if code is not Why.SITE_FAILED}
+    used, wrong = {Why.SITE_FAILED.name}, list[str]()  # only read from the messages of agents
+    for path, tree in producers():
+        for node in ast.walk(tree):
+            match node:
+                case ast.Attribute(value=ast.Name(id="Why"), attr=name):
+                    used.add(name)
+                case ast.Call(func=ast.Attribute(value=ast.Name(id="Why"), attr=name), keywords=keywords):
+                    if {keyword.arg for keyword in keywords} != fields(Why[name].value):
+                        wrong.append(f"{path}:{node.lineno} gives other values than {name} has")
+                case ast.JoinedStr(values=parts):
+                    if "".join(str(p.value) if isinstance(p, ast.Constant) else "{}" for p in parts) in shapes:
+                        wrong.append(f"{path}:{node.lineno} repeats a template")
+                case _:
+                    pass
+    assert not wrong
+    assert used == {code.name for code in Why}
 
 
 def test_data_decide_where_the_text_would_be_misread() -> None:
