@@ -567,7 +567,7 @@ def test_a_webhook_receives_no_event_twice_when_a_later_one_was_refused():
 
 def test_a_webhook_receives_once_that_a_client_refuses_a_run():
     sink, heard = webhook()
-    for n, reason in enumerate(("privacy_refusal:policy_dp", "no contact for 60 s") * 2, 1):
+    for n, reason in enumerate(("privacy_refusal:policy_dp: no noise", "no contact for 60 s") * 2, 1):
         sink.event(event(n, "client", client="va", state="failed", round=n, attempt=1, reason=reason))
     assert [r.headers["webhook-id"] for r in heard] == ["event-1", "event-2", "event-4"]
 
