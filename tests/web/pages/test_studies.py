@@ -54,7 +54,15 @@ STATISTICS = {
         "rare": {"hidden": "few"},
     },
 }  # fmt: skip
-TREES = {"kind": "trees", "auc": 0.798, "importance": {"chol": 1.0}, "rows": 640, "sites": 3}
+TREES = {
+    "kind": "trees",
+    "auc": 0.798,
+    "events": 320,
+    "tested": 157,
+    "importance": {"chol": 1.0},
+    "rows": 640,
+    "sites": 3,
+}
 CURVES = TREES | {"kind": "curves", "auc": None, "curves": {"chol": [["< 5", -0.25], ["≥ 5", 0.5]]}}
 
 
