@@ -106,3 +106,22 @@ def test_clipping_in_a_small_tensor_is_named(caplog: pytest.LogCaptureFixture) -
     case = Case(lambda _: Net(lambda net, x: net.head(0 * x), wide=nn.Linear(100, 100)), nn.MSELoss(), prices)
     assert simulate(sites(case), rounds=1, secure="ideal").rounds[0].clipped == 1
     assert "values of head.bias were clipped" in caplog.text
+
+
+@pytest.mark.parametrize("weighting", ["examples", "uniform"])
+def test_a_site_with_only_test_data_measures_but_is_not_masked(weighting: Any) -> None:
+    def data(task: Any, split: str) -> Any:
+        return None if (task.number, split) == (2, "train") else TensorDataset(task.x, task.y)
+
+    tasks, how = sites(Case(members={"data": data})), dict[str, Any](rounds=1, strategy=Strategy(weighting=weighting))
+    history = simulate(tasks, **how)
+    torch.testing.assert_close(history.state_dict(), simulate(tasks[:2], **how).state_dict())
+    assert history.rounds[0].measured["loss"][1] == sum(SIZES)
+    with pytest.raises(OperatorError, match=r"cohort\.clients"):
+        simulate(tasks, secure="ideal", **how)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", [name for name, case in ZOO.items() if not case.refusal])
+def test_worker_processes_equal_a_plain_loop(name: str) -> None:
+    assert_equals_script(ZOO[name], backend="processes", workers=2)
