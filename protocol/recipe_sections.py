@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import (
     AfterValidator,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     PrivateAttr,
@@ -36,6 +37,22 @@ def _is_free(name: str) -> str:
 
 
 AlgorithmName = Annotated[Name, AfterValidator(_is_free)]
+
+
+def _numbered(options: Any) -> Any:
+    """Optimizer options with one key for each number of a list: betas = [0.9, 0.95] is beta1 and beta2."""
+    if not isinstance(options, Mapping):
+        return options
+    flat: dict[Any, Any] = {}
+    for name, value in options.items():
+        values = enumerate(value, 1) if isinstance(value, list | tuple) else None
+        flat |= {f"{str(name).removesuffix('s')}{n}": number for n, number in values} if values else {name: value}
+    return flat
+
+
+OptimizerOptions = Annotated[
+    dict[str, float | bool], BeforeValidator(_numbered, json_schema_input_type=dict[str, float | bool | list[float]])
+]
 
 
 class Section(BaseModel):
@@ -113,7 +130,7 @@ class Strategy(Section):
     server_lr: float = Field(
         default=1.0, gt=0, le=1e3, description="Server learning rate; 1 with SGD applies the clients' mean unchanged"
     )
-    server_options: dict[str, float | bool] = Field(
+    server_options: OptimizerOptions = Field(
         default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
     )
     weighting: Literal["examples", "uniform"] = Field(
@@ -231,6 +248,10 @@ class Distill(Section):
     temperature: float = Field(default=1.0, gt=0, le=100, description="Divides the logits of both models")
 
 
+# The settings of [train] that make steps differ from each other, or between parameters.
+OPTIMIZER_SETTINGS = ("schedule", "warmup", "lr_factors", "weight_decays", "keep_optimizer")
+
+
 class Train(Section):
     """How each client trains."""
 
@@ -247,9 +268,22 @@ class Train(Section):
     )
     optimizer: str = Field(default="SGD", pattern=r"^[A-Za-z]{1,32}$", description="Any optimizer of torch.optim")
     lr: float = Field(default=0.01, gt=0, le=1e3, description="Learning rate of the clients")
-    optimizer_options: dict[str, float | bool] = Field(
+    optimizer_options: OptimizerOptions = Field(
         default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
     )
+    schedule: Literal["constant", "linear", "cosine"] = Field(
+        default="constant", description="How the learning rate falls to 0 over the whole run"
+    )
+    warmup: float = Field(
+        default=0.0, ge=0, le=1, description="Share of the run in which the learning rate rises from 0"
+    )
+    lr_factors: dict[str, Annotated[float, Field(ge=0, le=1e6)]] = Field(
+        default={}, description='Factor of the learning rate by parameter name, for example {"head.*" = 10}'
+    )
+    weight_decays: dict[str, Annotated[float, Field(ge=0, le=1e6)]] = Field(
+        default={}, description='Weight decay by parameter name, for example {"*.bias" = 0}'
+    )
+    keep_optimizer: bool = Field(default=False, description="Each client keeps its optimizer's state between rounds")
     clip_norm: float = Field(default=0.0, ge=0, description="Clip each step's gradient to this norm; 0: no clipping")
     precision: Literal["fp32", "bf16", "fp16", "auto"] = Field(
         default="fp32",
@@ -269,6 +303,16 @@ class Train(Section):
         default=False, description="Keep weights at zero that are zero in the round's model, to train pruned models"
     )
     distill: Distill = Distill()
+
+    @property
+    def grouped(self) -> bool:
+        """Whether parameters have different settings."""
+        return bool(self.lr_factors or self.weight_decays)
+
+    @property
+    def scheduled(self) -> bool:
+        """Whether the learning rate changes from step to step."""
+        return self.schedule != "constant" or self.warmup > 0
 
     @property
     def piece(self) -> int:
@@ -293,7 +337,7 @@ class Train(Section):
     def _as_earlier_releases_know_it(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Omit fields with default values, because agents of release 0.1.0 reject unknown settings."""
         new = ("balanced", "mixture", "qat", "keep_zeros", "distill", "steps", "compile")
-        return without_defaults(self, write(self), "wire", *new)
+        return without_defaults(self, write(self), "wire", *new, *OPTIMIZER_SETTINGS)
 
 
 def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:

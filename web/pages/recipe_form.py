@@ -39,6 +39,8 @@ NAMES = {  # labels of settings with abbreviated names
     "strategy.name": "Algorithm",
     "sha256": "Algorithm SHA-256",
     "lr": "Learning rate",
+    "lr_factors": "Learning rate factors",
+    "warmup": "Warm-up",
     "server_lr": "Server learning rate",
     "clip_lr": "Clip learning rate",
     "min": "Minimum clients",

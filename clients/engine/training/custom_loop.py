@@ -19,7 +19,7 @@ from torch import nn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_sections import OPTIMIZER_SETTINGS, Train
 
 from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional
@@ -30,7 +30,7 @@ from ..state import named_tensors, write_update
 
 REPORT_EVERY_S = 1.0
 # settings in a recipe's `train` that the loop must implement
-BY_THE_LOOP = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile")
+BY_THE_LOOP = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile", *OPTIMIZER_SETTINGS)
 Report = Callable[[JobProgress], None] | None
 Asked = Callable[[], bool] | None
 

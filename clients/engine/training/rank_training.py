@@ -34,6 +34,7 @@ from ..session import Session
 from .checkpoint import Checkpoints
 from .dpsgd import DpSgd
 from .gradient_hooks import FedAvg, LocalOutcome, local_algorithm
+from .optimizer_settings import OPTIMIZER, apply_groups, follow_schedule, restore_state, state_of
 from .optimizer_step import SCALER, Stepper, autocast
 from .training_step import Piece, TrainingStep
 
@@ -109,6 +110,7 @@ def train_model(
     local = local or local_algorithm(job, model.shared, personal=bool(model.local))
     stepper = Stepper(model.parameters, job.train, local, ranks.device, model.placement)
     stepper.restore_scale(read_own(job.own, SCALER) if job.own is not None else {})
+    _set_up(stepper, session, job)
     stepper.kept |= peers.state
     take_step = RankTrainingStep(session, wrapped, stepper, peers, Shaping(session.module, job.train), teacher, private)
     take_step.term = term
@@ -143,6 +145,8 @@ def train_model(
             scale = 1.0
         found = zip(batches, step.pieces, step.real, strict=True)
         taken = stepper.taken
+        if job.train.scheduled:
+            follow_schedule(stepper.optimizer, job, tally.step, schedule.steps)
         pieces = [Piece(*pair, scale if real else 0.0, examples=len(rows), counted=real) for pair, rows, real in found]
         local.batch = pieces
         losses = take_step(pieces)
@@ -163,8 +167,27 @@ def train_model(
     if tally.step and not stepper.taken:
         log.info("no training step was taken: fp16 overflowed in each", extra={"steps": tally.step})
     outcome = local.finish(stepper.taken)
-    outcome = replace(outcome, own={**outcome.own, **stepper.scale()})
+    moments = state_of(stepper.optimizer) if job.train.keep_optimizer else {}
+    outcome = replace(outcome, own={**outcome.own, **stepper.scale(), **moments})
     return Trained(steps=stepper.taken, loss=(total, count), outcome=outcome)
+
+
+def _set_up(stepper: Stepper, session: Session, job: Job) -> None:
+    """Apply parameter groups and the kept state; raises OperatorError where they can't work."""
+    train = job.train
+    if (train.grouped or train.keep_optimizer) and session.mesh.splits_model:
+        raise OperatorError(
+            "train.lr_factors, weight_decays and keep_optimizer need the whole model in each process: set "
+            "parallel.shard, tensor and pipeline to 1"
+        )
+    if train.keep_optimizer and (job.custom is not None or job.parallel.local):
+        raise OperatorError(
+            "train.keep_optimizer works neither with an algorithm's own work() nor with local-sgd or gossip: remove it"
+        )
+    if train.grouped:
+        apply_groups(stepper.optimizer, session.module, train)
+    if train.keep_optimizer and job.own is not None:
+        restore_state(stepper.optimizer, read_own(job.own, OPTIMIZER))
 
 
 class RankTrainingStep(TrainingStep):
