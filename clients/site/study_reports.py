@@ -16,14 +16,14 @@ LEVELS = Spoken({"green": ("Fits", "ok"), "yellow": ("Look at it", "warn"), "red
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class MappedColumn:
-    """there: what the site's table calls it. level: word and tone. said: may quote the table."""
+    """How a site's table provides one column of a study. `message` may quote the table, so it stays at the site."""
 
     name: str
-    there: str
+    source_name: str
     unit: str
     codes: str
-    level: tuple[str, str]
-    said: str
+    status: tuple[str, str]  # word and tone
+    message: str
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -54,16 +54,16 @@ def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
         return StudyReport(name=name, mapping=str(path), problem=error.detail)
     columns: list[MappedColumn] = []
     for column, about in dictionary.columns.items():
-        source, (level, said) = mapping.source(column), found.columns.get(column, ("red", ""))
+        source, (level, message) = mapping.source(column), found.columns.get(column, ("red", ""))
         codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
         columns.append(
             MappedColumn(
                 name=column,
-                there=mapping.name_in_table(column),
+                source_name=mapping.name_in_table(column),
                 unit=source.unit or about.unit,
                 codes=codes,
-                level=LEVELS[level],
-                said=said,
+                status=LEVELS[level],
+                message=message,
             )
         )
     return StudyReport(name=name, mapping=str(path), table=Path(mapping.table).name, columns=columns)
