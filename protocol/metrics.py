@@ -11,8 +11,10 @@ from .errors import OperatorError
 Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
 
-# Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae.
-_LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|perplexity|brier")
+# Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae, but not neg_loss.
+_LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy|perplexity|ppl|brier|wer|cer")
+# Words of a metric that is known to improve when it rises.
+_HIGHER = re.compile(r"acc|accuracy|auc|auroc|f1|dice|iou|precision|recall|sensitivity|specificity|r2")
 
 
 def add_metrics(totals: Totals, more: Mapping[str, tuple[float, float]]) -> None:
@@ -40,9 +42,21 @@ def lower_is_better(metric: str, directions: Mapping[str, Direction] | None = No
     name, direction = parse_metric(metric) if metric.endswith((":min", ":max")) else (metric, None)
     if direction := direction or (directions or {}).get(name):
         return direction == "min"
-    return any(_LOWER.fullmatch(word) for word in re.split(r"[_.-]", name.lower()))
+    words = _words(name)
+    return any(map(_LOWER.fullmatch, words)) and "neg" not in words
+
+
+def is_guessed(metric: str, directions: Mapping[str, Direction] | None = None) -> bool:
+    """Whether a metric counts as rising only because neither its direction nor its name says otherwise."""
+    name, direction = parse_metric(metric)
+    known = any(_LOWER.fullmatch(word) or _HIGHER.fullmatch(word) for word in _words(name))
+    return not (direction or name in (directions or {}) or known)
 
 
 def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str, Direction]:
     """The directions for comparing several runs: for each metric, that of the first run that states one."""
     return {name: direction for stated in reversed([*of_runs]) for name, direction in stated.items()}
+
+
+def _words(name: str) -> set[str]:
+    return set(re.split(r"[_.-]", name.lower()))

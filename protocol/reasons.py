@@ -58,6 +58,9 @@ class Why(Enum):
         "{budget}"
     )
     NO_BETTER_ROUND = "no better {name} in {patience} rounds: {value} at version {n}"
+    NO_HIGHER = (
+        "no higher {name} in {patience} measurements: {value} at version {n}. If lower is better, add :min to its name"
+    )
     NO_BETTER_TEST = "no better {name} in {patience} tests: {value} at version {n}"
     PAUSED_BY = "paused by {by}"
     STOPPED_BY = "stopped by {by}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
@@ -22,6 +23,8 @@ from pydantic import (
 from .errors import OperatorError
 from .mistakes import mistakes
 from .thresholds import MaskGraph, default_threshold, holders, mask_graph
+
+log = logging.getLogger(__name__)
 
 Algorithm = Literal["plain", "scaffold", "fednova"]
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
@@ -107,7 +110,7 @@ class Cohort(Section):
 class Strategy(Section):
     """How updates are combined and applied.
 
-    SCAFFOLD and FedNova change the local training and also need the server (`aggregation.local`).
+    SCAFFOLD and FedNova change the local training and also need the server (`aggregation.control_variates`).
     """
 
     name: Name = Field(
@@ -193,6 +196,8 @@ class Strategy(Section):
     def _check_name(self) -> Strategy:
         if self.name != "fedprox" and self.mu:
             raise ValueError('mu belongs to FedProx: set name = "fedprox" or mu = 0')
+        if self.name == "fedprox" and "mu" not in self.model_fields_set:
+            log.warning("fedprox without mu trains like fedavg: set strategy.mu, for example to 0.1")
         if self.name != "scaffold" and self.population:
             raise ValueError('population belongs to SCAFFOLD: set name = "scaffold" or population = 0')
         if not self.custom and (self.options or self.sha256):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from murmur.protocol.metrics import Direction, lower_is_better, parse_metric
+from murmur.protocol.metrics import Direction, is_guessed, lower_is_better, parse_metric
 from murmur.protocol.reasons import Why
 
 
@@ -28,4 +28,6 @@ def why_stop(
     if values.index(best) >= len(values) - patience:
         return ""
     code = Why.NO_BETTER_TEST if unit == "tests" else Why.NO_BETTER_ROUND
+    if is_guessed(metric, directions):
+        code = Why.NO_HIGHER
     return code(name=parse_metric(metric)[0], patience=patience, value=best[1], n=best[0])

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import Any, Literal
 
 from murmur.clients.task import recipe_defaults
@@ -78,3 +79,13 @@ def settle(
     found = parse_recipe(values)
     given = (strategy or (recipe.strategy if recipe else found.strategy)).given
     return found.model_copy(update={"strategy": found.strategy.with_given(given)})
+
+
+def check_unchanged(first: Recipe, now: Recipe, settings: Iterable[str]) -> None:
+    """Raise OperatorError if a resumed run is given other values for these settings, such as "train.lr"."""
+    for name in settings:
+        if (before := attrgetter(name)(first)) != (after := attrgetter(name)(now)):
+            raise OperatorError(
+                f"the run began with {name} = {before!r}, not {after!r}: resume it with its own settings, or start a "
+                "new run"
+            )

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
+from murmur.algorithms.fedavgm import FedAvgM
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Strategy
-from murmur.simulation import Federation, History, Round, simulate
+from murmur.simulation import Federation, History, Round, from_arrays, interrupted_history, simulate
 from murmur.simulation.algorithm_identity import fingerprint
 from murmur.simulation.algorithms import named, resolve, resumed
+from murmur.simulation.partitioning import iid
 from murmur.simulation.run_store import RunStore
 
 
@@ -68,3 +71,20 @@ def test_a_users_algorithm_must_be_given_again() -> None:
         resumed(began, None)
     with pytest.raises(OperatorError, match="the run began with fedavg, not with Mine"):
         resumed(Strategy(), algorithm)
+
+
+def test_a_run_is_not_resumed_with_other_settings(tmp_path: Path) -> None:
+    def interrupt(_: Round) -> None:
+        raise KeyboardInterrupt
+
+    clients = from_arrays(torch.eye(4), torch.arange(4), torch.nn.Linear(4, 4), by=iid(4, 2))
+    call: dict[str, Any] = {"store": tmp_path, "rounds": 2, "train": {"lr": 0.1}, "algorithm": FedAvgM()}
+    with pytest.raises(KeyboardInterrupt):
+        simulate(clients, on_round=interrupt, **call)
+    call["resume"] = interrupted_history().run
+    with pytest.raises(OperatorError, match=r"began with train\.lr = 0\.1, not 0\.5"):
+        simulate(clients, **call | {"train": {"lr": 0.5}})
+    with pytest.raises(OperatorError, match=r"began with strategy\.server_options"):
+        simulate(clients, **call | {"algorithm": FedAvgM(momentum=0.1)})
+    same = {"server_options": {"momentum": 0.9}}
+    assert len(simulate(clients, **call | {"algorithm": None, "strategy": same}).rounds) == 2

@@ -16,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_sections import Stop
+from murmur.rounds.early_stop import why_stop
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.central_test import CentralTest
 from murmur.simulation.partitioning import iid
@@ -29,8 +30,8 @@ FALLING = [("mae", "mae"), ("gap", "gap:min")]  # a metric's name, and its entry
 
 
 def test_the_suffix_decides_then_the_recipe_then_the_name() -> None:
-    assert all(map(lower_is_better, ("loss", "val_loss", "logloss", "RMSE", "test-mae", "errors", "ece:min")))
-    assert not any(map(lower_is_better, ("accuracy", "f1", "lossless", "ece", "loss:max")))
+    assert all(map(lower_is_better, ("loss", "val_loss", "logloss", "RMSE", "test-mae", "errors", "nll", "ece:min")))
+    assert not any(map(lower_is_better, ("accuracy", "f1", "lossless", "neg_log_loss", "ece", "loss:max")))
     assert lower_is_better("ece", {"ece": "min"}) and not lower_is_better("ece:max", {"ece": "min"})
 
 
@@ -117,3 +118,10 @@ def test_a_search_minimizes_unless_it_was_stored_with_the_other_direction(
         best("stored")
     assert best("stored") == ("maximize", 0.2)
     assert f"continues to maximize {name}" in caplog.text
+
+
+def test_early_stopping_says_when_it_has_guessed_the_direction() -> None:
+    falling = [(0, 3.0), (1, 2.0), (2, 1.0)]
+    assert why_stop("gap", 2, falling).endswith("3 at version 0. If lower is better, add :min to its name")
+    assert why_stop("gap:max", 2, falling) == "no better gap in 2 rounds: 3 at version 0"
+    assert why_stop("val_auc", 2, falling) == "no better val_auc in 2 rounds: 3 at version 0"
