@@ -93,12 +93,27 @@ class Site(Protocol):
         """The task's data as tensors with one row per example: usually inputs and targets."""
         ...
 
+    def loss(self, split: str = "train") -> float:
+        """The task's mean loss on this data, with the current weights and in evaluation mode."""
+        ...
+
+    def gradients(self) -> Tensors:
+        """The gradients of the step's batch at the current weights; only in the function given to `train`."""
+        ...
+
     def train(
-        self, gradients: Gradients | None = None, *, only: str | None = None, but: str | None = None, **settings: Any
+        self,
+        gradients: Gradients | None = None,
+        *,
+        term: Callable[[Any, Any, Any], Tensor] | None = None,
+        only: str | None = None,
+        but: str | None = None,
+        **settings: Any,
     ) -> None:
         """Train the model as the recipe says. `settings` replace some of its [train], as in epochs=2.
 
         gradients: called before each step with gradients and weights; returns the gradients to use.
+        term: called with the inputs, target and output of each batch; returns a mean that is added to the loss.
         only, but: patterns for the names of parameters that are trained, or not trained.
         """
         ...

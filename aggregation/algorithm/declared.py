@@ -24,7 +24,7 @@ Array = np.ndarray[Any, Any]
 def declared(algorithm: Algorithm, version: Version, **about: Any) -> CustomAlgorithm:
     """What sites send with this version, as both sides of a run know it. Raises OperatorError for anything but tensors.
 
-    about: the other fields of `CustomAlgorithm`. Buffers are always sent with the model's change.
+    about: the other fields of `CustomAlgorithm`. Buffers are sent with the model's change if `sends` keeps them.
     """
     who, changes, sends, model = type(algorithm).__name__, list[str](), list[SentTensor](), version.model
     for key, value in algorithm.sends(model).items():
@@ -38,11 +38,12 @@ def declared(algorithm: Algorithm, version: Version, **about: Any) -> CustomAlgo
             raise OperatorError(
                 f"{who}.sends declares {key!r}, which is no tensor of the model: describe it as Sent(shape, most=...)"
             )
+    if changes and version.buffers:  # `sends` sees buffers only here, so that nothing else is declared for them
+        zeros = {name: torch.zeros(buffer.shape) for name, buffer in version.buffers.items()}
+        changes += version.buffers.keys() & algorithm.sends(Tensors({**model, **zeros})).keys()
     return CustomAlgorithm(
         options=options_of(algorithm),
-        model=None
-        if changes and {*changes} == model.keys()
-        else tuple(sorted([*changes, *(version.buffers if changes else ())])),
+        model=None if changes and {*changes} == {*model, *version.buffers} else tuple(sorted(changes)),
         sends=tuple(sorted(sends, key=lambda t: t.name)),
         **about,
     )
