@@ -20,7 +20,6 @@ from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
 from murmur.protocol.views.registry import LineageView
-from murmur.protocol.views.run_lists import PAGE
 from murmur.web.run.attention import failure
 from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told
@@ -72,8 +71,8 @@ def find_version(client: Client, wanted: str) -> VersionView:
     """The version with this name, including its contributors.
 
     `RUN@N`, `RUN` (its newest version), `NAME@ALIAS`, `NAME@N` (if only one run with the name has it), `NAME` (the
-    newest version of the newest run), or the start of a SHA-256. Raises NotFound, and OperatorError if several runs
-    have a NAME@N.
+    newest version of the newest run that has trained or finished), or the start of a SHA-256. Raises NotFound, and
+    OperatorError if several runs have a NAME@N or no run with the NAME has trained.
     """
     name, _, which = wanted.partition("@")
     if which and not which.isdecimal():
@@ -93,9 +92,11 @@ def find_version(client: Client, wanted: str) -> VersionView:
 
 
 def _of_name(client: Client, name: str, which: str) -> list[VersionView]:
-    """The versions of the newest run with this name, or of the one that has version `which`."""
-    runs = client.runs(name=name) if which else client.runs(name=name, limit=PAGE)
-    ids = [r.id for r in runs if r.name == name and r.has_model and int(which or 0) <= r.version]
+    """The versions of this name's newest run that has trained or finished, or of the one with version `which`."""
+    runs = [r for r in client.runs(name=name) if r.name == name and r.has_model]
+    ids = [r.id for r in runs if (int(which) <= r.version if which else r.version or r.state == "finished")]
+    if runs and not ids and not which:
+        raise OperatorError(f"no run of {name!r} has trained a model: for the untrained first one, use {runs[0].id}@0")
     if which and len(ids) > 1:
         listed = ", ".join(f"{id}@{which}" for id in ids)
         raise OperatorError(f"several runs have the name {name!r}: choose one of {listed}")

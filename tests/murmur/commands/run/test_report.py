@@ -16,7 +16,7 @@ from rich.console import Console
 
 from murmur import client as client_module
 from murmur.client import Client
-from murmur.protocol.errors import NotFound, Unavailable
+from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.views import (
     LATE,
     AssignmentView,
@@ -267,3 +267,14 @@ def test_watching_and_listing_a_failed_run_name_its_first_cause(
     assert capsys.readouterr().out.endswith("First failure at va: out of memory.\n")
     monkeypatch.setattr("murmur.commands.run.group.connected", lambda data: nullcontext(client))
     assert murmur("run", "list").out.endswith("r: First failure at va: out of memory.\n")
+
+
+def test_a_name_never_means_the_untrained_model_of_an_unfinished_run(monkeypatch: pytest.MonkeyPatch):
+    coordinator = Scripted(versions=(version(0, "r-new"), version(2, "r-old")))
+    listed = [view("stopped", id="r-new", version=0), view("finished", id="r-old", version=2)]
+    monkeypatch.setattr(coordinator, "runs", lambda **_: listed)
+    assert runs.find_version(coordinator, "r").run == "r-old"
+    assert runs.find_version(coordinator, "r-new").n == 0
+    listed.pop()
+    with pytest.raises(OperatorError, match=r"no run of 'r' has trained a model.*r-new@0"):
+        runs.find_version(coordinator, "r")
