@@ -4,8 +4,8 @@
       └──── one socket pair to each rank: jobs in one direction, progress and results in the other; closing it ends the
       rank
 
-Ranks are reused for several jobs. If one dies or fails, all are killed and the next job starts new ones, which only
-takes a fork and no import of torch.
+Ranks are reused for the jobs of a run. A new run gets new ones, so that it reads the site's current data. If one dies
+or fails, all are killed and the next job starts new ones, which only takes a fork and no import of torch.
 """
 
 from __future__ import annotations
@@ -104,6 +104,7 @@ class Trainer:
         self._group: RankProcesses | NodeRanks | None = None
         self._busy = threading.Lock()  # held while ranks are started or a job runs
         self._job: Job | None = None
+        self._runs = {""}  # that have had a job
         self._pieces = MicroBatchSize()
         self._cancelled_at: float | None = None
         self._closed = False
@@ -130,6 +131,9 @@ class Trainer:
             self._job = job
             try:
                 check_plan(job, gpu_count())
+                if job.run not in self._runs and self._nodes is None:
+                    self._runs.add(job.run)
+                    self._end()  # the ranks have the task and its data as they were before this run
                 outcomes = self._outcomes(job, on_progress)
             finally:
                 self._job = None

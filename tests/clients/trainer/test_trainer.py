@@ -418,3 +418,35 @@ def test_of_gpus_that_are_divided_a_process_sees_one_slice(monkeypatch, tmp_path
     monkeypatch.setattr("murmur.clients.trainer.trainer.MIG", tmp_path)
     (tmp_path / "gpu0" / "mig" / "gi1").mkdir(parents=True)
     assert gpu_count() == 1
+
+
+FROM_FILE = """
+from pathlib import Path
+import torch
+
+class Task:
+    def __init__(self, file):
+        self.rows = int(Path(file).read_text())
+
+    def model(self):
+        return torch.nn.Linear(1, 2)
+
+    def loss(self, output, target):
+        return torch.nn.functional.cross_entropy(output, target)
+
+    def data(self, split):
+        return torch.utils.data.TensorDataset(torch.zeros(self.rows, 1), torch.arange(self.rows) % 2)
+"""
+
+
+def test_each_run_reads_the_current_data(job: Job, tmp_path: Path):
+    (tmp_path / "from_file.py").write_text(FROM_FILE)
+    rows, reference = tmp_path / "rows", f"{tmp_path / 'from_file.py'}:Task"
+    rows.write_text("4")
+    initial_model(load_task(reference, {"file": str(rows)}), 7, job.model)
+    job = replace(job, metrics=("loss",))
+    with Trainer(reference, {"file": str(rows)}, workdir=tmp_path) as trainer:
+        assert trainer.run(replace(job, run="first")).examples == 4
+        rows.write_text("6")
+        assert trainer.run(replace(job, run="first", round=2)).examples == 4
+        assert trainer.run(replace(job, run="second")).examples == 6
