@@ -25,12 +25,16 @@ AXES: dict[Axis, str] = {"version": "versions", "seconds": "seconds", "bytes": "
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VersionPoint:
-    """A version: its metrics, and the run's cost until then. `bytes` counts both directions."""
+    """A version: its metrics, and the run's cost until then. `bytes` counts both directions.
+
+    clients: who measured it; empty if unknown.
+    """
 
     version: int
     value: float
     seconds: float
     bytes: int
+    clients: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -71,6 +75,7 @@ def _compared(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterab
     size = {v.n: v.bytes for v in versions}
     moved = {0: 0}
     taken = {0: 0.0}
+    measured_by: dict[int, frozenset[str]] = {}  # a round measures the version before it
     total = 0
     for r in rounds:
         if r.closed_at is None:
@@ -79,12 +84,19 @@ def _compared(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterab
             total += r.world.down_bytes + r.world.up_bytes
         else:
             total += sum(size.get(r.n - 1, 0) + a.bytes for a in r.assignments)
+        measured_by[r.n - 1] = frozenset(a.client for a in r.assignments if a.state == "counted")
         moved[r.n] = total
         taken[r.n] = r.world.ends_s if r.world else (r.closed_at - detail.run.created_at).total_seconds()
     points: dict[str, list[VersionPoint]] = {}
     for m in sorted(detail.metrics, key=lambda m: m.version):
         if m.version in taken and math.isfinite(m.value):
-            made = VersionPoint(version=m.version, value=m.value, seconds=taken[m.version], bytes=moved[m.version])
+            made = VersionPoint(
+                version=m.version,
+                value=m.value,
+                seconds=taken[m.version],
+                bytes=moved[m.version],
+                clients=measured_by.get(m.version, frozenset()),
+            )
             points.setdefault(m.name, []).append(made)
     return Compared(
         detail=detail, ink=ink, points=points, seconds=max(taken.values(), default=0.0), bytes=max(moved.values())
@@ -152,6 +164,22 @@ def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | N
         there = (p for p in run.points.get(name, ()) if (p.value <= target if low else p.value >= target))
         found.append(Cost(run=run, best=math.nan if its_best is None else its_best, first=next(there, None)))
     return target, found
+
+
+def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
+    """By run, the clients that measured a metric in one of the runs, but not for this run's best or final version.
+
+    Such values are not comparable: a run looks better without a client that has hard data. Runs that draw a cohort in
+    each round are not listed, because all their values are samples.
+    """
+    everyone = {client for run in runs for p in run.points.get(name, ()) for client in p.clients}
+    missing: dict[str, list[str]] = {}
+    for run in runs:
+        view, points = run.detail.run, [p for p in run.points.get(name, ()) if p.clients]
+        shown = [p for p in points if p is points[-1] or (name in view.best and p.version == view.best[name].version)]
+        if not view.recipe.cohort.size and (clients := {c for p in shown for c in everyone - p.clients}):
+            missing[view.id] = sorted(clients)
+    return missing
 
 
 def differing(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:

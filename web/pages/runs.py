@@ -68,6 +68,7 @@ class Listing:
             runs=runs,
             charts=[(name, compare.chart(runs, name, by, log=scale == "log")) for name in names],
             costs=[(name, found) for name in names[:2] if (found := compare.costs(runs, name))],
+            left_out=compare.left_out(runs, names[0]) if names else {},
             differing=compare.differing(runs),
             offered=[d.run for d in details] + [r for r in newest if r.id not in chosen],
             by=by,

@@ -204,7 +204,7 @@ def show_comparison(
     details: Sequence[RunDetail], versions: Sequence[Sequence[VersionView]], metric: str, as_json: bool
 ) -> None:
     """Print differences between the runs' recipes, and the cost of reaching the best value that all of them reached."""
-    from murmur.web.pages.compare import MOST, compared, costs, differing, names
+    from murmur.web.pages.compare import MOST, compared, costs, differing, left_out, names
 
     if not 2 <= len(details) <= MOST:
         fail(f"name two to {MOST} runs", USAGE)
@@ -215,10 +215,11 @@ def show_comparison(
     metric = metric or next(iter(known), "")
     target, found = (costs(runs, metric) if metric else None) or (None, [])
     metric = metric and parse_metric(metric)[0]
-    differ = differing(runs)
+    differ, missing = differing(runs), left_out(runs, metric)
     if as_json:
         rows = [
             {"run": cost.run.detail.run.id, "best": cost.best, "epsilon": cost.run.epsilon}
+            | ({"measured_without": missing[id]} if (id := cost.run.detail.run.id) in missing else {})
             | {name: getattr(cost.first, name) if cost.first else None for name in ("version", "seconds", "bytes")}
             for cost in found
         ]
@@ -234,3 +235,6 @@ def show_comparison(
     )  # fmt: skip
     columns = ("run", f"best {metric}", "version", "seconds", "moved", "epsilon of the run")
     print_table(f"Cost of reaching {metric} {target:.4g}", columns, costly)
+    for run, clients in missing.items():
+        warning = f"Not comparable: the best or final version of {run} was measured without {', '.join(clients)}."
+        out.print(plain(warning), soft_wrap=True)

@@ -145,3 +145,15 @@ def test_the_scale_of_a_runs_charts_is_chosen_and_stays_live(viewer: TestClient)
     page = viewer.get("/runs/heart-disease?scale=log").text
     assert "/live?page=run-log&amp;run=heart-disease" in page
     assert '<a href="?scale=log" aria-current="true">' in page
+
+
+def test_values_that_were_measured_without_a_client_are_marked(
+    console: Service, federation: Federation, admin: TestClient
+) -> None:
+    federation.add_run("whole", 3)
+    federation.add_run("partial")
+    for _ in range(3):
+        federation.play_round("partial", lost=("va",))
+    assert comparing.left_out(of(console, "whole", "partial"), "accuracy") == {"partial": ["va"]}
+    assert comparing.left_out(of(console, "whole"), "accuracy") == {}
+    assert "version of partial was measured without va." in admin.get("/runs/compare?id=whole&id=partial").text
