@@ -2,7 +2,8 @@
 
 Raise a revision if the same data and options give another result, or if what sites send or the server stores changes,
 whichever file the change is in. Sites with another revision then stay out of a run, and unfinished runs of the old one
-can't continue. Any other edit needs nothing. tests/algorithms/test_revisions.py compares the results.
+can't continue. Any other edit needs nothing. Nor does a correction of the server's final report that the report itself
+names, as with `quartile_type`. tests/algorithms/test_revisions.py compares the results.
 """
 
 from __future__ import annotations

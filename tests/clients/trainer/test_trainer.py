@@ -432,7 +432,7 @@ class Task:
         return torch.nn.Linear(1, 2)
 
     def loss(self, output, target):
-        return torch.nn.functional.cross_entropy(output, target)
+        return torch.nn.functional.cross_entropy(output, target, reduction="sum")
 
     def data(self, split):
         return torch.utils.data.TensorDataset(torch.zeros(self.rows, 1), torch.arange(self.rows) % 2)
