@@ -72,7 +72,7 @@ def find_version(client: Client, wanted: str) -> VersionView:
 
     `RUN@N`, `RUN` (its newest version), `NAME@ALIAS`, `NAME@N` (if only one run with the name has it), `NAME` (the
     newest version of the newest run that has trained or finished), or the start of a SHA-256. Raises NotFound, and
-    OperatorError if several runs have a NAME@N or no run with the NAME has trained.
+    OperatorError if several runs have a NAME@N or all runs with the NAME ended before they trained.
     """
     name, _, which = wanted.partition("@")
     if which and not which.isdecimal():
@@ -95,6 +95,8 @@ def _of_name(client: Client, name: str, which: str) -> list[VersionView]:
     """The versions of this name's newest run that has trained or finished, or of the one with version `which`."""
     runs = [r for r in client.runs(name=name) if r.name == name and r.has_model]
     ids = [r.id for r in runs if (int(which) <= r.version if which else r.version or r.state == "finished")]
+    if not ids and not which:  # a model whose first run has only just started
+        ids = [r.id for r in runs if not r.over]
     if runs and not ids and not which:
         raise OperatorError(f"no run of {name!r} has trained a model: for the untrained first one, use {runs[0].id}@0")
     if which and len(ids) > 1:
