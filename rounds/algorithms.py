@@ -29,6 +29,7 @@ from murmur.aggregation.algorithm.files import (
     write_version,
 )
 from murmur.aggregation.algorithm.installed import digest, make
+from murmur.aggregation.algorithm.revisions import REVISIONS, identity
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.aggregation.control_variates import without_extras
@@ -298,6 +299,19 @@ def resolve_installed(file: str, strategy: Strategy) -> tuple[Strategy, Algorith
     """
     algorithm = make(file, strategy.options, sha256=strategy.sha256)
     return with_weighting(algorithm, strategy.model_copy(update={"sha256": digest(file)})), algorithm
+
+
+def check_server_optimizer(algorithm: Algorithm, strategy: Strategy) -> None:
+    """Raise OperatorError if the recipe sets a server optimizer that an included algorithm never uses; for new runs."""
+    included = strategy.name in REVISIONS and strategy.sha256 == identity(strategy.name)
+    if not included or "move" in type(algorithm).step.__code__.co_names:
+        return
+    default = Strategy()
+    if keys := [k for k in ("server", "server_lr", "server_options") if getattr(strategy, k) != getattr(default, k)]:
+        raise OperatorError(
+            f"{strategy.name} has its own server step, which does not use strategy.{keys[0]}: leave out "
+            f"{', '.join(keys)}, and use strategy.options ({', '.join(vars(algorithm))})"
+        )
 
 
 def with_weighting(algorithm: Algorithm, strategy: Strategy) -> Strategy:

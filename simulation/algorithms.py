@@ -32,8 +32,9 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
     if included and (fast := fast_version(included, vars(algorithm), base)):
         return fast, None
     if base.name != "fedavg":
+        who = "FedAdam with bias_correction=False" if included == "fedadam" else type(algorithm).__name__
         raise OperatorError(
-            f'{type(algorithm).__name__} can\'t be combined with strategy.name = "{base.name}": use "fedavg", and to '
+            f'{who} can\'t be combined with strategy.name = "{base.name}": use "fedavg", and to '
             f"keep the sites' training, subclass the algorithm in murmur.algorithms.{base.name}"
         )
     name = included or type(algorithm).__name__.lower()

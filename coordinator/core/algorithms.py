@@ -16,7 +16,7 @@ from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import read_layout
-from murmur.rounds.algorithms import AlgorithmServer, Seen, resolve_installed
+from murmur.rounds.algorithms import AlgorithmServer, Seen, check_server_optimizer, resolve_installed
 from murmur.rounds.steps import Mean
 
 from ..blobs import Blobs
@@ -42,7 +42,8 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
     """
     files, file = installed(algorithms.files), algorithm_file(recipe, algorithms.files)
     with _within(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
-        strategy, _ = resolve_installed(file, recipe.strategy)
+        strategy, algorithm = resolve_installed(file, recipe.strategy)
+        check_server_optimizer(algorithm, strategy)
         recipe = recipe.model_copy(update={"strategy": strategy})
         trains = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
         plan = _server(recipe, files, clients, trains=trains).begin(blobs.path(model), version, state)

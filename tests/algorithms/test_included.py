@@ -197,3 +197,9 @@ def test_the_server_takes_the_updates_that_do_best_on_its_own_data(run: Run, tmp
         hidden = (x @ state["0.weight"].T + state["0.bias"]).relu()
         zeros.append(float(((hidden @ state["2.weight"].T + state["2.bias"]).argmax(1) == 0).double().mean()))
     assert zeros[0] > zeros[1]
+
+
+def test_a_server_optimizer_that_would_be_ignored_is_refused(run: Run) -> None:
+    with pytest.raises(OperatorError, match=r"leave out server_lr, and use strategy.options \(lr, momentum\)"):
+        run(strategy=Strategy(name="fedavgm", server_lr=0.5))
+    assert run(strategy=Strategy(name="decaying_rate", server_lr=0.5), rounds=1).recipe.strategy.server_lr == 0.5

@@ -106,6 +106,8 @@ def test_what_a_coordinator_does_not_have_cannot_be_run(world: World) -> None:
         world.start(secure=PLAIN, strategy={"name": "feddin"})
     with pytest.raises(OperatorError, match=r"has revision 1 of feddyn .* another revision or file .000000000000…"):
         world.start(secure=PLAIN, strategy={"name": "feddyn", "sha256": "0" * 64})
+    with pytest.raises(OperatorError, match="feddyn has its own server step"):
+        world.start(secure=PLAIN, strategy={"name": "feddyn", "server": "Adam"})
     with pytest.raises(OperatorError, match="FedDyn has no option 'beta'; it has: alpha"):
         world.start(secure=PLAIN, strategy={"name": "feddyn", "options": {"beta": 1}})
 
