@@ -93,14 +93,6 @@ class Site(Protocol):
         """The task's data as tensors with one row per example: usually inputs and targets."""
         ...
 
-    def loss(self, split: str = "train") -> float:
-        """The task's mean loss on this data, with the current weights and in evaluation mode."""
-        ...
-
-    def gradients(self) -> Tensors:
-        """The gradients of the step's batch at the current weights; only in the function given to `train`."""
-        ...
-
     def train(
         self,
         gradients: Gradients | None = None,
@@ -116,6 +108,18 @@ class Site(Protocol):
         term: called with the inputs, target and output of each batch; returns a mean that is added to the loss.
         only, but: patterns for the names of parameters that are trained, or not trained.
         """
+        ...
+
+
+class SiteWithLoss(Site, Protocol):
+    """What Murmur's sites offer beyond `Site`, which stays as users' own implementations know it."""
+
+    def loss(self, split: str = "train") -> float:
+        """The task's mean loss on this data, with the current weights and in evaluation mode."""
+        ...
+
+    def gradients(self) -> Tensors:
+        """The gradients of the step's batch at the current weights; only in the function given to `train`."""
         ...
 
 
