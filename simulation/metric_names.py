@@ -33,7 +33,10 @@ def metric_names(task: Task) -> tuple[str, ...]:
     if any(optional(task, own) for own in ("work", "evaluate")):
         return ()
     # Scores such as the AUC need several classes.
-    return (*_names(task, optional(task, "metrics"), 1), *_names(task, optional(task, "scores"), 256))
+    scores = _names(task, optional(task, "scores"), 256)
+    if optional(task, "scores") and not scores:
+        log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
+    return (*_names(task, optional(task, "metrics"), 1), *scores)
 
 
 def _names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tuple[str, ...]:

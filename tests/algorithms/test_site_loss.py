@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -71,3 +72,16 @@ def test_local_parts_are_kept_with_an_algorithms_own_work() -> None:
     case = Case(members={"local": ("bias",)})
     plain = simulate(sites(case)[:1], rounds=2, train={"lr": 0.5})
     assert run(lambda site: site.train(), case).final == pytest.approx(plain.final)
+
+
+def test_the_history_has_what_the_server_sends_and_no_loss_that_nobody_measured() -> None:
+    class Keeps(Algorithm):
+        def work(self, site: Any) -> Any:
+            return site.change
+
+        def step(self, server: Any, mean: Any) -> None:
+            server.sent["doubled"] = server.model * 2
+
+    history = simulate(sites(Case()), algorithm=Keeps(), rounds=1)
+    assert torch.equal(history.sent["doubled"]["bias"], 2 * history.state_dict()["bias"])
+    assert math.isnan(history.rounds[0].train_loss)

@@ -25,12 +25,12 @@ WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "ma
 
 
 def assert_equals_script(case: Case, **how: Any) -> None:
-    (state, loss), tasks = fedavg(case), sites(case)
-    history = simulate(tasks, rounds=ROUNDS, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
+    state, loss = fedavg(case)
+    history = simulate(sites(case), rounds=ROUNDS, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
     for name, tensor in history.state_dict().items():
         expected = torch.view_as_real(state[name]) if state[name].is_complex() else state[name]
         torch.testing.assert_close(tensor, expected, rtol=1e-4, atol=1e-5, msg=lambda text, n=name: f"{n}: {text}")
-    if not any(getattr(task.criterion, "weight", None) is not None for task in tasks):  # else sites count by weight
+    if "data" not in case.members and getattr(case.criterion, "weight", None) is None:  # else sites count by weight
         assert history.final["loss"] == pytest.approx(loss, rel=1e-4)
 
 
@@ -122,6 +122,7 @@ def test_a_site_with_only_test_data_measures_but_is_not_masked(weighting: Any) -
 
 
 @pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:There is a performance drop")  # of torch's vmap
 @pytest.mark.parametrize("name", [name for name, case in ZOO.items() if not case.refusal])
 def test_worker_processes_equal_a_plain_loop(name: str) -> None:
     assert_equals_script(ZOO[name], backend="processes", workers=2)

@@ -144,6 +144,11 @@ class Transformer(nn.Linear):
         return {"loss": F.cross_entropy(logits, labels), "logits": logits}
 
 
+class OnlyLoss(nn.Linear):
+    def forward(self, x: Tensor, y: Tensor) -> Tensor:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return CE(super().forward(x), y)
+
+
 class TwoInputs(nn.Bilinear):
     def forward(self, image: Tensor, table: Tensor, **_: Any) -> Tensor:  # pyright: ignore[reportIncompatibleMethodOverride]
         return super().forward(image, table)
@@ -301,6 +306,11 @@ ZOO = {
         lambda _: Transformer(4, 2),
         lambda output, target: output["loss"],
         **keyed("input_ids", "attention_mask", target="labels"),
+    ),
+    "only a loss": Case(
+        lambda _: OnlyLoss(4, 2),
+        lambda output, target: output,
+        lambda x, y: [({"x": a, "y": b}, b) for a, b in zip(x, y, strict=True)],
     ),
     "two inputs": Case(lambda _: TwoInputs(4, 4, 2), **keyed("image", "table", target="y")),
     "dict without a target": Case(**keyed("image", target="mask"), refusal="name exactly one of them label"),

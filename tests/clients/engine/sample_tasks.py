@@ -254,7 +254,7 @@ class Counting(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("seen", torch.zeros((), dtype=torch.complex64), persistent=False)
+        self.register_buffer("seen", torch.zeros((), dtype=torch.complex64))
 
     def forward(self, inputs: Tensor) -> Tensor:
         if self.training:

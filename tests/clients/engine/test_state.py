@@ -93,8 +93,8 @@ def test_tensors_that_share_a_part_are_refused():
 
 def test_state_that_cannot_travel_is_refused():
     model = nn.Module()
-    model.register_buffer("wave", torch.zeros(2, dtype=torch.complex64))
-    with pytest.raises(OperatorError, match=r"'wave' of the model is torch\.complex64"):
+    model.register_buffer("wave", torch.zeros(2, dtype=torch.float8_e5m2))
+    with pytest.raises(OperatorError, match=r"'wave' of the model is torch\.float8_e5m2"):
         layout_of(model)
 
     class Extra(nn.Module):
