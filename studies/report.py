@@ -7,7 +7,7 @@ from functools import partial
 
 import numpy as np
 
-from murmur.protocol.study_results import Estimate, Fit
+from murmur.protocol.study_results import NOTES, Estimate, Fit
 from murmur.tables.study import Study
 
 from .design import Array, Design, Term
@@ -61,7 +61,8 @@ def paragraph(fit: Fit) -> str:
     sentences = (
         f"A {family.title} regression for {fit.target} was fitted to {fit.rows} complete rows from {fit.sites} sites"
         + (f" with {fit.events} events." if fit.event else "."),
-        *(note for note, (key, _) in zip(fit.notes, fit.note_values(), strict=True) if key not in ("rows", "event")),
+        *(NOTES[key].format(**values) for key, values in fit.note_values() if key not in ("rows", "event", "to_check")),
+        NOTES["to_check"].format(columns=", ".join(map(fit.label, fit.to_check))) if fit.to_check else "",
         family.method,
         "Only masked sums over all sites were shared (Murmur, federated Newton's method).",
         f"{family.effect.capitalize()}s with 95 % confidence intervals: {effects}.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -9,8 +10,9 @@ from enum import StrEnum
 from statistics import median
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
 
-from .columns import Column, Source
+from .columns import Column, Source, means_not_known
 from .grid import clean, find
 from .read import Table, read_table
 from .study import Mapping, Study, column_values, read_columns
@@ -81,6 +83,8 @@ def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnChec
             source.guess and f"not confirmed: {source.guess}" + (f" ({shown})" if shown else ""),
             "" if source.confirmed else _contradiction(name, column, source, table),
             table.doubts.get(name, ""),
+            _labelled_numbers(column, source, table.labels.get(name, {}), cells, values),
+            _missing_or_category(column, source, cells, values),
             _doubts(name, column, source, table, values),
         )
         message, changes = ". ".join(filter(None, doubts)), _changes(name, column, source, cells, values)
@@ -143,6 +147,40 @@ def _contradiction(name: str, column: Column, source: Source, table: Table) -> s
     return ""
 
 
+def _labelled_numbers(
+    column: Column, source: Source, labels: dict[str, str], cells: Sequence[str], values: Sequence[Value]
+) -> str:
+    """Numbers with a label in the file may be codes. Confirming doesn't settle labels such as "Not stated"."""
+    if not labels or column.type not in ("number", "whole"):
+        return ""
+    counts = Counter(cell for cell, value in zip(cells, values, strict=True) if value is not None and cell in labels)
+    codes = [code for code in counts if Codes(source.values).get(code) is None]
+    unknown = [code for code in codes if means_not_known(labels[code])]
+    if not (codes := unknown or ([] if source.confirmed else codes)):
+        return ""
+    listed = ", ".join(f"{code} is {labels[code]!r} ({counts[code]} rows)" for code in codes)
+    if not unknown:
+        return f"in the file, {listed}: set missing = […] for codes that mean not known, or confirm the column"
+    kept = toml.value({code: code for code in codes})
+    return f"in the file, {listed}: set missing = {toml.value(codes)}, or values = {kept} to use it as a number"
+
+
+def _missing_or_category(column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]) -> str:
+    """A category that is labelled as missing, and NA among abbreviations such as EU and APAC."""
+    if source.confirmed or column.type != "category":
+        return ""
+    pairs = dict.fromkeys(zip(map(clean, cells), values, strict=True))
+    if unknown := [cell for cell, value in pairs if means_not_known(column.labels.get(str(value), ""))]:
+        return (
+            f"a category that is labelled as not known gets its own estimate: set missing = {toml.value(unknown)} to "
+            "leave its rows out, or confirm the column"
+        )
+    is_undeclared = ("NA", None) in pairs and "NA" not in map(str.upper, (*column.missing, *source.missing))
+    if is_undeclared and all(re.fullmatch("[A-Z]{2,5}", category) for category in column.categories):
+        return 'NA is read as missing: set missing = ["NA"] if that is right, or add it to the study\'s categories'
+    return ""
+
+
 def _doubts(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
     known = [value for value in values if value is not None]
     distinct = {*known}
@@ -166,8 +204,10 @@ def _doubts(name: str, column: Column, source: Source, table: Table, values: Seq
         for unit, change in others(column.unit, f"{name} {column.label}") if column.unit else ():
             if column.range[0] <= change(min(numbers)) and change(max(numbers)) <= column.range[1]:
                 return f"the values could be in {column.unit} or in {unit}: set unit = … to your table's unit"
-    if column.categories and (absent := [c for c in column.categories if c not in distinct]):
-        return f"no row has {', '.join(absent)}"
+    absent = [c for c in column.categories if c not in distinct and not means_not_known(column.labels.get(c, ""))]
+    if absent and not source.confirmed:
+        listed = ", ".join(f"{code} ({column.labels[code]})" if code in column.labels else code for code in absent)
+        return f"no row has {listed}: set values = {{ … }} if your codes differ from the study's, or confirm the column"
     return ""
 
 

@@ -13,6 +13,16 @@ YES_NO = {"0": "no", "1": "yes", "n": "no", "y": "yes", "false": "no", "true": "
           "yes": "yes"}  # fmt: skip
 _EVENTS = {"dead", "died", "death", "deceased", "event", "positive", "present", "ill", "sick", "case", "relapse"}
 _NO_EVENTS = {"alive", "living", "survived", "censored", "negative", "absent", "healthy", "well", "control", "none"}
+_NOT_KNOWN = re.compile(
+    r"missing( (data|values?))?|unknown|n/a|refused|declined|(don['’]?t|do not) know|no (answer|response|data)|"
+    r"not (known|stated|reported|recorded|available|applicable|asked|answered|done|measured|assessed)|"
+    r"prefer not to (say|answer)|unbekannt|keine angabe|inconnu|desconocido"
+)
+
+
+def means_not_known(label: str) -> bool:
+    """Whether a label such as "Not stated" or "Unknown / Not Reported" stands for a missing value."""
+    return all(_NOT_KNOWN.fullmatch(part.strip(" ()[].")) for part in re.split(r" / | or |,", label.casefold()))
 
 
 def _code(value: Any) -> Any:

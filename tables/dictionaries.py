@@ -13,10 +13,10 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 
-from .columns import Column, event_of
+from .columns import Column, event_of, means_not_known
 from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loose
-from .infer import IDENTIFIER, PERSONAL, infer_column
+from .infer import IDENTIFIER, PERSONAL, declared_missing, infer_column, value_notes
 from .read import Table, read_table
 from .redcap_export import STRUCTURE
 from .units import stated
@@ -60,6 +60,11 @@ class Imported:
             ordered = tuple(sorted(column.categories, key=lambda code: code == event))
             column = column.model_copy(update={"event": event, "categories": ordered})
         self.columns[name] = column
+        self.notes += [
+            f"{name}: does {code} = {label!r} mean not known? Then move it from categories to missing"
+            for code, label in column.labels.items()
+            if means_not_known(label)
+        ]
 
 
 def import_dictionary(path: Path) -> Imported:
@@ -86,6 +91,11 @@ def _proposed(path: Path, table: Table) -> Imported:
             imported.left_out[name] = column
         else:
             imported.add(name, column)
+            if added := imported.columns.get(name):
+                imported.columns[name] = added.model_copy(
+                    update={"missing": (*declared_missing(name, table, added)[0],)}
+                )
+                imported.notes += value_notes(name, table, added)
     return imported
 
 

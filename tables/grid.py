@@ -39,6 +39,7 @@ class Grid:
     notes: list[str] = field(default_factory=list[str])
     labels: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     titles: dict[str, str] = field(default_factory=dict[str, str])
+    missing: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
 
 
 def clean(text: str) -> str:

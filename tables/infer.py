@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from contextlib import suppress
 from math import ceil, log10
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
 
 from .columns import Column, Source
 from .grid import clean, is_number
 from .read import Table
 from .redcap_export import MISSING_CODES
 from .units import in_name
-from .values import DASHES, MISSING, convert
+from .values import DASHES, MISSING, category_codes, convert
 
 IDENTIFIER = re.compile(r"\b(id|mrn|patid|pid|u?subjid)$|^(patient|subject|record)( no| nr| number)?$")
 PERSONAL = re.compile(r"((first|last|sur|patient) ?)?name|address|e ?mail|phone")
@@ -54,6 +56,46 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
         "unit": unit,
         "range": limits,
     }
+
+
+def declared_missing(name: str, table: Table, column: Column) -> tuple[list[str], list[str]]:
+    """The file's missing codes that suit all sites, and the others: categories, and numbers among the file's values."""
+    declared, categories = table.missing.get(name, []), category_codes(column)
+    unsafe = [code for code in declared if categories.get(code) is not None]
+    if declared and column.range:
+        values = convert(name, column, table.columns[name], table.rows, _UNKNOWN)
+        numbers = [value for value in values if isinstance(value, float)]
+        for code in declared:
+            with suppress(ValueError):
+                unsafe += [code] * (min(numbers) <= float(code) <= max(numbers))
+    return [code for code in declared if code not in unsafe], unsafe
+
+
+def value_notes(name: str, table: Table, column: Column) -> list[str]:
+    """What a person has to decide about the values of a proposed column."""
+    notes, (safe, unsafe) = list[str](), declared_missing(name, table, column)
+    if safe:
+        notes.append(
+            f"{name}: missing = {toml.value(safe)} comes from the file and applies at all sites. If a code can be a "
+            "real value, move it to the map.toml of the sites that use it"
+        )
+    if unsafe:
+        notes.append(
+            f"{name}: the file's missing codes may be real values elsewhere: set missing = {toml.value(unsafe)} in "
+            "the map.toml of the sites that use them"
+        )
+    if column.range and (labels := table.labels.get(name)):
+        listed = ", ".join(f"{code} = {label!r}" for code, label in labels.items())
+        notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
+    if column.categories:
+        categories, counts = category_codes(column), Counter(map(clean, table.columns[name]))
+        notes += [
+            f"{name}: {cell!r} ({count} of {len(table)} rows) is taken as missing: if it is a category, add it to "
+            "categories"
+            for cell, count in counts.items()
+            if cell and categories.get(cell) is None
+        ]
+    return notes
 
 
 def _is_date(cell: str) -> bool:

@@ -35,7 +35,8 @@ class Table:
     described: how the file was read. notes: what the person should know, such as rows that were left out.
     units: those that a row below the names states. separator: of a CSV file.
     By column: labels, the file's own for its codes; titles, its own for the column; doubts, what a person should
-    decide; refusals, why it can't be used; picked, the row of each cell if rows were joined.
+    decide; refusals, why it can't be used; picked, the row of each cell if rows were joined; missing, the codes
+    that the file declares as missing, whose cells are empty.
     """
 
     columns: dict[str, list[str]]
@@ -51,6 +52,7 @@ class Table:
     doubts: dict[str, str] = field(default_factory=dict[str, str])
     refusals: dict[str, str] = field(default_factory=dict[str, str])
     picked: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+    missing: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -218,6 +220,7 @@ def _read(path: Path, one: Grid, at: int | None, names: Sequence[str]) -> Table:
         separator=one.separator,
         labels={name: one.labels[name] for name in where if one.labels.get(name)},
         titles=one.titles,
+        missing=one.missing,
     )
 
 

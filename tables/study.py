@@ -126,7 +126,12 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
 
 def confirm(path: Path, names: Sequence[str] = ()) -> list[str]:
     """Record in map.toml that a person has checked these columns, or all that were guessed. Returns their names."""
-    columns = load_mapping(path).columns
+    mapping = load_mapping(path)
+    columns = mapping.columns
+    if mapping.study and {*names} - {*columns}:  # a mapping lists only differences
+        columns = columns | {
+            name: mapping.source(name) for name in load_study(Path(mapping.study)).columns if name in names
+        }
     if unknown := [name for name in names if name not in columns]:
         raise OperatorError(f"{path.name} has no column {unknown[0]!r}; it has {', '.join(columns) or 'none'}")
     names = [*names] or [name for name, source in columns.items() if source.guess]

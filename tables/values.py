@@ -181,6 +181,8 @@ def _numbers(
         )
     if value is None or not isfinite(change(value)):
         raise refuse(cell, f"{cell!r} is not a number: correct it, or {_remedy(cell)}")
+    if column.unit == "%" and not is_converted and 0 < value < 1 and not cell.endswith("%"):
+        raise refuse(cell, f'{cell} looks like a fraction: set unit = "1" if it means {value * 100:g} %, or correct it')
     if low <= change(value) <= high:
         raise refuse(cell, f"{cell} is not a whole number")
     shown = f"{change(value):g}" + (f" {column.unit}" if column.unit else "")

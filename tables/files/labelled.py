@@ -27,6 +27,7 @@ def labelled_grids(program: str, reader: str, path: Path, _sheet: str) -> list[G
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
         raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
     columns, labels, notes = list[list[str]](), dict[str, dict[str, str]](), list[str]()
+    missing = dict[str, list[str]]()
     for name, values in data.items():
         cells = {value: _cell(about, name, value) for value in {*values}}
         columns.append([cells[value] or "" for value in values])
@@ -34,9 +35,13 @@ def labelled_grids(program: str, reader: str, path: Path, _sheet: str) -> list[G
             notes.append(f"{name}: the file declares {declared} values as missing")
         named = about.variable_value_labels.get(name, {})
         labels[name] = {code: str(label) for value, label in named.items() if (code := _cell(about, name, value))}
+        ends = [span["lo"] for span in about.missing_ranges.get(name, ()) if span["lo"] == span["hi"]]
+        is_text = about.readstat_variable_types.get(name) == "string"
+        codes = (value for value in (*ends, *named, *cells) if isinstance(value, str) == is_text)  # not .a to .z
+        missing[name] = sorted({text(value) for value in codes if _cell(about, name, value) is None})
     titles = {name: title for name, title in about.column_names_to_labels.items() if title}
     rows = [[*data], *map(list, zip(*columns, strict=True))]
-    return [Grid(rows=rows, described=program, header=0, labels=labels, titles=titles, notes=notes)]
+    return [Grid(rows=rows, described=program, header=0, labels=labels, titles=titles, missing=missing, notes=notes)]
 
 
 def _cell(about: Any, name: str, value: Any) -> str | None:

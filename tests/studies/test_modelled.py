@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from murmur.commands.study.group import Family
+from murmur.commands.study.show import show_result
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.study_results import Estimate, Summary, read_result
 from murmur.simulation import simulate
@@ -181,3 +182,12 @@ def test_an_interval_has_enough_digits(effect: tuple[float, float, float], text:
 
 def test_the_command_offers_every_family():
     assert [*Family] == ["auto", *(family.name for family in FAMILIES)]
+
+
+def test_rows_show_labels_and_the_paragraph_names_no_file(capsys: pytest.CaptureFixture[str]):
+    labelled = '{ categories = [0, 1], labels = { 0 = "Placebo", 1 = "Drug" } }'
+    fit = made(TIMED.replace(f"x = {YES_NO}", f"x = {labelled}"), TIMES).fit("y ~ x", family="logistic")
+    fit = fit.model_copy(update={"to_check": {"x": ["a.toml"]}})
+    show_result(fit)
+    assert "x: Drug" in capsys.readouterr().out.partition("For a paper")[0]
+    assert "these columns: x." in fit.paragraph and "a.toml" not in fit.paragraph

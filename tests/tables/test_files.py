@@ -9,15 +9,16 @@ from contextlib import closing
 from pathlib import Path
 
 import openpyxl
+import pyreadstat
 import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
-from murmur.tables.check import check_site
+from murmur.tables.check import check_site, check_table
 from murmur.tables.columns import Column
 from murmur.tables.dictionaries import import_dictionary
 from murmur.tables.files import limits
-from murmur.tables.read import Format, read_table
+from murmur.tables.read import Format, Table, read_table
 from murmur.tables.study import Mapping, Study
 from murmur.tables.suggest import propose
 from murmur.tables.values import convert
@@ -107,13 +108,47 @@ def test_a_files_own_labels_and_missing_values_count():
 def test_a_dictionary_is_proposed_from_a_table(tmp_path: Path):
     assert import_dictionary(LABELLED).columns == {
         "sex": Column(type="category", categories=("1", "2"), labels={"1": "female", "2": "male"}),
-        "weight": Column(unit="kg", range=(0, 1000), label="Weight (kg)"),
+        "weight": Column(unit="kg", range=(0, 1000), label="Weight (kg)", missing=("999",)),
     }
     rows = [f"{n},P{n},{40 + n},{'yes' if n % 2 else 'no'},{'ab'[n % 2]},2024-01-1{n},text {n}" for n in range(6)]
     (tmp_path / "t.csv").write_text("\n".join(["patient_id,name,age,ill,arm,seen,note", *rows]))
     imported = import_dictionary(tmp_path / "t.csv")
     assert [column.type for column in imported.columns.values()] == ["text", "whole", "yes/no", "category", "date"]
     assert (imported.person, [*imported.left_out]) == ("patient_id", ["name", "note"])
+
+
+def test_missing_codes_are_proposed_unless_they_lie_among_the_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    data, about = pyreadstat.read_sav(LABELLED, output_format="dict", user_missing=True)
+    data["weight"][0], data["weight"][2] = 600.0, 4000.0
+    monkeypatch.setattr(pyreadstat, "read_sav", lambda *_, **__: (data, about))
+    imported = import_dictionary(LABELLED)
+    assert imported.columns["weight"].missing == () and 'set missing = ["999"] in the map.toml' in imported.notes[-1]
+
+
+@pytest.mark.parametrize(
+    ("label", "source", "level"),
+    [
+        ("Not stated", {}, "yellow"),
+        ("Not stated", {"confirmed": True}, "yellow"),
+        ("Not stated", {"missing": [99]}, "green"),
+        ("Not stated", {"values": {"99": 99}}, "green"),
+        ("99 or older", {}, "yellow"),
+        ("99 or older", {"confirmed": True}, "green"),
+    ],
+)
+def test_a_labelled_number_is_yellow(label: str, source: dict[str, object], level: str):
+    table = Table(columns={"age": ["50", "99", "61"]}, rows=[2, 3, 4], described="", labels={"age": {"99": label}})
+    study = Study(name="s", columns={"age": Column(type="whole")})
+    (age,) = check_table(table, study, Mapping.model_validate({"columns": {"age": source}}))
+    assert age.level == level and (level == "green" or f"99 is {label!r} (1 rows): set missing" in age.said)
+
+
+def test_a_proposal_names_what_may_be_missing_or_a_category(tmp_path: Path):
+    (tmp_path / "t.csv").write_text("age,region\n" + "50,EUR\n60,APAC\n70,NA\n" * 2)
+    assert "region: 'NA' (2 of 6 rows) is taken as missing" in import_dictionary(tmp_path / "t.csv").notes[-1]
+    (tmp_path / "d.csv").write_text(REDCAP + 'race,radio,R,"1, A | 2, Missing teeth | 6, Missing",,,,,\n')
+    (note,) = import_dictionary(tmp_path / "d.csv").notes
+    assert note.startswith("race: does 6 = 'Missing' mean not known?")
 
 
 def test_redcaps_record_id_sliders_and_negative_codes(tmp_path: Path):

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from murmur.tables.check import ColumnCheck, check_site
-from murmur.tables.study import Mapping, Study
+from murmur.tables.study import Mapping, Study, confirm, load_mapping
 from murmur.tables.suggest import propose
 
 SMOKING = {"categories": [0, 1, 2], "labels": {"0": "None", "1": "Light", "2": "Heavy"}}
+RACE = {"categories": [1, 2, 6], "labels": {"1": "A", "2": "B", "6": "Missing"}}
 REPEATS = """record_id,redcap_event_name,redcap_repeat_instrument,redcap_repeat_instance,age,sbp
 1,base,,,60,
 1,base,bp,2,,150
@@ -94,3 +95,27 @@ def test_a_checkbox_of_an_empty_form_is_not_a_silent_no(tmp_path: Path):
     assert "2 unchecked boxes are in empty forms" in checked(tmp_path, columns, BOXES, map={})["h___1"].said
     proposed = checked(tmp_path, columns, BOXES)["h___1"]
     assert (proposed.level, proposed.values) == ("yellow", ["yes", None, "no", None])
+
+
+@pytest.mark.parametrize(
+    ("column", "cells", "message", "remedy"),
+    [
+        ({"categories": ["APAC", "EUR"]}, "EUR APAC NA", 'set missing = ["NA"]', {"missing": ["NA"]}),
+        (SMOKING, "0 1 1", "no row has 2 (Heavy): set values", {"confirmed": True}),
+        (RACE, "1 2 6", 'missing = ["6"]', {"missing": [6]}),
+        (RACE, "A B Missing", '["Missing"]', {"missing": ["Missing"]}),
+        ({"type": "whole", "unit": "%"}, "0.55 0.07 1", 'a fraction: set unit = "1" if it means 55 %', {"unit": "1"}),
+    ],
+)
+def test_a_doubt_names_a_remedy_that_works(
+    tmp_path: Path, column: dict[str, Any], cells: str, message: str, remedy: dict[str, Any]
+):
+    text = "id,x\n" + "".join(f"{n},{cell}\n" for n, cell in enumerate(cells.split()))
+    assert message in checked(tmp_path, {"x": column}, text, map={})["x"].said
+    assert checked(tmp_path, {"x": column}, text, map={"columns": {"x": remedy}})["x"].level == "green"
+
+
+def test_a_column_without_an_entry_can_be_confirmed(tmp_path: Path):
+    (tmp_path / "study.toml").write_text('name = "s"\n[columns]\nx = {}\n')
+    (tmp_path / "map.toml").write_text('study = "study.toml"\n')
+    assert confirm(tmp_path / "map.toml", ["x"]) == ["x"] and load_mapping(tmp_path / "map.toml").source("x").confirmed

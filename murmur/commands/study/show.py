@@ -61,9 +61,11 @@ def _regression(fit: RegressionResult) -> None:
     ratios, rows = any(one.ratio is not None for one in fit.estimates), list[list[str]]()
     for one in fit.estimates:
         value, low, high = one.effect_texts
+        code = one.term.removeprefix(f"{one.column}: ")
+        term = one.term if code == one.term else f"{one.column}: {fit.label(one.column, code)}"
         rows.append(
             [
-                f"{one.term}, {per(one.unit)}" if one.unit else one.term,
+                f"{term}, {per(one.unit)}" if one.unit else term,
                 value if one.ratio is None else f"{one.coefficient:.4g}",
                 f"{one.error:.3g}",
                 "<0.001" if one.p < 0.001 else f"{one.p:.3f}",
