@@ -152,7 +152,7 @@ class OperatorError(MurmurError):
 class ContractViolated(OperatorError):
     """A site trains nothing on such data. facts: `public`, what the coordinator may read: the rules, no values."""
 
-    code, title = "contract_violated", "The site's data does not meet the task's contract"
+    code, title = "contract_violated", "The site's data can't be used"
 
 
 class Unavailable(MurmurError):

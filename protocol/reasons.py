@@ -78,7 +78,7 @@ class Why(Enum):
     SPACE_FREE = "{free} are free"
     QUOTA_USED = "its quota is used up"
     # why a site refuses or fails
-    CONTRACT_VIOLATED = "the site's data does not meet the task's contract: {problems}"
+    CONTRACT_VIOLATED = "the site's data can't be used: {problems}"
     OTHER_DICTIONARY = (
         "the run has the dictionary {run}, this site has accepted {site}: murmur client map shows the new one"
     )
@@ -194,6 +194,7 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "the site's data does not meet the task's contract: {problems}": Why.CONTRACT_VIOLATED,
     "not heard for {s} s while {state}": Why.NO_CONTACT,
     "the round had enough updates before this one came": Why.LATE,
     "its update counts; enough others signed the list of participants before it": Why.UNSIGNED,

@@ -42,7 +42,7 @@ def test_a_site_whose_values_lie_outside_a_range_trains_nothing(job: Job, tmp_pa
     assert "bp: above 300 (test data): 1 example (number 3)" in caught.value.detail  # for the site
     code, detail = describe(caught.value, share="place")
     assert code == "contract_violated"
-    assert detail == "the site's data does not meet the task's contract: bp: above 300 (test data)"
+    assert detail == "the site's data can't be used: bp: above 300 (test data)"
     assert str(SECRET) not in detail and "example" not in detail
 
 
@@ -67,5 +67,5 @@ def test_a_simulation_names_the_client_that_a_real_run_would_lose(backend: Any) 
     clients = {
         name: load_task(WARD, {"contract": COLUMNS | {"ranges": {"bp": [None, n]}}}) for name, n in limits.items()
     }
-    with pytest.raises(ContractViolated, match=r"b: the site's data does not meet .* bp: above 300"):
+    with pytest.raises(ContractViolated, match=r"b: the site's data can't be used: bp: above 300"):
         simulate(clients, rounds=1, backend=backend, train={"lr": 1e-20})
