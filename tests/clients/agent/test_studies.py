@@ -79,8 +79,8 @@ def test_the_sites_own_page_shows_mapping_and_report(studies: SiteStudies, tmp_p
     (tmp_path / "t.csv").write_text("age,Geschlecht\n611,w\n47,m\n33,w\n")
     (found,) = reports({"heart": tmp_path / "map.toml"}, studies)
     age, sex = found.columns
-    assert (found.table, sex.there, sex.codes, sex.level) == ("t.csv", "Geschlecht", "w = f", ("Fits", "ok"))
-    assert age.level == ("Does not fit", "bad") and "611 is outside 18 to 110" in age.said
+    assert (found.table, sex.source_name, sex.codes, sex.status) == ("t.csv", "Geschlecht", "w = f", ("Fits", "ok"))
+    assert age.status == ("Does not fit", "bad") and "611 is outside 18 to 110" in age.message
     (tmp_path / "t.csv").unlink()
     (found,) = reports({"heart": tmp_path / "map.toml"}, studies)
     assert "cannot read" in found.problem and not found.columns
