@@ -204,6 +204,33 @@ def masked_gradient(_: Any) -> nn.Module:
     return model
 
 
+def hooked(site: Any, *, backward: bool) -> nn.Module:
+    model = nn.Sequential(linear(), nn.ReLU(), nn.Linear(4, 2))
+    if backward:
+        model[2].register_full_backward_hook(lambda _, gradients, __: (-gradients[0],))
+    else:
+        model.register_forward_pre_hook(lambda _, inputs, n=site.number: (inputs[0] - n,))
+    return model
+
+
+class Centered(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.norm = nn.BatchNorm1d(2, affine=False)
+
+    def forward(self, output: Tensor, target: Tensor) -> Tensor:
+        return CE(self.norm(output), target)
+
+
+def ctc(output: Tensor, target: Tensor) -> Tensor:
+    lengths = torch.ones(len(target), dtype=torch.int64)
+    return F.ctc_loss(output.log_softmax(-1), torch.ones_like(target)[:, None], 2 * lengths, lengths)
+
+
+def time_first(_: Any) -> nn.Module:
+    return Net(lambda net, x: torch.stack([net.head(x), net.head(-x)]))
+
+
 def weighs_classes(task: Any, split: str) -> Any:
     if split == "train":
         task.criterion = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 2.0 + task.number]), reduction="mean")
@@ -252,6 +279,17 @@ ZOO = {
     "sparse gradients": Case(layers(lambda: nn.Embedding(2, 1, sparse=True)), data=tokens, train={"clip_norm": 1e3}),
     "tied weights": Case(tied),
     "gradient hook": Case(masked_gradient),
+    "reversed gradient": Case(lambda site: hooked(site, backward=True)),
+    "hook of the site": Case(lambda site: hooked(site, backward=False)),
+    "frozen embedding": Case(layers(lambda: nn.Embedding(2, 1, max_norm=0.1).requires_grad_(False)), data=tokens),
+    "buffer that appears": Case(lambda _: Net(caches, {"cache": None}), refusal="created 'cache'"),
+    "running minimum": Case(
+        lambda _: Net(lambda net, x: net.head(x - net.least.clamp_(max=0)), {"least": torch.tensor(torch.inf)}),
+        refusal="'least' is infinite at first",
+    ),
+    "criterion with statistics": Case(criterion=Centered(), refusal="'norm.running_mean' of the task's criterion"),
+    "time first": Case(time_first, ctc),
+    "micro-batches with time first": Case(time_first, ctc, train={"micro_batch": 4}, refusal="first dimension"),
     "frozen layer": Case(layers(lambda: linear().requires_grad_(False))),
     "unused layer": Case(lambda _: Net(lambda net, x: net.head(x), spare=linear())),
     "lora": Case(lambda _: lora(nn.Sequential(nn.Linear(4, 2)), rank=1, alpha=1)),

@@ -16,6 +16,8 @@ from murmur.protocol.errors import OperatorError
 from ..data.batches import move
 from ..data.sources import Stream, spread
 from ..loaded_task import LoadedTask
+from ..model.side_effects import UnsentTensors
+from ..model.tensor_roles import TensorRoles
 from ..model.whole_model import WholeModel
 from ..parallel.ranks import Ranks
 from ..randomness import seeded
@@ -26,6 +28,11 @@ log = logging.getLogger(__name__)
 
 EXAMPLES = 4  # at most; their gradients must fit into memory together
 NEAR = 0.01  # relative difference that rounding, also in TF32, does not reach
+INDIVISIBLE = (
+    "a batch gives other gradients in parts than as a whole, so micro-batches and processes would change the model. "
+    "The output for an example depends on the others or on padding, or the batch is not its first dimension: change "
+    "the model, or train with train.micro_batch = 0 in one process"
+)
 
 
 def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks: Ranks, piece: int) -> None:
@@ -61,11 +68,18 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         return loss
 
     model.train(False)
+    holder = criterion if isinstance(criterion, nn.Module) else nn.Module()
+    state = UnsentTensors(holder, TensorRoles(travels=(), buffers=frozenset()))
     try:
         expected = _outcome(model, script, device, 0)
     except Exception as error:  # training reports it if it matters
         log.debug("the step is not compared with a script's", extra={"why": str(error)})
         return
+    if changed := state.changed():
+        raise OperatorError(
+            f"training changes {changed[0]!r} of the task's criterion, which would be lost: keep it in the model, and "
+            "return it with the output"
+        )
     if not expected.isfinite().all():
         return
     if objective.known is not None and _differ(expected, _outcome(model, lambda: engine(1), device, 0)):
@@ -73,13 +87,14 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
     norms = (m for m in module.modules() if isinstance(m, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
     if not piece or len(rows) < 2 or any(norm.running_mean is None for norm in norms):
         return
-    random = not torch.allclose(expected, _outcome(model, script, device, 1), rtol=1e-4)
-    if not random and _differ(expected, _outcome(model, lambda: engine(2), device, 0)):
-        raise OperatorError(
-            "a batch gives other gradients in parts than as a whole, so micro-batches and processes would change the "
-            "model. The output for an example depends on the others, on padding, or the batch is not the first "
-            "dimension: change the model, or train with train.micro_batch = 0 in one process"
-        )
+    if not torch.allclose(expected, _outcome(model, script, device, 1), rtol=1e-4):
+        return  # the step is random
+    try:
+        in_parts = _outcome(model, lambda: engine(2), device, 0)
+    except (RuntimeError, ValueError) as error:
+        raise OperatorError(INDIVISIBLE) from error
+    if _differ(expected, in_parts):
+        raise OperatorError(INDIVISIBLE)
 
 
 def _outcome(model: WholeModel, step: Callable[[], Tensor], device: torch.device, seed: int) -> Tensor:

@@ -18,6 +18,7 @@ from .tensor_roles import TensorRoles
 
 DEPTH = 4  # levels of containers and objects below a module's attribute that are compared
 _OF_TORCH = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
+_HOOKS = frozenset({"_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"})
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
@@ -28,6 +29,9 @@ class UnsentTensors:
         """Records their current values."""
         self._module, self._names = module, list[str]()
         moved = {*roles.travels, *roles.local}
+        for path, part in module.named_modules() if roles.frozen else ():
+            if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.max_norm:  # shortens rows whenever it is used
+                moved.add(f"{path}.weight".lstrip("."))
         for name, tensor in self._tensors().items():
             if name not in moved or (tensor.dtype == torch.bool and name not in roles.local):
                 self._names.append(name)
@@ -76,8 +80,8 @@ def _checksum(tensor: Tensor) -> int:
 def attributes(module: nn.Module, *, unsent: bool = False) -> list[Any]:
     """A comparable summary of the plain attributes of a model's modules, such as options and caches.
 
-    unsent: also of frozen parameters and of buffers outside of the state dict. Raises NotImplementedError for tensors
-    without values.
+    unsent: also of hooks, frozen parameters and buffers outside of the state dict. Raises NotImplementedError for
+    tensors without values.
     """
     summary: list[Any] = []
     for path, part in module.named_modules():
@@ -85,6 +89,7 @@ def attributes(module: nn.Module, *, unsent: bool = False) -> list[Any]:
         if isinstance(part, nn.RNNBase):  # references to its parameters
             values = {name: value for name, value in values.items() if not name.startswith("_flat_weight")}
         if unsent:
+            values |= {name: [*hooks.values()] for name, hooks in vars(part).items() if name in _HOOKS and hooks}
             values |= {n: b for n, b in part.named_buffers(recurse=False) if n in part._non_persistent_buffers_set}  # pyright: ignore[reportPrivateUsage]: no public accessor
             values |= {n: p for n, p in part.named_parameters(recurse=False) if not p.requires_grad}
         summary.append((path, type(part).__qualname__, _summary(values, DEPTH)))

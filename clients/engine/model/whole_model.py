@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import Dataset
 
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Parallel
 from murmur.protocol.tensors import read_layout
 
@@ -61,6 +62,7 @@ class WholeModel:
         self._needs_company: bool | None = None
         self.independent_for: Task | None = None
         self._attributes = attributes(self.module)
+        self._names = {*self.module.state_dict()}
         self._shapes = {name: b.shape for name, b in self.module.named_buffers()}
 
     @property
@@ -107,7 +109,13 @@ class WholeModel:
 
     def trained(self, job: Job) -> Mapping[str, Tensor]:
         self.unsent.check()
-        return named_tensors(self.module)
+        tensors = named_tensors(self.module)
+        if new := [name for name in tensors if name not in self._names]:
+            raise OperatorError(
+                f"training created {new[0]!r}, which would be lost: create it with its shape in model(), or use a "
+                "plain attribute if it is only a cache"
+            )
+        return tensors
 
     def train(self, mode: bool = True) -> None:
         self.module.train(mode)
