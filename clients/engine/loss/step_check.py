@@ -62,7 +62,9 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         if objective.whole and parts > 1:
             alone, total = Ranks.alone(str(device)), objective.loss
             mean: Callable[[Any, Any], Tensor] = lambda *pair: total(*pair) / count  # noqa: E731
-            return whole_batch.backward(pieces, module, module, (), mean, Tensor.backward, nullcontext, alone)
+            return whole_batch.backward(
+                pieces, module, module, (), mean, Tensor.backward, lambda _: nullcontext(), alone
+            )
         loss = torch.stack([objective.loss(module(piece.inputs), piece.target) for piece in pieces]).sum() / count
         loss.backward()
         return loss

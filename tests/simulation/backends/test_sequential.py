@@ -225,7 +225,7 @@ def test_two_clients_cannot_be_masked() -> None:
 
 
 def test_a_cohort_larger_than_the_federation_is_refused() -> None:
-    with pytest.raises(OperatorError, match="federation has 4"):
+    with pytest.raises(OperatorError, match="federation has only 4"):
         simulate(tasks.lines(), recipe(), cohort=5)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,11 @@ from safetensors.numpy import load_file
 from tasks import Line, Normed, lines
 
 from murmur.aggregation.strategies import fedadam, fedavg, median, trimmed_mean
-from murmur.clients.updates import float_pieces, weighted_integers
+from murmur.clients.updates import write_masked
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import StepKind
+from murmur.protocol.messages import LONG_BLOCK, StepKind
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.tensors import map_file, masked_layout, read_layout
+from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, rounds, simulate
 from murmur.simulation.backends import sequential
 from tests.coordinator.harness import Agent, World, masked_up_to
@@ -55,6 +56,9 @@ def test_a_grouped_round_has_the_bits_of_a_coordinators(
     (tmp_path / "real").mkdir()
     world = World(tmp_path / "real")
     agents = [world.agent(name) for name in sorted(given)]
+    for agent in agents:
+        agent.knows += (LONG_BLOCK,)
+        agent.poll()
     with world.blobs.new() as path:
         shutil.copyfile(tmp_path / "simulated" / "version-0.safetensors", path)
         size, sha256 = path.stat().st_size, world.blobs.adopt(path)
@@ -79,12 +83,9 @@ def upload(world: World, agent: Agent, path: Path, result: Any) -> None:
     step = agent.step()
     assert agent.session and step and step.kind == StepKind.INBOX
     agent.session.open(step.body)
-    layout, context = read_layout(world.blobs.path(agent.assignment.model)), agent.context()
-    weight = int(result.examples)
-    integers = weighted_integers(path, layout, weight)
-    aux = agent.block(layout).encode(weight=weight, clipped=0, metrics={}, integers=integers)
-    words = agent.session.mask(float_pieces(path, layout), weight=weight, aux=aux)
-    agent.send(masked_layout(context.dim, context.aux).header() + b"".join(bytes(w) for w in words))
+    layout, masked = read_layout(world.blobs.path(agent.assignment.model)), path.with_suffix(".masked")
+    write_masked(masked, agent.session, agent.assignment, layout, replace(result, update=path))
+    agent.send(masked.read_bytes())
 
 
 class Liar(Line):
