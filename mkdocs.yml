@@ -93,4 +93,5 @@ nav:
       - FedProx with stragglers: examples/fedprox_synthetic/README.md
       - Shakespeare by speaking role: examples/shakespeare/README.md
       - Characters by writer: examples/omniglot_writers/README.md
+      - FLamby's heart table: examples/flamby/README.md
       - Inversion: examples/inversion/README.md

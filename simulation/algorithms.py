@@ -80,7 +80,7 @@ def resumed(strategy: Strategy, given: Algorithm | None) -> Algorithm | None:
     elif given is None:
         earlier = ", or use the release that started the run" if strategy.name in files else ""
         raise OperatorError(
-            f"the run has an algorithm of its own, {strategy.name!r}: give algorithm= the same object again{earlier}"
+            f"the run has a custom algorithm, {strategy.name!r}: pass the same object as algorithm= again{earlier}"
         )
     elif fingerprint(given) == strategy.sha256:
         return given

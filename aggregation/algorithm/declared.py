@@ -36,7 +36,8 @@ def declared(algorithm: Algorithm, version: Version, **about: Any) -> CustomAlgo
             changes.append(key)
         else:
             raise OperatorError(
-                f"{who}.sends declares {key!r}, which is no tensor of the model: describe it as Sent(shape, most=...)"
+                f"{who}.sends declares {key!r}, which is not a tensor of the model: describe it as Sent(shape, "
+                "most=...)"
             )
     if changes and version.buffers:  # `sends` sees buffers only here, so that nothing else is declared for them
         zeros = {name: torch.zeros(buffer.shape) for name, buffer in version.buffers.items()}

@@ -82,9 +82,9 @@ def _plain(value: Any, where: str) -> Any:
     try:
         again = json.loads(json.dumps(value, allow_nan=False))
     except (TypeError, ValueError) as error:
-        raise OperatorError(f"{where}, which no file can hold ({error}): keep tensors, numbers and text") from None
+        raise OperatorError(f"{where}, which can't be saved ({error}): keep tensors, numbers and text") from None
     if again != value and not isinstance(value, tuple):
-        raise OperatorError(f"{where}, which a file gives back as {str(again)[:80]}: keys must be text")
+        raise OperatorError(f"{where}, which would be read back as {str(again)[:80]}: keys must be text")
     return again
 
 

@@ -94,7 +94,7 @@ def with_options(kind: type[Algorithm], options: Mapping[str, Any]) -> Algorithm
     except ValidationError as error:
         raise OperatorError(f"an option of {kind.__name__} is wrong: {error.errors()[0]['msg']}") from None
     except TypeError as error:
-        raise OperatorError(f"{kind.__name__} cannot be made: {error}") from None
+        raise OperatorError(f"{kind.__name__} cannot be created: {error}") from None
 
 
 def _type(kind: type[Any], name: str) -> Any:

@@ -366,7 +366,7 @@ def _held(folder: Path) -> Generator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
-            raise OperatorError(f"another process goes on with the search in {folder}") from None
+            raise OperatorError(f"another process is running the search in {folder}") from None
         yield
 
 

@@ -152,7 +152,7 @@ def test_rounding_agrees_with_fractions() -> None:
 
 def test_a_client_that_is_listed_twice_is_refused(tmp_path: Path) -> None:
     a = contribution(tmp_path, "a", 1, w=[1.0, 1.0], steps=0)
-    with pytest.raises(ValueError, match="twice"):
+    with pytest.raises(ValueError, match="must be unique"):
         weighted_mean([a, a], UPDATE)
 
 

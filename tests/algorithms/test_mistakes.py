@@ -108,7 +108,7 @@ class Module(Algorithm):
         (Setting(), "settings that .train. does not take: learning_rate", {}),
         (Chooses(), r"the difference of two masked sums.*leave Ask\(clients=...\) out", {"secure": True}),
         (Fails(), r"Fails.step failed: KeyError: 'momentum' \(test_mistakes.py, line \d+\)", {}),
-        (Module(), "keeps 'module' in its state, a Linear, which no file can hold", {}),
+        (Module(), "keeps 'module' in its state, a Linear, which can't be saved", {}),
         (PowerOfChoice(), "looks at the metrics of single sites, which secure aggregation hides", {"secure": True}),
         (WrongShape(), r"sends 'count', and differential privacy .* covers the model's change only", {"dp": CLIENTS}),
         (Undeclared(), "trains in its own way, and dp.mode = .local. covers plain training only", {"dp": EXAMPLES}),

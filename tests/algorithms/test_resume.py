@@ -67,7 +67,7 @@ def test_a_run_that_an_earlier_release_began_with_an_object_resumes() -> None:
 def test_a_users_algorithm_must_be_given_again() -> None:
     began, algorithm = resolve(Mine(), None)
     assert resumed(began, algorithm) is algorithm
-    with pytest.raises(OperatorError, match="give algorithm= the same object again"):
+    with pytest.raises(OperatorError, match="pass the same object as algorithm= again"):
         resumed(began, None)
     with pytest.raises(OperatorError, match="the run began with fedavg, not with Mine"):
         resumed(Strategy(), algorithm)

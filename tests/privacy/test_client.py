@@ -176,7 +176,7 @@ def test_an_upload_that_broke_off_cannot_be_agreed_on_nor_repeated(opened):
 
 def test_a_wrong_weight_or_block_is_refused_before_any_keystream_is_used(opened):
     client, aux = opened.clients["c00"], opened.aux("c00", 1)
-    with pytest.raises(BadUpdate, match="weighs 1001"):
+    with pytest.raises(BadUpdate, match="weight is 1001"):
         client.mask([opened.values("c00")], weight=1001, aux=aux)
     for wrong in (aux[:-1], aux.view(np.int64)):
         with pytest.raises(ValueError, match="uint64"):

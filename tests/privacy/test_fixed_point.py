@@ -101,7 +101,7 @@ def test_what_is_clipped_is_counted():
 
 def test_a_weight_beyond_its_bound_is_refused():
     for weight in (-1, 11):
-        with pytest.raises(BadUpdate, match="weighs"):
+        with pytest.raises(BadUpdate, match="must be from 0 to 10"):
             Quantizer(weight=weight, clip_value=1.0, max_weight=10, n=3)
 
 

@@ -118,7 +118,7 @@ def _check_local(module: nn.Module, patterns: tuple[str, ...]) -> None:
         return
     state = module.state_dict(keep_vars=True)
     if idle := [p for p in patterns if not any(fnmatchcase(name, p) for name in state)]:
-        raise OperatorError(f"the task's local names {idle[0]!r}, which fits no tensor of the model")
+        raise OperatorError(f"the task's local names {idle[0]!r}, which matches no tensor of the model")
     first: dict[tuple[int, torch.Size], str] = {}
     for name, tensor in state.items():
         if tensor.numel():

@@ -233,8 +233,8 @@ def _check_buffers(module: nn.Module, before: Mapping[str, Tensor]) -> None:
     for name, buffer in _persistent(module):
         if not torch.equal(buffer, before[name]):
             raise OperatorError(
-                f"the buffer {name!r} of the model changes in training and would leave without noise: register it with "
-                "persistent=False, or do without it"
+                f"the buffer {name!r} of the model changes in training and would leave without noise: remove it, or "
+                "keep it constant"
             )
 
 

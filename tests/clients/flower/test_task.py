@@ -132,7 +132,7 @@ def test_a_state_is_read_as_it_was_written(tmp_path: Path):
         ("no example", "trained on no example"),
         ("no arrays", "one ArrayRecord, and not with 0"),
         ("another name", "'bias' is in one of them only"),
-        ("another shape", r"'weight' as \[1, 2\], it came as \[1, 1\]"),
+        ("another shape", r"'weight' as \[1, 2\], but received it as \[1, 1\]"),
         ("not finite", r"NaN or infinity \('weight'\)"),
     ],
 )

@@ -236,7 +236,7 @@ def test_a_receipt_that_was_changed_anywhere_is_refused(receipt):
     found = json.loads(data)
     found["sent"][2]["bytes"] -= 1
     for changed in (json.dumps(found).encode(), data.replace(b'"month":null', b'"month":"2026-11"'), data[:-20], b"[]"):
-        with pytest.raises(OperatorError, match=r"signature is wrong|no receipt"):
+        with pytest.raises(OperatorError, match=r"signature is wrong|not a receipt"):
             verify_receipt(changed)
 
 

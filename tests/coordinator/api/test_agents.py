@@ -208,7 +208,7 @@ def test_another_update_than_the_first_is_refused(parts: Parts, callers: list[Ca
 
 def test_a_weight_above_the_runs_cap_and_metrics_it_does_not_have_are_refused(callers: list[Caller]):
     work = [caller.poll() for caller in callers]
-    refused(upload(callers[0], work[0], good(), weight=70_000), 422, "bad_update")
+    refused(upload(callers[0], work[0], good(), weight=(1 << 24) + 1), 422, "bad_update")
     refused(upload(callers[1], work[1], good(), metrics={"f1": {"sum": 1, "count": 1}}), 422, "bad_update")
 
 

@@ -11,11 +11,11 @@ import pytest
 from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.clients.site.record import terms_of
-from murmur.coordinator.core.conductor import NO_CREATOR, NOT_CREATED
 from murmur.coordinator.sinks.files import CsvSink
 from murmur.coordinator.sinks.following import tell
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, TooLarge
 from murmur.protocol.messages import CREATE, Complete, Failure, Kind, UploadOffer
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout
 
@@ -80,7 +80,7 @@ def test_every_client_is_asked_before_the_run_fails_with_the_first_cause(world: 
             agent.send(b"no model at all")
         world.tick()
     view = world.store.runs.view(run)
-    assert (view.state, view.reason) == ("failed", NOT_CREATED) and view.cause and view.cause.client == "a"
+    assert (view.state, view.reason) == ("failed", Why.NOT_CREATED()) and view.cause and view.cause.client == "a"
 
 
 def test_a_site_with_another_model_is_the_first_cause_if_it_fails_first(world: World, agents: list[Agent]):
@@ -95,7 +95,7 @@ def test_a_site_with_another_model_is_the_first_cause_if_it_fails_first(world: W
 
 def test_agents_that_do_not_offer_it_are_never_asked(world: World, agents: list[Agent]):
     current = world.store.runs.detail(start(world, [])).current
-    assert current and (current.n, current.reason) == (0, NO_CREATOR)
+    assert current and (current.n, current.reason) == (0, Why.NO_CREATOR())
     assert current.kind == "train"  # Python clients of earlier releases reject new kinds
     assert not any(agent.poll() for agent in agents)
 

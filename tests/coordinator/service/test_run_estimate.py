@@ -10,6 +10,7 @@ from fastapi import FastAPI
 
 from murmur.coordinator.service.run_estimate import estimate
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
+from murmur.protocol.messages import LONG_BLOCK
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import read_layout
 
@@ -27,6 +28,9 @@ def recipe_of(**changes: Any):
 def test_a_masked_update_is_as_large_as_the_estimate_says(tmp_path: Path, ring_bits: int) -> None:
     world = World(tmp_path)
     agents = [world.agent(name) for name in "abc"]
+    for agent in agents:
+        agent.knows += (LONG_BLOCK,)
+        agent.poll()
     secure = {"ring_bits": ring_bits, "clip_value": 1.0}
     settings: dict[str, Any] = {"secure": secure, "strategy": {"max_weight": 8}, "metrics": ["loss"]}
     run = world.start(**settings)

@@ -38,7 +38,7 @@ def test_the_weights_go_to_the_losses_own_scale():
 
 
 def test_unknown_names_are_reported():
-    with pytest.raises(OperatorError, match="'height' is a regression, and no task"):
+    with pytest.raises(OperatorError, match="'height' is listed as a regression, but is not a task"):
         TaskWeights(("age",), regression=("height",))
     with pytest.raises(OperatorError, match=r"losses of \['wight'\], and weights of \['age'\]"):
         TaskWeights.total(TaskWeights(("age",))(), {"wight": torch.tensor(1.0)}, {"wight": 1})

@@ -149,7 +149,7 @@ def test_state_of_another_model_or_damaged_state_is_reported(task, make_job, tmp
 @pytest.mark.parametrize(
     ("local", "words"),
     [
-        (("haed.*",), r"local names 'haed\.\*', which fits no tensor"),
+        (("haed.*",), r"local names 'haed\.\*', which matches no tensor"),
         ("head.*", r"local is 'head\.\*': write a tuple"),
         ((3,), "write a tuple"),
         (("*",), "nothing of the task's model would travel"),
