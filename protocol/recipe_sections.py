@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 Algorithm = Literal["plain", "scaffold", "fednova"]
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
 MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
+NARROW_MAX_WEIGHT = 1 << 16  # replaces that default where sums have fewer bits
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}$")]
 MetricName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}(:min|:max)?$")]
 
@@ -190,7 +191,7 @@ class Strategy(Section):
     @property
     def narrow_weight_cap(self) -> int:
         """`weight_cap` for numbers that lack the bits for the default."""
-        return 1 << 16 if self.weight_cap == MAX_WEIGHT else self.weight_cap
+        return NARROW_MAX_WEIGHT if self.weight_cap == MAX_WEIGHT else self.weight_cap
 
     @model_validator(mode="after")
     def _check_name(self) -> Strategy:

@@ -24,6 +24,7 @@ from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Why
+from murmur.protocol.recipe_sections import MAX_WEIGHT, NARROW_MAX_WEIGHT
 
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
 
@@ -130,12 +131,14 @@ class Counted:
 def terms_of(assignment: Assignment) -> str:
     """Digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
 
-    An adaptive clipping bound changes between rounds and is excluded.
+    An adaptive clipping bound changes between rounds and is excluded. The default cap of weights depends on the
+    cohort, so both of its values count as one.
     """
     settings = assignment.settings()
     if assignment.dp.adaptive:
         settings["dp"].pop("clip_norm")
-    about = {"task": assignment.task, "max_weight": assignment.max_weight, "masked": assignment.secure is not None}
+    cap = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
+    about = {"task": assignment.task, "max_weight": cap, "masked": assignment.secure is not None}
     return sha256_hex(canonical_json({**settings, **about}))
 
 
