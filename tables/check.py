@@ -61,6 +61,8 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
     listed = ", ".join(name.strip() for name in there if name.strip())
     for name in study.columns.keys() - found.keys():
         said = f"no column {mapping.name_in_table(name)!r}: set from = …; the table has {listed}"
+        if name == study.person:
+            said += ". If each row is another person, add a column that numbers the rows"
         found[name] = ColumnCheck(name=name, level=Level.RED, said=said)
     return table, [found[name] for name in study.columns]
 

@@ -117,12 +117,14 @@ def kernels_compiled_once(common: Path) -> Iterator[None]:
     """Let one worker compile a kernel, which takes 14 s of CPU time, and the others load it from numba's cache."""
     from murmur.simulation.backends.batched import numba_available
 
-    lock, load = FileLock(common / "numba.lock"), numba_available.import_module
+    lock, pid, load = FileLock(common / "numba.lock"), os.getpid(), numba_available.import_module
 
     def load_in_turn(name: str, package: str) -> ModuleType:
         from numba.core.dispatcher import Dispatcher
 
         def compile_in_turn(self: Dispatcher, signature: object) -> object:
+            if os.getpid() != pid:  # a lock can't be used after a fork
+                return compile_(self, signature)
             with lock:
                 return compile_(self, signature)
 
