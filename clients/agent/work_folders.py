@@ -186,6 +186,7 @@ def _sha256(path: Path) -> str:
 
 def _delete(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path, ignore_errors=True)
+        for _ in range(3):  # another thread may be writing the progress file in it
+            shutil.rmtree(path, ignore_errors=True)
     else:
         path.unlink(missing_ok=True)
