@@ -88,7 +88,7 @@ def test_a_task_that_is_right_is_green_throughout(tmp_path: Path):
         ("log", "loss", "it is not finite for"),
         ("mean", "loss", "the task's loss looks like a mean"),
         ("vector", "loss", "must be the sum over the batch, a scalar"),
-        ("no pairs", "metrics", "it gave a dict that is no dict of pairs"),
+        ("no pairs", "metrics", "it gave a dict instead of a dict of pairs"),
     ],
 )  # fmt: skip
 def test_each_fault_of_a_task_is_one_red_line_that_names_it(tmp_path: Path, fault: str, subject: str, said: str):
