@@ -170,7 +170,10 @@ class LocalStudy(Analyses):
 
         sites = {f"site-{number}": StudySite(path) for number, path in enumerate(self._maps, 1)}
         history = simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="real", progress=False)
-        return result_of(history.state_dict()).with_checks(self.status())
+        names = [path.stem for path in self._maps]
+        if len({*names}) < len(names):
+            names = [str(path.with_suffix("")) for path in self._maps]
+        return result_of(history.state_dict()).with_checks(self.status(), names)
 
 
 class PublishedStudy(StudyView, Analyses):
@@ -281,7 +284,8 @@ class PublishedStudy(StudyView, Analyses):
         if view.state != "finished":
             raise OperatorError(f"{run} {standing(view)}")
         result = result_of(download(self._client, self._client.versions(run, limit=1)[0].sha256))
-        return result.with_checks([site for site in self.status() if site.site in view.recipe.cohort.clients])
+        cohort = view.recipe.cohort.clients
+        return result.with_checks([site for site in self.status() if site.site in cohort], cohort)
 
     def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         return self.result(self.start(analysis, name=name), timeout_s=timeout_s)

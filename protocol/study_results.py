@@ -21,6 +21,7 @@ NOTES = {
     "time": "Time: {time}.",
     "references": "Reference categories: {categories}.",
     "rows": "{rows} rows from {sites} sites.",
+    "site_names": "Participating sites: {sites}.",
     "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
     "empty_sites": "Sites without a complete row: {empty} of {asked}.",
     "missing": "Rows with missing values were left out (missing: {columns}).",
@@ -47,6 +48,7 @@ class Result(_Values):
         kind: `statistics`, `regression`, `curves`, `trees` or `network`.
         study: SHA-256 of the study's dictionary.
         sites: The number of sites that contributed.
+        site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
         rows: The number of rows that were used.
         to_check: The result's columns that are yellow at a site, with these sites.
         unfit: The columns that were left out because they are red at a site, with these sites.
@@ -56,6 +58,7 @@ class Result(_Values):
     kind: str
     study: str = ""
     sites: int
+    site_names: list[str] = []
     rows: int
     to_check: dict[str, list[str]] = {}
     unfit: dict[str, list[str]] = {}
@@ -71,12 +74,14 @@ class Result(_Values):
         return [NOTES[key].format(**values) for key, values in self.note_values()]
 
     def note_values(self) -> Iterator[Note]:
+        if self.site_names:
+            yield "site_names", {"sites": ", ".join(self.site_names)}
         for key, columns in (("unfit", self.unfit), ("to_check", self.to_check)):
             if columns:
                 yield key, {"columns": ", ".join(f"{name} ({', '.join(sites)})" for name, sites in columns.items())}
 
-    def with_checks(self, sites: Sequence[SiteStatus]) -> Self:
-        """The result with the yellow and red columns of its sites."""
+    def with_checks(self, sites: Sequence[SiteStatus], names: Sequence[str] = ()) -> Self:
+        """The result with the yellow and red columns of its sites. names: of all that took part, even if they left."""
         checks: dict[str, dict[str, list[str]]] = {}
         used = self.dictionary["columns"]
         for site in sites:
@@ -84,12 +89,16 @@ class Result(_Values):
             for key, names in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
                 for name in names:
                     checks.setdefault(key, {}).setdefault(name, []).append(site.site)
-        return self.model_copy(update=checks)
+        return self.model_copy(update={**checks, "site_names": [*names]})
 
     def label(self, column: str, category: str = "") -> str:
-        """The label of a column or of one of its categories; without one, its name or code."""
+        """The label of a column or of one of its categories; without one, its name or code. No two are equal."""
         about = self.dictionary["columns"][column]
-        return about.get("labels", {}).get(category, category) if category else about.get("label") or column
+        if not category:
+            return about.get("label") or column
+        labels = [about.get("labels", {}).get(code) or code for code in about.get("categories", ())]
+        label = about.get("labels", {}).get(category) or category
+        return f"{label} ({category})" if labels.count(label) > 1 else label
 
     def heading(self, column: str) -> str:
         """A column's label with its unit."""
@@ -139,6 +148,13 @@ class Summary(Result):
 
     columns: dict[str, ColumnSummary]
     quartile_type: int
+
+    def labelled_by_outcome(self, column: str) -> dict[str, dict[str, int | None]]:
+        """A column's `by_outcome` with labels instead of codes."""
+        return {
+            self.label(column, code): {self.label(self.dictionary["outcome"], outcome): n for outcome, n in row.items()}
+            for code, row in self.columns[column].by_outcome.items()
+        }
 
     def note_values(self) -> Iterator[Note]:
         if any(column.quartiles for column in self.columns.values()):

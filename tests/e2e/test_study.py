@@ -82,6 +82,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert fitted.pop("to_check")["rate"] == [*HEADERS]  # nobody has confirmed the proposed mappings
         assert "rate (cleveland, hungarian, va)" in watched
         local = json.loads(murmur("study", "fit", "heart.toml", formula, *maps, "--json").out)
+        assert fitted.pop("site_names") == [*HEADERS] and len(local.pop("site_names")) == 3
         assert local.pop("to_check")["rate"] == maps and local == fitted
 
         assert murmur("model", "promote", "heart", "--as", "production", "--data", sites.data).code == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from murmur.study_results import RegressionResult, result_of
 from ..command import murmur
 
 YES_NO = '{ type = "yes/no" }'
+LABELLED = '{ categories = [0, 1], labels = { 0 = "Placebo", 1 = "Drug" } }'
 STAGES = '{ categories = ["I", "II", "III", "IV"] }'
 TWO_BY_TWO = ["x,y", *["no,0"] * 8, *["no,1"] * 2, *["yes,0"] * 5, *["yes,1"] * 5]  # the odds ratio of y = 1 is 4
 TIMES = ["x,y,z,t,u", *(f"{n % 2},{int(n % 5 > 0)},{int(n % 3 > 0)},{n + 9 * (n % 2)},{40 - n}" for n in range(20))]
@@ -66,6 +68,7 @@ def test_an_event_that_is_listed_first_is_modelled_and_named_in_every_output():
     done = murmur("study", "fit", "study.toml", "y ~ x", "0.toml", "1.toml", "2.toml", *files)
     for text in (done.out, Path("fit.csv").read_text(), Path("fit.svg").read_text()):
         assert "Event: y = Yes, 21 events. Reference categories: x = no." in text.replace("\n", " ")
+        assert "Participating sites: 0, 1, 2." in text.replace("\n", " ")
     assert "regression for y = Yes was fitted to 60 complete rows from 3 sites with 21 events" in done.out
     values = json.loads(murmur("study", "result", "fit.safetensors", "--json").out)
     assert (values["event"], values["event_label"], values["references"]) == ("1", "Yes", {"x": "no"})
@@ -180,13 +183,19 @@ def test_an_interval_has_enough_digits(effect: tuple[float, float, float], text:
     assert Estimate.model_construct(None, p=0.04, **ratios).text == f"{text}, p = 0.040"
 
 
+def test_statistics_show_labels_and_keep_equal_ones_apart(capsys: pytest.CaptureFixture[str]):
+    columns = f'x = {{ type = "yes/no", labels = {{ no = "A", yes = "A" }} }}\ny = {LABELLED}'
+    show_result(made(f'outcome = "y"\n[columns]\n{columns}', TWO_BY_TWO).stats())
+    shown = " ".join(re.findall(r"[\w%()]+", capsys.readouterr().out))
+    assert "Placebo 65% Drug 35%" in shown and "Placebo Drug x A (no) 24 6 x A (yes) 15 15" in shown
+
+
 def test_the_command_offers_every_family():
     assert [*Family] == ["auto", *(family.name for family in FAMILIES)]
 
 
 def test_rows_show_labels_and_the_paragraph_names_no_file(capsys: pytest.CaptureFixture[str]):
-    labelled = '{ categories = [0, 1], labels = { 0 = "Placebo", 1 = "Drug" } }'
-    fit = made(TIMED.replace(f"x = {YES_NO}", f"x = {labelled}"), TIMES).fit("y ~ x", family="logistic")
+    fit = made(TIMED.replace(f"x = {YES_NO}", f"x = {LABELLED}"), TIMES).fit("y ~ x", family="logistic")
     fit = fit.model_copy(update={"to_check": {"x": ["a.toml"]}})
     show_result(fit)
     assert "x: Drug" in capsys.readouterr().out.partition("For a paper")[0]

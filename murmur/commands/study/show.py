@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.study_results import RISK_TITLES, WARNINGS, ColumnSummary
+from murmur.protocol.study_results import RISK_TITLES, WARNINGS
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -31,9 +31,9 @@ def _statistics(result: StatisticsResult) -> None:
     print_table(
         f"{result.rows} rows from {result.sites} sites",
         ["column", "missing", "mean ± deviation, or shares", "quartiles", ""],
-        [[f"{n}, {units[n]}" if units[n] else n, *_cells(c, result.rows)] for n, c in result.columns.items()],
+        [[f"{n}, {units[n]}" if units[n] else n, *_cells(result, n)] for n in result.columns],
     )
-    rows = [(name, *row) for name, column in result.columns.items() for row in column.by_outcome.items()]
+    rows = [(name, *row) for name in result.columns for row in result.labelled_by_outcome(name).items()]
     if rows:
         print_table(
             f"Rows by {plain(result.dictionary['outcome'])}",
@@ -42,13 +42,14 @@ def _statistics(result: StatisticsResult) -> None:
         )
 
 
-def _cells(column: ColumnSummary, rows: int) -> list[str]:
+def _cells(result: StatisticsResult, name: str) -> list[str]:
+    column = result.columns[name]
     if column.hidden:
         return ["", column.hidden, "", ""]
-    missing = f"{1 - column.known / rows:.0%}"
+    missing = f"{1 - column.known / result.rows:.0%}"
     if column.counts:
-        shares = [f"{code} {'hidden' if n is None else f'{n / column.known:.0%}'}" for code, n in column.counts.items()]
-        return [missing, ", ".join(shares), "", ""]
+        shares = {code: "hidden" if n is None else f"{n / column.known:.0%}" for code, n in column.counts.items()}
+        return [missing, ", ".join(f"{result.label(name, code)} {share}" for code, share in shares.items()), "", ""]
     most = max((n or 0 for n in column.histogram), default=0) or 1
     bars = "".join("·" if n is None else " " if n == 0 else BARS[min(7, n * 8 // most)] for n in column.histogram)
     quartiles = ", ".join(f"{value:g}" for value in column.quartiles)
