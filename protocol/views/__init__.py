@@ -54,6 +54,12 @@ class ClientView(View):
     created_at: datetime
     info: dict[str, Any] = {}
     track: Track | None = None
+    display_name: str = ""
+    contact: str = ""
+
+    @property
+    def title(self) -> str:
+        return self.display_name or self.id
 
 
 class InvitationView(View):
@@ -253,6 +259,8 @@ class RunView(Explained):
     cause: Missing | None = None
     privacy: PrivacyView | None = None
     simulation: SimulationView | None = None
+    description: str = ""
+    tags: tuple[str, ...] = ()
 
     @property
     def metric(self) -> str:

@@ -181,6 +181,8 @@ def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cau
         finished_at=utc(r["finished_at"]),
         created_by=r["created_by"],
         owner=r["owner"] or "",
+        description=r["description"],
+        tags=r["tags"].split(),
         latest=latest,
         best=best,
         cause=cause,
