@@ -86,8 +86,8 @@ class Result(_Values):
         used = self.dictionary["columns"]
         for site in sites:
             unfit = [name for name in site.red if name not in used and self.kind != "regression"]
-            for key, names in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
-                for name in names:
+            for key, columns in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
+                for name in columns:
                     checks.setdefault(key, {}).setdefault(name, []).append(site.site)
         return self.model_copy(update={**checks, "site_names": [*names]})
 
