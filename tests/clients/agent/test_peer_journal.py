@@ -168,10 +168,10 @@ def test_a_site_may_take_no_new_keys(tmp_path):
     assert refused.value.reason == "untrusted" and "gamma" in refused.value.detail
 
 
-@pytest.mark.parametrize("name", ["peers.json", "journal.json"])
+@pytest.mark.parametrize("name", ["peers.json", "journal.json", "journal.log"])
 @pytest.mark.parametrize("content", ["{", "[]", '"a"', "\udcff"])
 def test_a_damaged_file_stops_the_agent(tmp_path, name, content):
-    (tmp_path / name).write_bytes(content.encode(errors="surrogateescape"))
+    (tmp_path / name).write_bytes(content.encode(errors="surrogateescape") + b"\n")
     with pytest.raises(OperatorError, match=name):
         PeerJournal(tmp_path)
 
@@ -190,10 +190,27 @@ def test_the_journal_does_not_grow_for_ever(tmp_path, monkeypatch):
         memory.join(str(i))
         memory.remember_sum(assignment(round=i + 1), ["a"])
     assert [memory.has_joined(str(i)) for i in range(5)] == [False, False, True, True, True]
+    PeerJournal(tmp_path).join("5")
     journal = json.loads((tmp_path / "journal.json").read_text())
-    assert journal["joined"] == ["2", "3", "4"] and list(journal["summed"]) == ["r/3/train", "r/4/train", "r/5/train"]
-    assert len(journal["computed"]) == 3
-    assert sorted(p.name for p in tmp_path.iterdir()) == ["journal.json"]
+    assert journal["joined"] == ["3", "4", "5"] and list(journal["summed"]) == ["r/3/train", "r/4/train", "r/5/train"]
+    assert len(journal["computed"]) == 3 and (tmp_path / "journal.log").read_bytes() == b""
+
+
+def test_entries_are_appended_until_the_log_is_full(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory_module, "LOGGED", 2)
+    memory, lines = PeerJournal(tmp_path), []
+    for name in "abcde":
+        memory.join(name)
+        lines.append((tmp_path / "journal.log").read_text().count("\n"))
+    assert lines == [0, 1, 2, 0, 1] and all(map(PeerJournal(tmp_path).has_joined, "abcde"))
+
+
+def test_a_line_that_a_crash_cut_off_does_not_damage_later_ones(tmp_path):
+    (tmp_path / "journal.log").write_text('{"joined": ["a"]}\n{"joined": ["b')
+    memory = PeerJournal(tmp_path)
+    memory.join("c")
+    memory.join("d")
+    assert [*map(PeerJournal(tmp_path).has_joined, "abcd")] == [True, False, True, True]
 
 
 def test_all_analyses_of_a_study_have_the_same_sites_until_three_more_join(tmp_path):
