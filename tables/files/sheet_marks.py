@@ -1,47 +1,37 @@
-"""What python-calamine doesn't report of .xlsx and .ods files: percent formats, errors, hidden rows and totals."""
+"""What python-calamine doesn't report of a workbook: percent formats, errors, hidden rows and totals."""
 
 from __future__ import annotations
 
 import re
 import zipfile
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from xml.parsers import expat
 
+from .binary_marks import Marks, Place, is_percent, xls_marks, xlsb_marks
 from .limits import check_bytes, check_shape
 
-Place = tuple[int, int]  # row and column, from 0
 Attributes = dict[str, str]
-_PERCENT_FORMATS = ("9", "10")  # built into Excel: 0% and 0.00%
 _RANGE = re.compile(r"\b(?:SUM|AVERAGE|MEDIAN|SUBTOTAL|COUNTA?|STDEV[.\w]*|MIN|MAX)\((?:\d+[,;])?([^()]*)\)")
 
 
-@dataclass(frozen=True, slots=True)
-class Marks:
-    """Of one sheet. errors: also formulas that no spreadsheet has calculated. hidden, summaries: rows, from 0."""
-
-    percent: list[Place] = field(default_factory=list[Place])
-    errors: dict[Place, str] = field(default_factory=dict[Place, str])
-    merged: list[tuple[Place, Place]] = field(default_factory=list[tuple[Place, Place]])
-    hidden: set[int] = field(default_factory=set[int])
-    summaries: set[int] = field(default_factory=set[int])
-
-
 def sheet_marks(path: Path) -> dict[str, Marks]:
-    """By sheet; none for .xls and .xlsb files. Raises OperatorError for a workbook beyond the limits."""
-    if not zipfile.is_zipfile(path):
-        return {}
+    """By sheet. Raises OperatorError for a workbook beyond the limits."""
+    with path.open("rb") as start:
+        if start.read(2) != b"PK":  # `is_zipfile` would find the theme inside an .xls file
+            return xls_marks(path)
     with zipfile.ZipFile(path) as file:
         check_bytes(f"{path.name}, unpacked,", sum(part.file_size for part in file.infolist()))
         if "content.xml" in file.namelist():
             return _ods(file, path.name)
-        if "xl/workbook.xml" not in file.namelist():
-            return {}
-        links = {a.get("Id"): a.get("Target", "") for _, a in _elements(file, "xl/_rels/workbook.xml.rels")}
+        kind = "bin" if "xl/workbook.bin" in file.namelist() else "xml"
+        links = (link for _, link in _elements(file, f"xl/_rels/workbook.{kind}.rels") if "Id" in link)
+        parts = {link["Id"]: "xl/" + link["Target"].removeprefix("/xl/") for link in links}
+        if kind == "bin":
+            return xlsb_marks(file, parts, path.name)
         percent, marks = _percent_styles(file), dict[str, Marks]()
         for sheet in (a for tag, a in _elements(file, "xl/workbook.xml") if tag == "sheet"):
-            if (part := "xl/" + links.get(sheet.get("id"), "").removeprefix("/xl/")) in file.namelist():
+            if (part := parts.get(sheet.get("id", ""), "")) in file.namelist():
                 marks[sheet["name"]] = _xlsx(file, part, percent, f"{path.name}, sheet {sheet['name']!r},")
         return marks
 
@@ -76,15 +66,15 @@ def _elements(file: zipfile.ZipFile, part: str) -> list[tuple[str, Attributes]]:
 
 
 def _percent_styles(file: zipfile.ZipFile) -> set[str]:
-    """The numbers of the styles that show 0.55 as 55%. A quoted or escaped % sign doesn't multiply."""
-    formats, styles, section = dict[str, str](), list[str](), ""
+    """The numbers of the styles that show 0.55 as 55%."""
+    formats, styles, section = dict[int, str](), list[int](), ""
     for tag, attributes in _elements(file, "xl/styles.xml"):
         section = tag if tag in ("numFmts", "cellStyleXfs", "cellXfs", "dxfs") else section
         if (section, tag) == ("numFmts", "numFmt"):
-            formats[attributes["numFmtId"]] = re.sub(r'"[^"]*"|[\\_*].', "", attributes["formatCode"])
+            formats[int(attributes["numFmtId"])] = attributes["formatCode"]
         elif (section, tag) == ("cellXfs", "xf"):
-            styles.append(attributes.get("numFmtId", "0"))
-    return {str(n) for n, one in enumerate(styles) if "%" in formats.get(one, "%" if one in _PERCENT_FORMATS else "")}
+            styles.append(int(attributes.get("numFmtId", 0)))
+    return {str(style) for style, number in enumerate(styles) if is_percent(number, formats)}
 
 
 def _xlsx(file: zipfile.ZipFile, part: str, percent: set[str], name: str) -> Marks:

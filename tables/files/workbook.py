@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 import zipfile
 import zlib
 from datetime import date, datetime, time, timedelta
@@ -13,7 +14,10 @@ from xml.parsers.expat import ExpatError
 from murmur.protocol.errors import OperatorError
 
 from ..grid import Grid, Row, Written, is_empty
-from .sheet_marks import Marks, sheet_marks
+from .binary_marks import Marks
+from .sheet_marks import sheet_marks
+
+_DAMAGED = (OSError, zipfile.BadZipFile, zlib.error, struct.error, ExpatError, LookupError, ValueError)
 
 
 def sheets(path: Path, sheet: str = "") -> list[Grid]:
@@ -35,7 +39,7 @@ def sheets(path: Path, sheet: str = "") -> list[Grid]:
         return [_grid(book.get_sheet_by_name(name), marks.get(name, Marks())) for name in ([sheet] if sheet else names)]
     except PasswordError:
         raise OperatorError(f"{path.name} is protected by a password: save a copy without one") from None
-    except (CalamineError, OSError, zipfile.BadZipFile, zlib.error, ExpatError, KeyError, ValueError) as error:
+    except (CalamineError, *_DAMAGED) as error:
         raise OperatorError(f"{path.name} can't be read as a spreadsheet: {error}") from None
 
 
