@@ -14,7 +14,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
-from murmur.tables.blocks import RowBlock, open_blocks
+from murmur.tables.blocks import RowBlock, open_mapped
 from murmur.tables.columns import Column, Source
 from murmur.tables.export import write_rows
 from murmur.tables.study import Mapping as TableMapping
@@ -110,20 +110,19 @@ def write_predictions(
     Returns the number of rows, and of those without a prediction. A block of rows is in memory at a time.
     Raises OperatorError for what `murmur table check` refuses.
     """
-    named = {name: mapping.name_in_table(name) for name in model.columns}
     rows, unpredicted, mark = 0, 0, "."
-    with open_blocks(path, [*dict.fromkeys(named.values())], mapping.format) as table:
+    with open_mapped(path, study.part(model.columns), mapping) as table:
         separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
-        units = {name: table.units.get(table.places[there], "") for name, there in named.items()}
+        units = {name: table.units.get(place, "") for name, place in table.places.items()}
         for name, source in sources.items():
             check_units(units, name, study.columns[name], source)
-            check_labels(table.labels.get(table.places[named[name]], {}), name, study.columns[name], source)
+            check_labels(table.labels.get(table.places[name], {}), name, study.columns[name], source)
         header = [*table.header, model.name, "missing"]
         for block in table.blocks:
             columns: dict[str, Array] = {}
-            for name, there in named.items():
-                cells = [row[table.places[there]] for row in block.rows]
+            for name, place in table.places.items():
+                cells = [row[place] for row in block.rows]
                 values, sources[name] = _values(name, study.columns[name], cells, block, sources[name])
                 if unused := model.unused.get(name):
                     values = [None if value in unused else value for value in values]

@@ -9,7 +9,7 @@ import csv
 import io
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 
@@ -21,6 +21,8 @@ from .files.limits import check_lines, check_shape
 from .files.text import decode
 from .grid import Row, header_row, is_empty
 from .read import Format, check_repeated_header, has_units, places, read_table
+from .redcap_export import records
+from .study import Mapping, Study, select_columns, values
 from .units import stated
 
 FIRST = 4 << 20  # bytes that decide; smaller files are read at once
@@ -49,6 +51,31 @@ class Blocks:
     units: dict[int, str] = field(default_factory=dict[int, str])
     labels: dict[int, dict[str, str]] = field(default_factory=dict[int, dict[str, str]])
     separator: str = ","
+
+
+@contextmanager
+def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]:
+    """A table as a site reads it, with `places` by the study's names. Raises OperatorError.
+
+    A REDCap export is read at once. If its rows are joined, only the record's id and the study's columns remain.
+    """
+    headers = {name: mapping.name_in_table(name) for name in study.columns}
+    names = [*dict.fromkeys(headers.values())]
+    if mapping.rows != "joined" and not any(one.pick or one.empty_form for one in mapping.columns.values()):
+        with open_blocks(path, names, mapping.format) as blocks:
+            yield replace(blocks, places={name: blocks.places[header] for name, header in headers.items()})
+        return
+    whole = read_table(path, names, mapping.format, whole=True)
+    mapping = mapping if records(whole) else mapping.model_copy(update={"rows": "all"})
+    table, keys, at = select_columns(whole, mapping, [*headers]), [*whole.columns], places(path, whole.there, names)
+    values(table, study, mapping)  # refuses with the row that a value was picked from
+    ids = dict(zip(whole.rows, whole.columns[keys[0]], strict=True))
+    shown = {name: name if table.picked else keys[at[header]] for name, header in headers.items()}
+    columns = {keys[0]: [ids[row] for row in table.rows]} if table.picked else whole.columns
+    columns = columns | {shown[name]: cells for name, cells in table.columns.items()}
+    block = RowBlock(rows=[*map(list, zip(*columns.values(), strict=True))], numbers=table.rows)
+    where = {name: [*columns].index(key) for name, key in shown.items()}
+    yield Blocks(header=[*columns], places=where, blocks=iter([block]), separator=whole.separator)
 
 
 @contextmanager

@@ -28,7 +28,9 @@ def predict(
 ) -> None:
     """Add the predictions of a study's model to a table, row by row. The table stays on this machine."""
     from murmur.commands.study.runs import find_result
+    from murmur.commands.table import show_how_to_confirm
     from murmur.study_results import StatisticsResult
+    from murmur.tables.study import load_mapping
 
     with exit_on_error():
         model = find_result(version, data)
@@ -38,3 +40,5 @@ def predict(
     lost = f", {missing} of them without a prediction: see the column missing" if missing else ""
     out.print(f"[bold]{plain(to)}[/] has {rows} rows{lost}", soft_wrap=True)
     out.print(f"The model predicts {'the risk of ' * bool(model.event)}{plain(model.target)}.", soft_wrap=True)
+    if map_:
+        show_how_to_confirm(map_, load_mapping(map_))

@@ -152,3 +152,24 @@ def test_a_table_without_rows_keeps_its_header(folder: Path):
         database.sql("SELECT 61 AS age, 2.5 AS crp, 'f' AS sex LIMIT 0").write_parquet(str(table))
     murmur("predict", folder / "fit.safetensors", table, "--out", folder / "risk.csv")
     assert (folder / "risk.csv").read_text() == "age,crp,sex,risk,missing\n"
+
+
+def test_the_rows_of_a_redcap_export_are_joined_as_in_the_study(folder: Path):
+    table, mapping, out = folder / "export.csv", folder / "export.toml", folder / "risk.csv"
+    header = "record_id,redcap_repeat_instrument,redcap_repeat_instance,age,sex,crp\n"
+    table.write_text(header + "7,,,61,f,\n7,lab,2,,,30\n7,lab,1,,,20\n8,,,47,m,\n")
+
+    def predicted(columns: str) -> list[list[str]] | str:
+        mapping.write_text(f'rows = "joined"\n[columns]\n{columns}')
+        done = murmur("predict", folder / "fit.safetensors", table, "--map", mapping, "--out", out)
+        return done.err or [*csv.reader(out.read_text().splitlines())]
+
+    assert "1 records have several values: set pick" in predicted("")
+    assert predicted('crp = { pick = "last" }') == [
+        ["record_id", "age", "crp", "sex", "risk", "missing"],
+        ["7", "61", "30", "f", f"{risk(folder, 61, 30, 'f'):.6g}", ""],
+        ["8", "47", "", "m", "", "crp"],
+    ]
+    table.write_text("record_id,age,crp,s___1,s_complete\n7,61,30,0,0\n8,61,30,0,2\n")
+    rows = predicted('sex = { from = "s___1", values = { 0 = "f", 1 = "m" }, empty_form = "missing" }')
+    assert [row[-2:] for row in rows[1:]] == [["", "sex"], [f"{risk(folder, 61, 30, 'f'):.6g}", ""]]
