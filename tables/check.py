@@ -186,12 +186,11 @@ def _missing_or_category(column: Column, source: Source, cells: Sequence[str], v
 def _doubts(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
     known = [value for value in values if value is not None]
     distinct = {*known}
-    if not known:
-        return "all values are missing"
-    if len(known) < MOSTLY_MISSING * len(values):
-        return f"{1 - len(known) / len(values):.0%} of the values are missing"
-    if len(distinct) == 1 and column.type != "text":
-        return f"all values are {known[0]}"
+    if len(known) < MOSTLY_MISSING * len(values) and not source.confirmed:
+        share = f"{1 - len(known) / len(values):.0%} of the" if known else "all"
+        return f"{share} values are missing: confirm the column if that is right"
+    if len(distinct) == 1 and column.type != "text" and not source.confirmed:
+        return f"all values are {known[0]}: confirm the column if that is right"
     numbers = [value for value in known if isinstance(value, float)]
     if column.usual and numbers and not column.usual[0] <= (middle := median(numbers)) <= column.usual[1]:
         low, high = column.usual

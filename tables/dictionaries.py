@@ -13,6 +13,7 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 
+from .calculations import Range, calculated_range
 from .columns import Column, event_of, means_not_known
 from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loose
@@ -128,13 +129,24 @@ def _redcap(path: Path, table: Table) -> Imported:
             imported.add(one["name"], {"type": "date", "label": label})
         elif one["kind"] in ("calc", "slider") or one["check"].startswith(("number", "integer")):
             values = {"type": "whole" if one["check"] == "integer" else "number", "label": label}
-            low, high = ("0", "100") if one["kind"] == "slider" else ("", "")
+            calculated = one["kind"] == "calc" and calculated_range(one["choices"], _ranges(imported.columns))
+            low, high = calculated or (("0", "100") if one["kind"] == "slider" else ("", ""))
             imported.add(
                 one["name"], values | _range(one["low"] or low, one["high"] or high) | _unit(label, one["note"])
             )
         else:
             imported.left_out[one["name"]] = f"it is free text (REDCap's type {one['kind']})"
     return imported
+
+
+def _ranges(columns: dict[str, Column]) -> dict[str, Range]:
+    """The values that REDCap calculates with: numbers, and the codes of choices."""
+    ranges = {name: column.range for name, column in columns.items() if column.range}
+    for name, column in columns.items():
+        codes = ("0", "1") if column.type == "yes/no" else column.categories
+        if codes and all(re.fullmatch(r"-?\d+(\.\d+)?", code) for code in codes):
+            ranges[name] = min(map(float, codes)), max(map(float, codes))
+    return ranges
 
 
 def _text(label: str) -> str:
@@ -201,7 +213,7 @@ def _fields(schema: dict[str, Any]) -> Imported:
     for one in cast("list[dict[str, Any]]", schema["fields"]):
         name, kind, limits = str(one["name"] or ""), one.get("type", "string"), one.get("constraints", {})
         categories = _codes(one.get("categories") or limits.get("enum") or [])
-        label = str(one.get("title", ""))
+        label = str(one.get("title") or "")
         about = {"label": label, "missing": [*_codes(one.get("missingValues", schema.get("missingValues", [])))]}
         if primary in (name, [name]):
             imported.left_out[name] = "it is the primary key"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import struct
 import zipfile
 from contextlib import closing
 from pathlib import Path
@@ -14,14 +15,17 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
+from murmur.tables.calculations import calculated_range
 from murmur.tables.check import check_site, check_table
 from murmur.tables.columns import Column
 from murmur.tables.dictionaries import import_dictionary
 from murmur.tables.files import limits
 from murmur.tables.read import Format, Table, read_table
-from murmur.tables.study import Mapping, Study
+from murmur.tables.study import Mapping, Study, load_study
 from murmur.tables.suggest import propose
 from murmur.tables.values import convert
+
+from ..command import murmur
 
 REDCAP = """field_name,field_type,field_label,select_choices_or_calculations,field_note,\
 text_validation_type_or_show_slider_number,text_validation_min,text_validation_max,identifier
@@ -46,6 +50,53 @@ def test_a_workbook_is_read_as_it_is_shown(tmp_path: Path):
         "1 hidden rows are included, the first is row 4",
         "row 5 summarizes the rows above",
     ]
+
+
+def write_xlsb(path: Path) -> Path:
+    """The same sheet as in formats.xls."""
+
+    def record(kind: int, *fields: bytes | str | int) -> bytes:
+        data = b"".join(
+            struct.pack("<I", len(one)) + one.encode("utf-16-le") if isinstance(one, str)
+            else struct.pack("<I", one) if isinstance(one, int) else one
+            for one in fields
+        )  # fmt: skip
+        return bytes([kind] if kind < 128 else [kind & 127 | 128, kind >> 7]) + bytes([len(data)]) + data
+
+    def row(number: int, flags: int, *cells: bytes) -> bytes:
+        return record(0, number, 0, flags << 24, 0, b"\0") + b"".join(cells)
+
+    def number(column: int, style: int, value: float) -> bytes:
+        return record(5, column, style, struct.pack("<d", value))
+
+    styles = [record(615, 1), record(44, b"\xa4\0", '0"%"'), record(626, 1), record(47, 9 << 16, 0, 0, 0)]
+    styles += [record(617, 3), *(record(47, code << 16, 0, 0, 0) for code in (0, 9, 164))]
+    sheet = [
+        record(148, 0, 2, 0, 1) + record(145),
+        row(0, 0, record(6, 0, 0, "fev"), record(6, 1, 0, "rate")),
+        row(1, 0, number(0, 1, 1.05), number(1, 2, 5)),
+        row(2, 0x10, number(0, 1, 0.55), record(3, 1, 0, b"\x07")) + record(146),
+    ]
+    links = '<Relationships><Relationship Id="r1" Type="a/worksheet" Target="worksheets/s.bin"/></Relationships>'
+    with zipfile.ZipFile(path, "w") as file:
+        file.writestr(
+            "_rels/.rels", links.replace("a/worksheet", "a/officeDocument").replace("worksheets/s", "xl/workbook")
+        )
+        file.writestr("xl/_rels/workbook.bin.rels", links)
+        file.writestr("xl/workbook.bin", record(156, 0, 1, "r1", "a") + record(144) + record(157) + record(132))
+        file.writestr("xl/styles.bin", b"".join(styles))
+        file.writestr("xl/worksheets/s.bin", b"".join(sheet))
+    return path
+
+
+def test_binary_workbooks_are_read_as_they_are_shown(tmp_path: Path):
+    for path in (LABELLED.with_name("formats.xls"), write_xlsb(tmp_path / "t.xlsb")):
+        table = read_table(path)
+        assert table.columns == {"fev": ["105%", "55%"], "rate": ["5", "#DIV/0!"]}
+        assert table.notes[0].startswith("1 hidden rows are included, the first is row 3")
+        (tmp_path / "cut").write_bytes(path.read_bytes()[:600])
+        with pytest.raises(OperatorError, match="can't be read"):
+            read_table(tmp_path / "cut")
 
 
 def test_errors_and_percentages_of_an_opendocument_file(tmp_path: Path):
@@ -157,6 +208,31 @@ def test_redcaps_record_id_sliders_and_negative_codes(tmp_path: Path):
     imported = import_dictionary(tmp_path / "d.csv")
     assert (imported.person, [*imported.columns]) == ("record_id", ["record_id", "pain", "h___1", "h____1"])
     assert imported.columns["pain"] == Column(range=(0, 100), label="Rate <50 or >120")
+
+
+@pytest.mark.parametrize(
+    ("formula", "limits"),
+    [
+        ("round([kg] * 10000 / ([cm]^2), 1)", (7, 200)),
+        ("sum([kg], -[cm], [h(1)])", (-200, 201)),
+        ("IF([kg] = '' or [cm] <> 3, '', if([kg] >= 5, 2, 0.5))", (0, 2)),
+        ("[kg] / ([cm] - 150)", None),
+        ("([cm] - 150)^2", None),
+        ("[kg] + [unknown]", None),
+        ("datediff([born], 'today', 'y')", None),
+        ("9^9^9^9", None),
+        pytest.param("(" * 500 + "[kg]", None, id="nested"),
+    ],
+)
+def test_a_calculated_field_gets_a_range_only_if_its_formula_has_one(formula: str, limits: tuple[int, int] | None):
+    assert calculated_range(formula, {"kg": (30, 200), "cm": (100, 200), "h___1": (0, 1)}) == limits
+
+
+def test_a_score_gets_its_range_and_a_script_needs_no_answers(tmp_path: Path):
+    fields = 'a,radio,A,"0, No | 3, Often",,,,,\nb,yesno,B,,,,,,\nscore,calc,S,[a] + 2 * [b],,,,,\n'
+    (tmp_path / "d.csv").write_text(REDCAP + fields)
+    assert murmur("study", "new", tmp_path / "s.toml", "--from", tmp_path / "d.csv").code == 0
+    assert load_study(tmp_path / "s.toml").columns["score"].range == (0, 5)
 
 
 def test_a_data_package_is_read_as_its_specification_says(tmp_path: Path):

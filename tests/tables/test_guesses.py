@@ -119,3 +119,10 @@ def test_a_column_without_an_entry_can_be_confirmed(tmp_path: Path):
     (tmp_path / "study.toml").write_text('name = "s"\n[columns]\nx = {}\n')
     (tmp_path / "map.toml").write_text('study = "study.toml"\n')
     assert confirm(tmp_path / "map.toml", ["x"]) == ["x"] and load_mapping(tmp_path / "map.toml").source("x").confirmed
+
+
+@pytest.mark.parametrize("cells", [("", "", ""), ("5", "", ""), ("5", "5", "5")])
+def test_confirming_settles_a_column_with_few_values(tmp_path: Path, cells: tuple[str, ...]):
+    text = "id,x\n" + "".join(f"{n},{cell}\n" for n, cell in enumerate(cells))
+    for confirmed, level in ((False, "yellow"), (True, "green")):
+        assert checked(tmp_path, {"x": {}}, text, map={"columns": {"x": {"confirmed": confirmed}}})["x"].level == level

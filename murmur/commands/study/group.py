@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -38,7 +39,7 @@ def new(
         fail(f"{file} exists: name another file, or delete it")
     with exit_on_error():
         imported = import_dictionary(from_)
-        columns = {name: _with_unit(name, column) if ask else column for name, column in imported.columns.items()}
+        columns = _with_units(imported.columns) if ask else imported.columns
         made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome, imported.person)
         file.write_text(study_text(made), encoding="utf-8")
     for note in imported.notes:
@@ -50,12 +51,21 @@ def new(
     out.print(f"{plain(str(file))} has {len(columns)} columns. Next: murmur study check {plain(str(file))}")
 
 
-def _with_unit(name: str, column: Column) -> Column:
-    if column.type not in ("number", "whole"):
-        return column
-    about = f"{name} ({column.label})" if column.label else name
-    unit = typer.prompt(f"unit of {about}, - for none", default=column.unit or "-", type=str)
-    return column.model_copy(update={"unit": "" if unit == "-" else unit.strip()})
+def _with_units(proposed: dict[str, Column]) -> dict[str, Column]:
+    """Ask for the unit of each number. Once a script has no more answers, the proposed units stay."""
+    columns = {**proposed}
+    for name, column in proposed.items():
+        if column.type in ("number", "whole"):
+            about = f"{name} ({column.label})" if column.label else name
+            try:
+                unit = typer.prompt(f"unit of {about}, - for none", default=column.unit or "-", type=str)
+            except typer.Abort:
+                if sys.stdin.isatty():
+                    raise
+                out.print("\nno answer: the remaining units stay as proposed")
+                break
+            columns[name] = column.model_copy(update={"unit": "" if unit == "-" else unit.strip()})
+    return columns
 
 
 @study.command()
