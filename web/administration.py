@@ -8,6 +8,7 @@ from typing import Protocol
 from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
+from murmur.protocol.views.notifications import NotificationView, Subscription
 from murmur.protocol.views.roles import Account, Owner, Role
 from murmur.protocol.views.run_lists import RunQuery
 
@@ -74,6 +75,18 @@ class Administration(Protocol):
 
     def check_audit(self) -> LogReport:
         """Check that every entry of the log is unchanged and follows from the previous one."""
+        ...
+
+    def notifications(self) -> list[NotificationView]:
+        """All subscriptions, including their secrets."""
+        ...
+
+    def subscribe(self, wanted: Subscription, by: str) -> None:
+        """Add a subscription. It gets no earlier events."""
+        ...
+
+    def unsubscribe(self, id: str, by: str) -> None:
+        """Raises NotFound."""
         ...
 
     def budgets(self, query: RunQuery) -> BudgetPage:

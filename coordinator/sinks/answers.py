@@ -9,9 +9,8 @@ from email.utils import parsedate_to_datetime
 import httpx
 
 from murmur.protocol.errors import BadRequest, Unavailable
+from murmur.protocol.system.delivery import NEVER
 
-# the event itself is invalid; other errors end when the server or the settings change
-NEVER = (400, 413, 414, 415, 422)
 SHOWN = 200  # maximum characters of a response in messages
 LONGEST_S = 86_400.0
 

@@ -177,6 +177,13 @@ class Follower:
         self.leads: Callable[[], bool] = lambda: True  # of several coordinators, only the leader exports
         self._thread = threading.Thread(target=self._run, name="sinks", daemon=True)
 
+    def skip_history(self, name: str, newest: int) -> None:
+        """Let a sink start after the event `newest`, unless it has a position."""
+        for told in self._told:
+            if told.name == name and not (self._folder / f"{name}.json").exists():
+                told.after = newest
+                self._write(told)
+
     def start(self) -> None:
         if self._told:
             self._thread.start()

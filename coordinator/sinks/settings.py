@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-from base64 import b64decode
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field
 
-
-def _is_secret(text: str) -> str:
-    try:
-        key = b64decode(text.removeprefix("whsec_"), validate=True)
-    except ValueError:
-        key = b""
-    if text and not (text.startswith("whsec_") and len(key) >= 24):
-        raise ValueError("whsec_ and the base64 of 24 bytes or more are needed")
-    return text
+from murmur.protocol.system.delivery import Webhook
 
 
 class _Section(BaseModel):
@@ -54,19 +45,11 @@ class MlflowSettings(_Section):
     models: bool = Field(default=True, description="upload the final model of a finished run, and register it")
 
 
-class WebhookSettings(_Section):
+class WebhookSettings(Webhook):
     """Alerts, as a JSON object with `text` or as plain text."""
 
     kind: Literal["webhook"]
-    url: str = Field(pattern=r"^https?://")
     level: Literal["bad", "warn", "all"] = Field(default="warn", description="failures; also warnings; every event")
-    format: Literal["json", "chat", "text"] = Field(
-        default="json",
-        description="text, level, run and event; only text, for chat tools that reject other keys; plain text",
-    )
-    secret: Annotated[str, AfterValidator(_is_secret)] = Field(
-        default="", description="signs each message, as the Standard Webhooks have it"
-    )
 
 
 SinkSettings = Annotated[

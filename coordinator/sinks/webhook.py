@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import hmac
-import json
 import time
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -15,6 +11,7 @@ import httpx
 
 from murmur.protocol.errors import Unavailable
 from murmur.protocol.reasons import Why
+from murmur.protocol.system.delivery import Notice
 from murmur.protocol.system.proxies import proxy_options
 from murmur.protocol.views import EventView, RunView, VersionView
 from murmur.web.text import labels
@@ -24,8 +21,7 @@ from .settings import WebhookSettings
 
 TONES = {"bad": ("bad",), "warn": ("bad", "warn")}
 SHARE = 0.8  # of a privacy budget, at which an alert is sent
-_NO_MENTIONS = str.maketrans({"<": "‹", ">": "›", "@": "@\u200b"})  # prevents mentions by a client's error message
-NEWS_S = 3 * 86_400  # maximum age of events for a new webhook
+NEWS_S = 3 * 86_400  # maximum age of events for a webhook that was unreachable
 
 
 class WebhookSink:
@@ -80,35 +76,14 @@ class WebhookSink:
         self._http.close()
 
     def _post(self, id: str, text: str, level: str, run: str | None, event: object) -> None:
-        where = f"{run}: " if run else ""
-        message = {"text": where + text, "level": level, "run": run, "event": event}
-        kind, body = _body(self._settings.format, message)
-        headers = {"Content-Type": kind, "webhook-id": id, "webhook-timestamp": str(int(self._now()))}
-        if self._settings.secret:
-            headers["webhook-signature"] = signature(self._settings.secret, id, headers["webhook-timestamp"], body)
+        notice = Notice(id, text, f"{run}: {text}" if run else text, {"level": level, "run": run, "event": event})
         try:
-            response = self._http.post(self._settings.url, content=body, headers=headers)
+            response = self._http.post(**self._settings.request(notice, self._now()))
         except httpx.TransportError as error:
             raise Unavailable(f"the webhook cannot be reached: {error}") from None
         check(response, "the webhook")
 
 
-def _body(format: str, message: dict[str, object]) -> tuple[str, bytes]:
-    """(content type, body) of a message."""
-    if format == "json":
-        return "application/json", json.dumps(message).encode()
-    text = str(message["text"])
-    if format == "text":
-        return "text/plain; charset=utf-8", text.encode()
-    return "application/json", json.dumps({"text": text.translate(_NO_MENTIONS)}).encode()
-
-
 def _refusal(event: EventView) -> str:
     """A client's refusal that recurs in every round of a run, so that it is sent once. Empty for any other event."""
     return f"{event.run} {event.data.get('client')} {event.why}" if event.why.code is Why.SITE_REFUSED else ""
-
-
-def signature(secret: str, id: str, timestamp: str, body: bytes) -> str:
-    key = base64.b64decode(secret.removeprefix("whsec_"))
-    mac = hmac.digest(key, f"{id}.{timestamp}.".encode() + body, hashlib.sha256)
-    return f"v1,{base64.b64encode(mac).decode()}"

@@ -22,6 +22,7 @@ from murmur.protocol import errors, refusals
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
 from murmur.protocol.studies import OBSTACLES
 from murmur.protocol.study_results import NOTES, RISK_TITLES
+from murmur.protocol.views.notifications import TOPICS
 from murmur.web.pages import compare, models, recipe_form
 from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
@@ -77,7 +78,7 @@ def _tables() -> Iterator[str]:
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *NOTES.values(), *RISK_TITLES.values())
-    yield from recipe_form.PRESETS
+    yield from (*recipe_form.PRESETS, *TOPICS.values())
     for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
         yield from (section.title, section.help)
         for field in section.fields:

@@ -32,6 +32,7 @@ from ..text.reasons import told
 from . import content, models, run_table, studies
 from .audit import AuditPage
 from .live import Live
+from .notifications import NotificationsPage
 from .rendering import Renderer
 from .runs import Listing
 from .settings import SettingsPage
@@ -106,7 +107,8 @@ class Pages:
         for path, endpoint in studies.routes(self.console, self._html):
             add(path, endpoint, viewer)
         add("/privacy", self.privacy, viewer)
-        for page in (AuditPage(self.console, self._live_now), SettingsPage(self.console, self._html)):
+        settings = SettingsPage(self.console, self._html), NotificationsPage(self.console, self._html)
+        for page in (AuditPage(self.console, self._live_now), *settings):
             for path, endpoint, right, method in page.routes():
                 add(path, endpoint, right, method)
         add("/models", self.models, viewer)

@@ -35,6 +35,10 @@ AUDITED = (
     "alias promoted",
     "alias rolled back",
     "alias removed",
+    "notification added",
+    "notification removed",
+    "client described",
+    "run described",
     "study published",
     "study released",
 )

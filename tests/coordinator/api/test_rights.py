@@ -68,6 +68,8 @@ NEEDS = {
         "POST /runs/{id}/versions/{n:int}/promote",
         "POST /models/named/{name}/rollback",
         "POST /models/named/{name}/remove",
+        "GET /settings/notifications",
+        *(f"POST /settings/notifications{path}" for path in ("", "/{notification}/test", "/{notification}/remove")),
         "POST /settings/users",
         "POST /settings/users/{user}/role",
         "POST /settings/users/{user}/remove",

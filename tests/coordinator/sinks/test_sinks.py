@@ -26,9 +26,10 @@ from murmur.coordinator.sinks.files import CsvSink, JsonlSink
 from murmur.coordinator.sinks.mlflow import MlflowSink
 from murmur.coordinator.sinks.settings import MlflowSettings, WebhookSettings
 from murmur.coordinator.sinks.tensorboard import TensorboardSink
-from murmur.coordinator.sinks.webhook import NEWS_S, WebhookSink, signature
+from murmur.coordinator.sinks.webhook import NEWS_S, WebhookSink
 from murmur.protocol.errors import BadRequest, Unavailable
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.system.delivery import signature
 from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView, VersionView
 
 from ...small_disk import small_disk
@@ -572,7 +573,7 @@ def test_a_webhook_receives_once_that_a_client_refuses_a_run():
     assert [r.headers["webhook-id"] for r in heard] == ["event-1", "event-2", "event-4"]
 
 
-def test_a_new_webhook_does_not_get_old_alerts():
+def test_a_webhook_does_not_get_alerts_after_three_days():
     for later_s, told in ((NEWS_S, 1), (NEWS_S + 10, 0)):
         sink, heard = webhook("all", later_s=later_s)
         sink.event(EVENTS[0])

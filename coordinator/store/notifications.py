@@ -1,0 +1,55 @@
+"""Subscriptions to e-mails and webhooks, with their positions in the event log."""
+
+from __future__ import annotations
+
+import secrets
+
+from sqlalchemy import delete, func, insert, select, update
+
+from murmur.protocol.errors import NotFound
+from murmur.protocol.views.notifications import NotificationView, Subscription
+
+from .access.audit import note
+from .sql.database import Database
+from .tables import client, event, notification
+
+
+class Notifications:
+    def __init__(self, db: Database) -> None:
+        self._db = db
+
+    def all(self) -> list[NotificationView]:
+        with self._db.read() as c:
+            rows = c.execute(select(notification).order_by(notification.c.id)).mappings()
+            return [NotificationView.model_validate({**row}) for row in rows]
+
+    def add(self, wanted: Subscription, *, by: str) -> None:
+        """Subscribe to the events from now on."""
+        with self._db.write() as t:
+            row = {"id": secrets.token_hex(8), "settings": wanted.model_dump(mode="json"), "error": ""}
+            t.execute(insert(notification).values(**row, after=t.scalar(select(func.max(event.c.id))) or 0))
+            note(t, "notification added", wanted.destination.target[:200], by=by)
+
+    def remove(self, id: str, *, by: str) -> None:
+        with self._db.write() as t:
+            settings = t.scalar(delete(notification).where(notification.c.id == id).returning(notification.c.settings))
+            if settings is None:
+                raise NotFound("there is no such notification")
+            note(t, "notification removed", Subscription.model_validate(settings).destination.target[:200], by=by)
+
+    def record(self, id: str, **values: int | str) -> None:
+        """Set `after` or `error`."""
+        with self._db.write() as t:
+            t.execute(update(notification).where(notification.c.id == id).values(**values))
+
+    def log_absences(self) -> None:
+        """Log an event for each approved client that has gone offline, once per absence."""
+        unlogged = func.coalesce(client.c.offline_at, 0) < client.c.expected_at
+        gone = (client.c.state == "active", client.c.expected_at < self._db.clock(), unlogged)
+        with self._db.read() as c:
+            if c.scalar(select(client.c.id).where(*gone).limit(1)) is None:
+                return
+        with self._db.write() as t:
+            names = t.execute(update(client).where(*gone).values(offline_at=t.now).returning(client.c.id)).scalars()
+            for name in sorted(names):
+                t.append("client", client=name, state="offline")
