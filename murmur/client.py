@@ -425,6 +425,11 @@ class Client:
         """Create an invitation; its `join` is the join string. Replaces an unused one for the same name."""
         return InvitationView.model_validate(self._json("POST", "/invitations", json={"name": name}))
 
+    def describe_client(self, name: str, *, display_name: str = "", contact: str = "") -> None:
+        """Set the name of an enrolled or invited client's organization, and whom to call there."""
+        profile = {"display_name": display_name, "contact": contact}
+        self._answer("PUT", f"/clients/{quote(name, safe='')}/profile", json=profile)
+
     def invitations(self) -> list[InvitationView]:
         """Invitations that are open, used or expired, newest first; `join` is empty."""
         return self._many(InvitationView, "/invitations")

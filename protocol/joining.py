@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import shlex
 import unicodedata
 from dataclasses import dataclass
 from urllib.parse import parse_qs, urlsplit
@@ -61,6 +62,11 @@ def format_join(*, token: str, host: str, port: int, ca: str | None) -> str:
     text = str(Join(token=token, host=host, port=port, ca=ca))
     parse_join(text)
     return text
+
+
+def enroll_command(join: str, name: str, *options: str) -> str:
+    """What an invited organization runs. options: of `murmur client enroll`."""
+    return f"murmur client enroll '{join}' {shlex.join(('--name', name, *options))}"
 
 
 def parse_join(text: str) -> Join:

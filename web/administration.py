@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from murmur.protocol.views.accounts import CredentialView, UserView
+from murmur.protocol.views.accounts import CredentialView, Profile, UserView
 from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
 from murmur.protocol.views.notifications import NotificationView, Subscription
@@ -75,6 +75,14 @@ class Administration(Protocol):
 
     def check_audit(self) -> LogReport:
         """Check that every entry of the log is unchanged and follows from the previous one."""
+        ...
+
+    def describe_client(self, name: str, profile: Profile, by: str) -> None:
+        """Replace the profile of an enrolled or invited client. Raises NotFound."""
+        ...
+
+    def describe_run(self, id: str, description: str, tags: Sequence[str], by: str) -> None:
+        """Replace a run's description and tags. Raises NotFound."""
         ...
 
     def notifications(self) -> list[NotificationView]:

@@ -85,7 +85,8 @@ def enrol(
         raise OperatorError(f"{directory} is {settings.name} of {settings.coordinator}, this is for another one")
     if (directory / FILE).exists() and not new_key:
         raise OperatorError(
-            f"{directory / FILE} already exists: this client is enrolled. Start its agent with murmur client join"
+            f"{directory / FILE} already exists: this client is enrolled. Add a task with murmur client task add, "
+            "or start its agent with murmur client join"
         )
     _make_directory(directory)
     key_file = settings.key_file.with_suffix(".new.pem") if new_key else settings.key_file

@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Literal
 
+from pydantic import Field
+
 from . import View
 from .roles import Role
 
@@ -33,3 +35,10 @@ class CredentialView(View):
     expires_at: datetime
     used_at: datetime | None = None
     token: str = ""
+
+
+class Profile(View):
+    """How people know a client: the name of its organization, and whom to call there."""
+
+    display_name: str = Field(default="", max_length=200, pattern=r"^[^\x00-\x1f]*$")
+    contact: str = Field(default="", max_length=200, pattern=r"^[^\x00-\x1f]*$")

@@ -86,7 +86,7 @@ def test_a_flower_app_is_a_task_by_its_module_its_file_or_its_folder(tmp_path, m
     assert more.tasks == {**settings.tasks, "joined": TaskEntry(reference="flower:/opt/app")}
     with pytest.raises(OperatorError, match="has a task 'file' already"):
         with_tasks(settings, {"file": TaskEntry(reference="a:b")})
-    with pytest.raises(OperatorError, match="join: tasks"):
+    with pytest.raises(OperatorError, match="command line: tasks"):
         with_tasks(settings, {"No Name": TaskEntry(reference="a:b")})
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
+import typer
+
 from murmur.clients.agent.enrolment import enrol
 from murmur.clients.agent.first_start import enrol_once
-from murmur.clients.settings import TaskEntry, load_settings
+from murmur.clients.settings import TaskEntry, change_settings, load_settings, with_tasks
 from murmur.clients.task import FLOWER
+from murmur.options import parse_values
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import environment
 from murmur.protocol.system.folders import require_writable
@@ -19,24 +23,49 @@ def enroll_here(
     name: str,
     directory: Path,
     *,
-    tasks: dict[str, str],
-    options: dict[str, Any],
+    tasks: dict[str, TaskEntry],
     processes: int,
     new_key: bool = False,
     proxy: str = "",
 ) -> dict[str, str]:
-    """Enroll and write client.toml; options are named `task.key`. Returns client, state and fingerprint.
+    """Enroll and write client.toml. Returns client, state and fingerprint.
 
     new_key: only replace the key of an enrolled client; client.toml is unchanged.
     """
-    entries: dict[str, TaskEntry] = {}
-    for task, reference in tasks.items():
-        mine = {k.removeprefix(f"{task}."): v for k, v in options.items() if k.startswith(f"{task}.")}
-        entries[task] = task_entry(reference, mine)
-    if stray := [key for key in options if key.partition(".")[0] not in tasks]:
-        raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
-    done = enrol(join, directory, name=name, tasks=entries, processes=processes, new_key=new_key, proxy=proxy)
+    done = enrol(join, directory, name=name, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
     return done.model_dump(mode="json")
+
+
+def ask(question: str) -> str:
+    """The answer of the person at the terminal; empty if there is none."""
+    return typer.prompt(question, default="", show_default=False, err=True).strip() if sys.stdin.isatty() else ""
+
+
+def task_entries(tasks: list[str], options: dict[str, Any]) -> dict[str, TaskEntry]:
+    """Tasks from name=reference, with their options, which are named `task.key`. Asks about a name alone."""
+    references = {name: reference for name, _, reference in (task.partition("=") for task in tasks)}
+    if stray := [key for key in options if not key.startswith(tuple(f"{name}." for name in references))]:
+        raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
+    entries: dict[str, TaskEntry] = {}
+    for name, given in references.items():
+        own = {k.removeprefix(f"{name}."): v for k, v in options.items() if k.startswith(f"{name}.")}
+        if ":" in name:
+            raise OperatorError(f"the task {name} has no name: write NAME={name}")
+        if not (reference := given or ask(f"Code of the task {name}, as file.py:Class")):
+            raise OperatorError(f"name the code of the task {name}: write {name}=file.py:Class")
+        entries[name] = task_entry(reference, own)
+        while not given and (answer := ask("Option of the task, such as data=patients.csv (empty: done)")):
+            entries[name].options.update(parse_values([answer]))
+    return entries
+
+
+def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
+    """Add name=reference to an enrolled client; returns the name. Options are named `key` or `task.key`."""
+    name, settings = task.partition("=")[0], load_settings(directory)
+    entries = task_entries([task], {f"{name}.{key.removeprefix(f'{name}.')}": v for key, v in options.items()})
+    entry = with_tasks(settings, entries).tasks[name]
+    change_settings(directory, ("tasks", name), entry.model_dump(exclude_defaults=True))
+    return name
 
 
 def study_from_variables(directory: Path) -> None:

@@ -11,7 +11,7 @@ import typer
 from murmur.commands.client.check import check, plan
 from murmur.commands.client.consent import approve, deny, receipt, resume, site, stop
 from murmur.commands.client.ranks import ranks
-from murmur.options import Json, parse_pairs, parse_values
+from murmur.options import Json, Option, parse_values
 from murmur.output import exit_on_error, out, plain, print_json, shell_command
 
 client = typer.Typer(help="Take part in runs as an organization.", no_args_is_help=True, suggest_commands=False)
@@ -19,6 +19,7 @@ client = typer.Typer(help="Take part in runs as an organization.", no_args_is_he
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]
 Table = Annotated[str, typer.Option(metavar="FILE", help="your table: CSV, .xlsx, .xls or .ods")]
 HERE = Path("murmur-client")
+TASK = "name=file.py:Class or name=module:Class; with only a name, the command asks for the rest"
 
 
 @client.command()
@@ -26,7 +27,7 @@ def enroll(
     join: Annotated[str, typer.Argument(help="invitation, murmur://…")],
     name: Annotated[str, typer.Option(help="the client's name, as in the invitation")],
     directory: Site = HERE,
-    task: Annotated[list[str] | None, typer.Option(help="name=file.py:Class or name=module:Class, repeatable")] = None,
+    task: Annotated[list[str] | None, typer.Option(help=f"{TASK}; repeatable")] = None,
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
     ] = None,
@@ -41,18 +42,19 @@ def enroll(
     table: Table = "",
     json_: Json = False,
 ) -> None:
-    """Enroll this organization: create its key and client.toml."""
-    from murmur.commands.client.enroll import enroll_here
+    """Enroll this organization: create its key and client.toml. In a terminal, it asks for what is missing."""
+    from murmur.commands.client.enroll import ask, enroll_here, task_entries
 
     with exit_on_error():
         if study:
             from murmur.commands.client.study import check_table
 
+            table = table or ask(f"Your table for the study {study}")
             check_table(table)  # before the invitation is used up
-        tasks, options = parse_pairs(task), parse_values(option)
-        view = enroll_here(
-            join, name, directory, tasks=tasks, options=options, processes=processes, new_key=new_key, proxy=proxy
-        )
+        elif not task and not new_key:
+            task = ask("Name of the task to install (empty: add one later)").split()
+        tasks = task_entries(task or [], parse_values(option))
+        view = enroll_here(join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
         if study:
             from murmur.commands.client.study import add_study
 
@@ -61,9 +63,29 @@ def enroll(
         return print_json(view)
     out.print(f"[bold]{plain(view['client'])}[/] is {view['state']}; the fingerprint of its key is")
     out.print(f"  [bold]{view['fingerprint']}[/]")
+    if not (study or tasks or new_key):
+        add = shell_command("murmur", "client", "task", "add", "NAME=file.py:Class", "--dir", directory)
+        out.print(f"No task is installed yet. Add one before you start the agent: {add}", soft_wrap=True)
     then, what = ("map", "Prepare your table") if study else ("join", "Start the agent")
     command = shell_command("murmur", "client", then, "--dir", directory)
     out.print(f"Tell it to the coordinator's admin. {what}: {command}", soft_wrap=True)
+
+
+task_commands = typer.Typer(help="Tasks that are installed at this site.", no_args_is_help=True, suggest_commands=False)
+client.add_typer(task_commands, name="task")
+
+
+@task_commands.command("add")
+def add_task(task: Annotated[str, typer.Argument(help=TASK)], option: Option = None, directory: Site = HERE) -> None:
+    """Add a task to client.toml. Paths are relative to the current folder."""
+    from murmur.commands.client.enroll import install_task
+    from murmur.commands.client.site import running
+
+    with exit_on_error():
+        name = install_task(directory, task, parse_values(option))
+    check = shell_command("murmur", "client", "check", "--task", name, "--dir", directory)
+    restart = " Restart the agent, so that it offers the task." if running(directory) else ""
+    out.print(f"Added {name}.{restart} Test it: {check}", soft_wrap=True)
 
 
 @client.command("map")

@@ -108,7 +108,7 @@ def local(settings: Settings) -> list[CheckResult]:
             yellow("consent", f"run {run} waits for approval", shlex.join(("murmur", "client", "approve", run, *here)))
         )
     if not settings.tasks:
-        todo = f'add [tasks.NAME] with reference = "file.py:Class" to {settings.directory / FILE}'
+        todo = shlex.join(("murmur", "client", "task", "add", "NAME=file.py:Class", *here))
         return [*found, red("tasks", "none installed, so no run can use this site", todo)]
     return [*found, green("tasks", ", ".join(f"{name} ({e.reference})" for name, e in sorted(settings.tasks.items())))]
 

@@ -110,7 +110,10 @@ def invite(
         bool, typer.Option("--compose", help="write a folder to send, with which the agent runs in a container")
     ] = False,
     folder: Annotated[Path | None, typer.Option("--to", help="that folder \\[default: the client's name]")] = None,
-    task: Annotated[list[str] | None, typer.Option(help="task for --compose: name=file.py:Class, repeatable")] = None,
+    task: Annotated[
+        list[str] | None,
+        typer.Option(help="task that the client is to install: name or name=file.py:Class, repeatable"),
+    ] = None,
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
     ] = None,
@@ -118,22 +121,27 @@ def invite(
     image: Annotated[str, typer.Option(help="image for --compose")] = "murmur-client",
     data: Data = None,
     json_: Json = False,
+    display_name: Annotated[str, typer.Option(help="name of the organization, as pages and messages show it")] = "",
+    contact: Annotated[str, typer.Option(help="whom to call at the organization")] = "",
 ) -> None:
     """Create an invitation. The organization runs the printed command once."""
     from murmur.commands.coordinator.client_folder import ClientFolder
     from murmur.options import parse_pairs, parse_values
+    from murmur.protocol.joining import enroll_command
 
-    if not compose and (folder or task or option):
-        raise typer.BadParameter("--to, --task and --option need --compose")
-    folder = folder or Path(name)
+    if folder and not compose:
+        raise typer.BadParameter("--to needs --compose")
+    folder, tasks = folder or Path(name), parse_pairs(task) if compose else {}
     to_send = ClientFolder(
-        path=folder, image=image, tasks=parse_pairs(task), options=parse_values(option), study=study, table=table
+        path=folder, image=image, tasks=tasks, options=parse_values(option), study=study, table=table
     )
     with exit_on_error():
         if compose:
             to_send.check()
         with connected(data) as c:
             view = c.invite(name)
+            if display_name or contact:
+                c.describe_client(name, display_name=display_name, contact=contact)
         if view.only_here:
             err.print(
                 "[yellow]This invitation works only on this machine, and not in a container. For others, restart the "
@@ -148,8 +156,9 @@ def invite(
     elif json_:
         print_json(view.model_dump(mode="json"))
     else:
-        more = f" --study {plain(study)} --table {shell_command(table or 'YOUR_TABLE')}" if study else ""
-        out.print(f"murmur client enroll '{view.join}' --name {name}{more}", soft_wrap=True)
+        flags = {"--task": task or (), "--option": option or (), "--study": [study], "--table": [table]}
+        options = (word for flag, values in flags.items() for value in values if value for word in (flag, value))
+        out.print(plain(enroll_command(view.join, name, *options)), soft_wrap=True)
         err.print(f"[dim]Send this command to {name}. It works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
 
 

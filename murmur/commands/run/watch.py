@@ -16,7 +16,9 @@ from rich.table import Table
 from murmur.client import Client
 from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
+from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.recipe_sections import CLIPPED, clipped_tensors
+from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
@@ -50,11 +52,11 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
     return 0 if state == "finished" else FAILED
 
 
-def _once_there(client: Client, run_id: str) -> RunDetail:
+def _once_there(client: Client, run_id: str, before: int | None = None) -> RunDetail:
     """The run, as soon as the coordinator answers: it may be restarted at any time."""
     while True:
         try:
-            return client.run(run_id, rounds=1)
+            return client.run(run_id, rounds=1, before=before)
         except Unavailable:
             time.sleep(EVERY_S)
 
@@ -75,13 +77,33 @@ def follow(
     client: Client, detail: RunDetail, screen: Console = out, *, timeout_s: float | None = None
 ) -> Generator[tuple[EventView, str]]:
     """Yield each event of the run with the run's state, while a live view, or lines without a terminal, show it."""
-    run, state = detail.run, detail.run.state
+    run, state, known = detail.run, detail.run.state, None
     with _board(client, detail, screen):
         for event in client.watch(run.id, timeout_s=timeout_s):
             state = _state(event, state)
+            if event.kind == "phase" and event.data["state"] == "committed" and (n := event.data["round"]):
+                if known is None or not (known.current and known.current.n > n):
+                    known = _once_there(client, run.id, before=n + 1)  # has the metrics from this round on
+                screen.print(_committed(known, n), soft_wrap=True)
             for line in _lines(event, run.rounds, live=screen.is_terminal):
                 screen.print(line, soft_wrap=True)
             yield event, state
+
+
+def _committed(detail: RunDetail, n: int) -> str:
+    """The line of round n. Its clients measured the version before it, and their training."""
+    run = detail.run
+    total = (
+        f"at most {run.rounds}"
+        if run.recipe.stop.patience or run.recipe.strategy.name.startswith(ANALYSIS)
+        else run.rounds
+    )
+    parts = ["final evaluation done" if n > run.rounds else f"round {n} of {total} committed"]
+    for title, version, training in (("", n, True), (f"version {n - 1}: ", n - 1, False)):
+        points = [p for p in detail.metrics if p.version == version and (p.name in OF_TRAINING) == training]
+        if points and run.recipe.metrics:
+            parts.append(title + ", ".join(f"{p.name} {p.value:.4g}" for p in points))
+    return plain("  ".join(parts))
 
 
 def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
@@ -89,9 +111,7 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     data, round_n = event.data, event.data.get("round", 0)
     if event.kind == "phase" and not live:
         final = round_n > rounds
-        if data["state"] == "committed":
-            yield "final evaluation done" if final else f"round {round_n} of {rounds} committed"
-        elif data["state"] in ("selecting", "revealing") and data.get("reason"):
+        if data["state"] in ("selecting", "revealing") and data.get("reason"):
             where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"
             yield f"{where} waits: {plain(told(event.why))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):

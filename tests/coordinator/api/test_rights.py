@@ -75,6 +75,7 @@ NEEDS = {
         "POST /settings/users/{user}/remove",
         "POST /v1/admin/clients/{client}/approve",
         "POST /v1/admin/clients/{client}/revoke",
+        "PUT /v1/admin/clients/{client}/profile",
         "POST /v1/admin/invitations",
         "DELETE /v1/admin/invitations/{name}",
         "POST /v1/admin/runs/{run}/versions/{n}/promote",

@@ -21,6 +21,7 @@ from murmur.protocol.views import (
     LATE,
     AssignmentView,
     EventView,
+    MetricPoint,
     Missing,
     PrivacyView,
     RoundView,
@@ -70,6 +71,11 @@ class Scripted(Client):
 
     def runs(self, **_: str) -> list[RunView]:
         return []
+
+    def run(self, run: str, **_: object) -> Any:
+        values = ((0, "loss", 0.7), (1, "train_loss", 0.61234), (1, "loss", 0.5), (2, "loss", 0.4))
+        metrics = tuple(MetricPoint(version=n, name=name, value=value, count=9) for n, name, value in values)
+        return RunDetail(run=view(), current=None, metrics=metrics)
 
     def aliases(self, model: str | None = None) -> list[AliasView]:
         return []
@@ -122,9 +128,9 @@ def test_pauses_and_waiting_are_printed():
         f"paused: {FULL}",
         "resumed by the coordinator",
         "va: no contact for 60 s",
-        "round 1 of 2 committed",
+        "round 1 of 2 committed  train_loss 0.6123  version 0: loss 0.7",
         "final evaluation waits: 2 clients are online, 3 are needed",
-        "final evaluation done",
+        "final evaluation done  version 2: loss 0.4",
     ]
 
 
@@ -238,7 +244,7 @@ def test_the_final_evaluation_shows_no_remaining_time_and_no_training():
 def test_the_board_that_stays_shows_how_the_run_ended(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(watching, "EVERY_S", 60)  # no other request between the last event and the end
     coordinator = Scripted(*STORY)
-    monkeypatch.setattr(coordinator, "run", lambda _, rounds: detail_of(state="finished", round=4))
+    monkeypatch.setattr(coordinator, "run", lambda _, **options: detail_of(state="finished", round=4))
     screen = Console(file=io.StringIO(), width=100, highlight=False, force_terminal=True)
     for _ in watching.follow(coordinator, detail_of(), screen):
         pass
