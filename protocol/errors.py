@@ -17,6 +17,7 @@ MurmurError
 │       └── SumTooLarge         a masked sum that may have wrapped; repeated without the bound on the weights
 ├── PrivacyRefusal              continuing could reveal private data (see `privacy`)
 ├── OperatorError               invalid settings or files; the message says what to change
+│   ├── NoTrainingData          a site has only test data, and the round can't take it
 │   └── ContractViolated        a site's data isn't what the task declares: units, columns, codes
 ├── Unavailable                 starting, stopping or overloaded; retry later (503)
 │   └── StorageFull             disk full; continues once there is space (507)
@@ -153,6 +154,12 @@ class ContractViolated(OperatorError):
     """A site trains nothing on such data. facts: `public`, what the coordinator may read: the rules, no values."""
 
     code, title = "contract_violated", "The site's data can't be used"
+
+
+class NoTrainingData(OperatorError):
+    """The run's later training rounds leave this site out."""
+
+    code, title = "no_training_data", "This site has only test data, so it measures only the final version"
 
 
 class Unavailable(MurmurError):

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
 from .errors import OperatorError
 
 Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
+Sites = tuple[str, ...]  # that measured a version, sorted; empty if they are unknown or too many
+MOST_SITES = 100  # among more, one site hardly matters, and no two rounds have the same
 
 # Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae, but not neg_loss.
 _LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy|perplexity|ppl|brier|wer|cer")
@@ -56,6 +59,32 @@ def is_guessed(metric: str, directions: Mapping[str, Direction] | None = None) -
 def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str, Direction]:
     """The directions for comparing several runs: for each metric, that of the first run that states one."""
     return {name: direction for stated in reversed([*of_runs]) for name, direction in stated.items()}
+
+
+def listed_sites(clients: Collection[str]) -> Sites:
+    """The clients of a round as the sites of its metrics."""
+    return tuple(sorted(clients)) if len(clients) <= MOST_SITES else ()
+
+
+def usual_sites(sites: Mapping[int, Sites], cohort_size: int) -> Sites:
+    """The sites whose versions compete for the best: those that measured most trained versions, then the most sites.
+
+    sites: by version. Empty if all versions compete, because their sites are unknown or random samples.
+    """
+    if not all(sites.values()) or 0 < cohort_size < len({site for group in sites.values() for site in group}):
+        return ()
+    trained = Counter(group for version, group in sites.items() if version)
+    newest_first = (sites[version] for version in sorted(sites, reverse=True))
+    return max(newest_first, key=lambda group: (trained[group], len(group)), default=())
+
+
+def like_newest(
+    values: Sequence[tuple[int, float]], sites: Mapping[int, Sites], cohort_size: int
+) -> Sequence[tuple[int, float]]:
+    """The (version, value) pairs that can be compared with the last one, because the same sites measured them."""
+    if not values or not usual_sites(sites, cohort_size):
+        return values
+    return [pair for pair in values if sites[pair[0]] == sites[values[-1][0]]]
 
 
 def _words(name: str) -> set[str]:

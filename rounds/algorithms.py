@@ -5,11 +5,13 @@ All inputs and outputs are files, so a call can be repeated after a crash, in an
 
 from __future__ import annotations
 
+import inspect
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import CodeType
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
@@ -29,7 +31,6 @@ from murmur.aggregation.algorithm.files import (
     write_version,
 )
 from murmur.aggregation.algorithm.installed import digest, make
-from murmur.aggregation.algorithm.revisions import REVISIONS, identity
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.aggregation.control_variates import without_extras
@@ -302,16 +303,33 @@ def resolve_installed(file: str, strategy: Strategy) -> tuple[Strategy, Algorith
 
 
 def check_server_optimizer(algorithm: Algorithm, strategy: Strategy) -> None:
-    """Raise OperatorError if the recipe sets a server optimizer that an included algorithm never uses; for new runs."""
-    included = strategy.name in REVISIONS and strategy.sha256 == identity(strategy.name)
-    if not included or "move" in type(algorithm).step.__code__.co_names:
-        return
+    """Raise OperatorError if the recipe sets a server optimizer that the algorithm never uses; for new runs."""
+    for kind in (kind for kind in type(algorithm).__mro__ if "step" in vars(kind)):
+        names = _names_in(vars(kind)["step"], type(algorithm), set())
+        if names & {"move", "mover"}:
+            return
+        if "step" not in names:  # otherwise it may call that of its base class
+            break
     default = Strategy()
     if keys := [k for k in ("server", "server_lr", "server_options") if getattr(strategy, k) != getattr(default, k)]:
         raise OperatorError(
             f"{strategy.name} has its own server step, which does not use strategy.{keys[0]}: leave out "
-            f"{', '.join(keys)}, and use strategy.options ({', '.join(vars(algorithm))})"
+            f"{', '.join(keys)}, and use strategy.options ({', '.join(vars(algorithm)) or 'it has none'}), or call "
+            "server.move(mean) in its step"
         )
+
+
+def _names_in(function: object, kind: type, names: set[str]) -> set[str]:
+    """Add the names that a function uses, with those of the functions and methods of `kind` that it calls."""
+    function = inspect.unwrap(function) if callable(function) else function
+    codes = [function.__code__] if inspect.isfunction(function) else []
+    for code in codes:
+        codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
+        for name in {*code.co_names} - names:
+            names.add(name)
+            if name != "step":
+                _names_in(getattr(kind, name, None) or getattr(function, "__globals__", {}).get(name), kind, names)
+    return names
 
 
 def with_weighting(algorithm: Algorithm, strategy: Strategy) -> Strategy:

@@ -44,6 +44,7 @@ from ..identity import load_identity
 from ..settings import Settings, TaskEntry, load_settings, with_tasks
 from ..site.page_server import SitePage
 from ..site.stop_switch import refusal
+from ..task_code import task_code
 from ..trainer.multi_node import Nodes
 from ..trainer.trainer import Trainer
 from .agent_state import AgentState, Trains
@@ -104,6 +105,7 @@ class Agent:
         make = make_trainer or self._make_trainer
         self._trainers: Mapping[str, Keeps] = {name: make(name, entry) for name, entry in settings.tasks.items()}
         self._info = agent_info(settings)
+        self._reports_code = True
         port = settings.site.port
         self.page = SitePage(self._site, port) if port != "off" else None
         self._conversations: dict[str, tuple[Conversation, threading.Thread]] = {}
@@ -174,6 +176,9 @@ class Agent:
             log.error("the coordinator does not accept this client", extra={"why": error.detail})
             return REFUSED_S
         except MurmurError as error:
+            if isinstance(error, BadRequest) and self._reports_code:  # an older coordinator
+                self._reports_code = False
+                return SHORTEST_S
             if isinstance(error, BadRequest) and self._info.defaults:  # an older coordinator
                 self._info = self._info.model_copy(update={"defaults": {}})
                 return SHORTEST_S
@@ -193,7 +198,9 @@ class Agent:
 
     def _about(self) -> AgentInfo:
         studies = self._site.studies.look()
-        return self._info.model_copy(update={"studies": studies}) if studies else self._info
+        tasks = self.settings.tasks if self._reports_code else {}
+        codes = {name: code for name, entry in tasks.items() if (code := task_code(entry.reference))}
+        return self._info.model_copy(update={"studies": studies, "code": codes})
 
     def _begin(self, assignment: Assignment) -> None:
         earlier = self._conversations.get(assignment.id)

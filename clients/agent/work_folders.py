@@ -28,7 +28,7 @@ from murmur.protocol.system.files import write_json
 
 from ..job import Result
 from ..settings import Settings
-from ..task import FLOWER
+from ..task_code import task_code
 
 log = logging.getLogger(__name__)
 
@@ -171,12 +171,8 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
 
 
 def code_digest(reference: str) -> str | None:
-    """SHA-256 of a task's file; None if its reference names a module."""
-    path = Path(reference.removeprefix(FLOWER).rpartition(":")[0])
-    try:
-        return _sha256(path) if path.suffix == ".py" else None
-    except OSError:
-        return None  # loading the task reports the error
+    """SHA-256 of a task's code; None if it has no file."""
+    return task_code(reference).partition(":")[0] or None
 
 
 def _sha256(path: Path) -> str:

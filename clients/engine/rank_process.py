@@ -52,9 +52,13 @@ def main(
             torch.set_num_threads(max(1, processors() // world))
         ranks = Ranks.join(rank, world, rendezvous)
         task, session = load_task(reference, options), Session(ranks, enforce=True)
+        shared: Mapping[str, Any] = {}
         while True:
             job = inbox.jobs.get()
             inbox.send({"begun": True, "job": job.id})
+            if job.task_options != shared:
+                shared = job.task_options
+                task, session = load_task(reference, options, shared), Session(ranks, enforce=True)
             if job.kind == "create":
                 inbox.send({"done": _create(task, job, rank).to_json(), "job": job.id})
                 continue

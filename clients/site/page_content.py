@@ -242,7 +242,7 @@ def facts(a: Assignment) -> list[tuple[str, str]]:
     else:
         updates = _("readable: the coordinator sees this site's update")
     return [
-        (_("Task"), a.task),
+        (_("Task"), ", ".join([a.task, *(f"{name} = {value}" for name, value in a.task_options.items())])),
         (_("Training in a round"), training),
         *_algorithm(a),
         (_("Weight of its update"), weight),

@@ -19,6 +19,7 @@ from .privacy import Ledger
 from .records import Records
 from .registry import Registry
 from .rounds import Rounds
+from .run_sites import RunSites
 from .runs import Runs
 from .simulations import Simulations
 from .sql.database import Database
@@ -43,6 +44,7 @@ class Store:
         self.assignments = Assignments(self.db, self.rounds)
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)
+        self.run_sites = RunSites(self.db)
         self.manifests = Manifests(self.db)
         self.registry = Registry(self.db)
         self.records = Records(self.db)

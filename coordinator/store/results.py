@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from sqlalchemy import func, insert, select, update
 
-from murmur.protocol.metrics import Direction, lower_is_better
+from murmur.protocol.metrics import Direction, Totals, listed_sites, lower_is_better, usual_sites
 
 from .sql.database import Transaction
 from .tables import metric, result, run, version
@@ -20,10 +20,11 @@ def add_version(t: Transaction, values: Mapping[str, Any]) -> None:
     t.execute(insert(version).values(**values, created_at=t.now, ordered_at=max(t.now, newest or 0.0)))
 
 
-def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Mapping[str, tuple[float, float]]]) -> None:
-    """Insert metrics: by version and name, their sum and the number of examples behind it, which is above 0."""
+def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Totals], clients: Collection[str] = ()) -> None:
+    """Insert metrics: by version and name, their sum and their count, which is above 0. clients: of their round."""
+    sites = [*listed_sites(clients)] or None
     rows: list[dict[str, Any]] = [
-        {"run": run_id, "version": n, "name": name, "value": total / count, "count": count}
+        {"run": run_id, "version": n, "name": name, "value": total / count, "count": count, "sites": sites}
         for n, sums in sorted(measured.items())
         for name, (total, count) in sums.items()
     ]
@@ -31,11 +32,14 @@ def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Mapping[str,
         return
     t.execute(insert(metric), rows)
     known = {r["name"]: dict(r) for r in t.execute(select(result).where(result.c.run == run_id)).mappings()}
-    directions = directions_of(t.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one())
+    recipe = t.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     changed: dict[str, dict[str, Any]] = {}
     for row in rows:
         before = changed.get(row["name"]) or known.get(row["name"])
-        changed[row["name"]] = _with(before, row, lower=lower_is_better(row["name"], directions))
+        lower = lower_is_better(row["name"], directions_of(recipe))
+        changed[row["name"]] = values = _with(before, row, lower=lower)
+        if values["sites"] and values["sites"] != sites:
+            values |= _best_at_usual_sites(t, row, recipe["cohort"]["size"], lower=lower)
     for name, values in changed.items():
         if name in known:
             t.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))
@@ -48,12 +52,22 @@ def directions_of(recipe: Mapping[str, Any]) -> Mapping[str, Direction]:
     return recipe.get("directions", {})
 
 
+def _best_at_usual_sites(t: Transaction, row: Mapping[str, Any], cohort_size: int, *, lower: bool) -> dict[str, Any]:
+    """The best value of this row's metric, among the versions that can be compared."""
+    query = select(metric).where(metric.c.run == row["run"], metric.c.name == row["name"]).order_by(metric.c.version)
+    rows = t.execute(query).all()
+    usual = [*usual_sites({r.version: tuple(r.sites or ()) for r in rows}, cohort_size)] or None
+    compared = [r for r in rows if usual in (None, r.sites)]
+    best = min(compared, key=lambda r: (math.isnan(r.value), r.value if lower else -r.value))
+    return {"best_version": best.version, "best": best.value, "sites": usual}
+
+
 def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any], *, lower: bool) -> dict[str, Any]:
     """A row of `result` after another version was measured."""
     n, value = row["version"], row["value"]
     if before is None:
-        return {"version": n, "value": value, "best_version": n, "best": value}
-    kept = {key: before[key] for key in ("version", "value", "best_version", "best")}
+        return {"version": n, "value": value, "best_version": n, "best": value, "sites": row["sites"]}
+    kept = {key: before[key] for key in ("version", "value", "best_version", "best", "sites")}
     if n >= before["version"]:
         kept |= {"version": n, "value": value}
     sign = -1 if lower else 1

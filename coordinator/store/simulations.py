@@ -116,7 +116,7 @@ class Simulations:
             row = {"run": key.run, "n": key.round, "sha256": made.sha256, "bytes": made.bytes, "parent": parent}
             row |= {"optimizer": made.optimizer, "contributors": list(made.contributors)}
             add_version(t, row)
-            add_metrics(t, key.run, _counted(metrics))
+            add_metrics(t, key.run, _counted(metrics), made.contributors)
             if spent is not None:
                 spend(t, key, spent)
             said = {"version": key.round, "sha256": made.sha256, "contributors": len(made.contributors)}
@@ -124,12 +124,12 @@ class Simulations:
             kind = "train" if key.round < recipe.rounds else "evaluate"
             _open(t, key.run, key.round + 1, kind, clip_norm)
 
-    def finish(self, key: Key, fence: int, metrics: Totals, why: str = "") -> None:
+    def finish(self, key: Key, fence: int, metrics: Totals, why: str = "", sites: tuple[str, ...] = ()) -> None:
         """Write the final version's evaluation, and end the run. why: the reason for ending before the last round."""
         with self._db.write() as t:
             _check(t, key.run, fence)
             _close(t, key, {}, kind="evaluate")
-            add_metrics(t, key.run, _counted({key.round - 1: metrics}))
+            add_metrics(t, key.run, _counted({key.round - 1: metrics}), sites)
             end_run(t, key.run, "finished", why, by="simulation")
 
     def interrupt(self, run_id: str, fence: int, what: str, *, by: str) -> None:

@@ -77,12 +77,16 @@ class InvitationView(View):
 
 
 class MetricPoint(View):
-    """A metric of one version over all clients that reported it: the weighted mean, and the number of examples."""
+    """A metric of one version over all clients that reported it: the weighted mean, and the number of examples.
+
+    sites: the clients of the round that measured it; empty if they are unknown or more than 100.
+    """
 
     version: int
     name: str
     value: float
     count: float
+    sites: tuple[str, ...] = ()
 
 
 class Phase(View):
@@ -224,10 +228,11 @@ class Missing(Explained):
 
 
 class Best(View):
-    """The best value of a metric, and the first version that had it."""
+    """The best value of a metric, and the first version that had it. sites: only versions measured there compete."""
 
     version: int
     value: float
+    sites: tuple[str, ...] = ()
 
 
 class RunView(Explained):
@@ -236,6 +241,8 @@ class RunView(Explained):
     has_model: false until a client has created version 0, if the run was started without a model.
     latest, best: by metric, the newest value and the best one.
     cause: of a failed run, the first client that its last round lost, and why.
+    code: of the task, as the recipe demands it or most sites had it at first. other_code: by site, if it ever differed;
+    empty for an agent that is too old for the recipe. test_only: sites that training rounds leave out.
 
     paused_by: who paused it; None if it is not paused; empty if the coordinator did, which resumes it when possible.
     created_by, owner: name and id of the account that started it; a later account with the same name has another id.
@@ -257,6 +264,9 @@ class RunView(Explained):
     latest: dict[str, float] = {}
     best: dict[str, Best] = {}
     cause: Missing | None = None
+    code: str = ""
+    other_code: dict[str, str] = {}
+    test_only: tuple[str, ...] = ()
     privacy: PrivacyView | None = None
     simulation: SimulationView | None = None
     description: str = ""

@@ -107,3 +107,8 @@ class LineageView(View):
     creator: str = ""
     metrics: tuple[MetricPoint, ...] = ()
     privacy: PrivacyView | None = None
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The sites that measured the version; empty if they are unknown."""
+        return next((m.sites for m in self.metrics if m.name == self.run.metric), ())

@@ -11,7 +11,7 @@ import torch
 
 from murmur.clients.job import Result
 from murmur.clients.local_state import LocalState
-from murmur.protocol.errors import BadUpdate, ContractViolated, OperatorError
+from murmur.protocol.errors import BadUpdate, ContractViolated, NoTrainingData, OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout
 
@@ -77,7 +77,7 @@ def error_message(error: Exception) -> Message:
 def error_of(reported: Message) -> Exception:
     """The error that a worker reported. An error class of the task becomes a RuntimeError with its name."""
     known: dict[str, Callable[[str], Exception]] = {
-        kind.__name__: kind for kind in (OperatorError, ContractViolated, BadUpdate, Unsuited)
+        kind.__name__: kind for kind in (OperatorError, NoTrainingData, ContractViolated, BadUpdate, Unsuited)
     }
     if reported["error"] in known:
         error = known[reported["error"]](reported["text"])

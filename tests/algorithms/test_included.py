@@ -203,3 +203,27 @@ def test_a_server_optimizer_that_would_be_ignored_is_refused(run: Run) -> None:
     with pytest.raises(OperatorError, match=r"leave out server_lr, and use strategy.options \(lr, momentum\)"):
         run(strategy=Strategy(name="fedavgm", server_lr=0.5))
     assert run(strategy=Strategy(name="decaying_rate", server_lr=0.5), rounds=1).recipe.strategy.server_lr == 0.5
+
+
+def move_later(server: Any, mean: Any) -> None:
+    if server.round > 1:
+        server.move(mean)
+
+
+def test_a_server_optimizer_is_also_refused_if_a_users_algorithm_ignores_it(run: Run) -> None:
+    class Adds(Algorithm):
+        def step(self, server: Any, mean: Any) -> None:
+            server.model = server.model + mean
+
+    class Inherits(Algorithm):
+        def step(self, server: Any, mean: Any) -> None:
+            super().step(server, mean * 0.5)
+
+    class Delegates(Algorithm):
+        def step(self, server: Any, mean: Any) -> None:
+            move_later(server, mean)
+
+    with pytest.raises(OperatorError, match=r"leave out server_lr, .* call server\.move"):
+        run(Adds(), strategy=Strategy(server_lr=0.5))
+    for algorithm in (Inherits(), Delegates()):
+        assert run(algorithm, strategy=Strategy(server_lr=0.5), rounds=1).recipe.strategy.server_lr == 0.5

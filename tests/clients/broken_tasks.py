@@ -60,6 +60,8 @@ class Ward:
                 raise ValueError(f"could not convert {NAME}")
             case "empty":
                 return TensorDataset(inputs[:0], labels[:0])
+            case "no train" if split == "train":
+                return None
             case "no test" if split == "test":
                 return None
             case "not a number":

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset, default_collate
 
 from murmur.clients.engine import evaluation
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipe_sections import Strategy
 from murmur.simulation import simulate
 
@@ -109,7 +110,7 @@ def test_clipping_in_a_small_tensor_is_named(caplog: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("weighting", ["examples", "uniform"])
-def test_a_site_with_only_test_data_measures_but_is_not_masked(weighting: Any) -> None:
+def test_a_site_with_only_test_data_measures_and_does_not_train(weighting: Any) -> None:
     def data(task: Any, split: str) -> Any:
         return None if (task.number, split) == (2, "train") else TensorDataset(task.x, task.y)
 
@@ -117,8 +118,42 @@ def test_a_site_with_only_test_data_measures_but_is_not_masked(weighting: Any) -
     history = simulate(tasks, **how)
     torch.testing.assert_close(history.state_dict(), simulate(tasks[:2], **how).state_dict())
     assert history.rounds[0].measured["loss"][1] == sum(SIZES)
-    with pytest.raises(OperatorError, match=r"cohort\.clients"):
+    with pytest.raises(OperatorError, match="too few clients have training data"):
         simulate(tasks, secure="ideal", **how)
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"secure": "real"},
+        {"strategy": {"name": "fednova"}},
+        pytest.param({"secure": "ideal", "backend": "processes", "workers": 2}, marks=pytest.mark.integration),
+    ],
+)
+def test_other_rounds_leave_out_a_site_with_only_test_data_until_the_final_evaluation(how: dict[str, Any]) -> None:
+    def data(task: Any, split: str) -> Any:
+        return TensorDataset(task.x, task.y) if split == "test" else None
+
+    trainers, external = sites(Case()), sites(Case(members={"data": data}))[0]
+    history = simulate([trainers[0], external, *trainers[1:]], rounds=2, **how)
+    torch.testing.assert_close(history.state_dict(), simulate(trainers, rounds=2, **how).state_dict())
+    assert [r.cohort for r in history.rounds] == [("client-0", "client-2", "client-3")] * 2
+    model = external.model()
+    model.load_state_dict(history.state_dict())
+    losses = [len(task.x) * task.criterion(model(task.x), task.y).item() for task in (external, *trainers)]
+    assert history.final["loss"] == pytest.approx(sum(losses) / (SIZES[0] + sum(SIZES)), rel=1e-4)
+
+
+def test_a_recipe_sets_the_options_that_a_task_shares() -> None:
+    def federation(width: int = 2, shared: Any = ("width",)) -> list[Any]:
+        return sites(Case(lambda _: nn.Linear(4, width), members={"shared_options": shared}))
+
+    recipe = Recipe(name="t", task="t", rounds=1, task_options={"width": 5})
+    assert simulate(federation, recipe).state_dict()["bias"].shape == (5,)
+    with pytest.raises(OperatorError, match=r"task_options\.width, which the task does not share"):
+        simulate(federation, recipe, options={"shared": ()})
+    with pytest.raises(OperatorError, match="give a function"):
+        simulate(federation(), recipe)
 
 
 @pytest.mark.integration

@@ -290,6 +290,11 @@ ZOO = {
     "criterion with statistics": Case(criterion=Centered(), refusal="'norm.running_mean' of the task's criterion"),
     "time first": Case(time_first, ctc),
     "micro-batches with time first": Case(time_first, ctc, train={"micro_batch": 4}, refusal="first dimension"),
+    "EMA copy in micro-batches": Case(lambda _: with_ema(True), train={"micro_batch": 4}, refusal="'ema.weight' in"),
+    "micro-batches with a counter of examples": Case(
+        lambda _: Net(lambda net, x: (net.seen.add_(len(x) * net.training), net.head(x))[1], {"seen": torch.zeros(())}),
+        train={"micro_batch": 4},
+    ),
     "frozen layer": Case(layers(lambda: linear().requires_grad_(False))),
     "unused layer": Case(lambda _: Net(lambda net, x: net.head(x), spare=linear())),
     "lora": Case(lambda _: lora(nn.Sequential(nn.Linear(4, 2)), rank=1, alpha=1)),

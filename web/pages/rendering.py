@@ -20,6 +20,7 @@ from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
 from ..run.participation import people
+from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
 from ..text.language import ENGLISH, LANGUAGES, _, many, marked, speaking, spoken
@@ -94,6 +95,7 @@ def environment() -> Environment:
         summary=summary,
         svg=svg,
         attention=attention,
+        site_warnings=site_warnings,
         table=run_table,
         timeline=timeline,
         people=people,

@@ -36,6 +36,8 @@ from .tensor_roles import TensorRoles, local_of, still
 
 log = logging.getLogger(__name__)
 
+SMALL = 20_000_000  # parameters up to which checks may keep a second copy of a model
+
 
 class WholeModel:
     """The module on this rank's device; see `Model`.
@@ -213,14 +215,27 @@ class WholeModel:
 
     @contextmanager
     def _rehearsal(self) -> Generator[None]:
-        """Use training mode inside the block; restores buffers and removes gradients at the end."""
-        saved = {name: t.detach().clone() for name, t in self.module.named_buffers()}
+        """Use training mode inside the block, without a lasting effect."""
         self.train()
+        with self.restoring():
+            yield
+
+    @property
+    def changing(self) -> dict[str, Tensor]:
+        """What a forward pass may change: buffers, and trainable parameters (as an EMA copy) if they are few."""
+        trainable = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
+        few = sum(p.numel() for p in trainable.values()) <= SMALL
+        return {**dict(self.module.named_buffers()), **(trainable if few else {})}
+
+    @contextmanager
+    def restoring(self) -> Generator[None]:
+        """Restore the tensors of `changing` and remove gradients at the end of the block."""
+        saved = {name: t.detach().clone() for name, t in self.changing.items()}
         try:
             yield
         finally:
             self.module.zero_grad()
             with torch.no_grad():
-                for name, buffer in self.module.named_buffers():
-                    if name in saved and buffer.shape == saved[name].shape:
-                        buffer.copy_(saved[name])
+                for name, tensor in self.changing.items():
+                    if name in saved and tensor.shape == saved[name].shape:
+                        tensor.copy_(saved[name])

@@ -132,9 +132,9 @@ def _work(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies) ->
                 raise OperatorError("no agent connected: start `murmur client join` on rank 0's machine")
             return
         job = copies.fit(Job.from_json(word["job"]))
-        named = json.dumps(word["task"])
+        named = json.dumps([word["task"], job.task_options, job.run])  # each run reads the current data
         if made is None or made[0] != named:
-            task = load_task(word["task"]["reference"], word["task"]["options"])
+            task = load_task(word["task"]["reference"], word["task"]["options"], job.task_options)
             made = named, task, Session(ranks, enforce=True)
         _, task, session = made
         try:

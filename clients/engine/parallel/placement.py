@@ -65,6 +65,7 @@ class Placement:
         self.mesh, self._plan = mesh, plan
         model = unfilled(task)
         self._check(model, task)
+        self.size = sum(p.numel() for p in model.parameters())
         frozen = any(not p.requires_grad for p in model.parameters())
         whole = built(task) if frozen else model  # frozen tensors are only available from the task
         found, values = parts_of(whole), named_tensors(whole)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from murmur.protocol.errors import OperatorError
+from murmur.protocol.errors import NoTrainingData, OperatorError
 from murmur.protocol.metrics import Totals
 
 from ...job import Job
@@ -60,6 +60,8 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
     """The training data and its number of examples, which is the update's weight, whatever the sampling."""
     train = session.data("train")
     examples = sum(sizes(train)) if train is not None else 0
+    if train is None and session.data("test") is not None:
+        raise NoTrainingData().without_data()
     if train is None or not examples:
         raise OperatorError('the task\'s data("train") is empty: this client has nothing to train on')
     if job.expected not in {0, examples}:

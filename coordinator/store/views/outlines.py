@@ -14,7 +14,7 @@ from murmur.protocol.views import MetricPoint
 from ..tables import metric
 
 PIECES = 100  # maximum for each metric; each has two points, and a chart cannot show more
-_NEW = select(metric.c.version, metric.c.name, metric.c.value, metric.c.count).where(
+_NEW = select(metric).where(
     metric.c.run == bindparam("run"), metric.c.version.between(bindparam("first"), bindparam("last"))
 )
 RUNS = 32  # most recently read, kept in memory
@@ -69,7 +69,7 @@ class Outlines:
 
 
 def point_of(row: Any) -> MetricPoint:
-    return MetricPoint(version=row.version, name=row.name, value=row.value, count=row.count)
+    return MetricPoint(version=row.version, name=row.name, value=row.value, count=row.count, sites=row.sites or ())
 
 
 def _value(point: MetricPoint) -> float:

@@ -84,7 +84,8 @@ def every(c: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[
 def best_of(c: Connection, newest: RunView) -> BestVersion | None:
     """The best version of a run's model, by the metric of its newest run that has measured something.
 
-    Runs that gave the metric the opposite direction are left out: their best version is their worst.
+    Runs that gave the metric the opposite direction are left out: their best version is their worst. So are runs that
+    measured at other sites than the largest group that includes those of the newest run.
     """
     measured = select(result, run.c.recipe).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
     if not newest.metric and (earlier := c.scalar(measured.order_by(run.c.created_at.desc()).limit(1))):
@@ -92,8 +93,13 @@ def best_of(c: Connection, newest: RunView) -> BestVersion | None:
     metric = newest.metric
     lower = lower_is_better(metric, newest.recipe.directions)
     ranked = measured.order_by(result.c.best if lower else result.c.best.desc(), run.c.created_at)
+    sites = {*newest.best[metric].sites} if metric else set[str]()
+    groups = measured.with_only_columns(result.c.sites).where(result.c.name == metric, result.c.sites.is_not(None))
+    larger = [group for group in c.scalars(groups.order_by(run.c.created_at.desc())) if sites and sites <= {*group}]
+    usual = max(larger, key=len, default=None)
     with c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR)) as rows:  # without NaN
-        row = next((r for r in rows if lower_is_better(metric, directions_of(r.recipe)) == lower), None)
+        alike = (r for r in rows if not usual or r.sites in (None, usual))
+        row = next((r for r in alike if lower_is_better(metric, directions_of(r.recipe)) == lower), None)
     return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best) if row else None
 
 
@@ -116,7 +122,7 @@ def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[R
     best: dict[str, dict[str, Best]] = {}
     for m in c.execute(select(result).where(result.c.run.in_(ids)).order_by(result.c.run, result.c.name)):
         latest.setdefault(m.run, {})[m.name] = m.value
-        best.setdefault(m.run, {})[m.name] = Best(version=m.best_version, value=m.best)
+        best.setdefault(m.run, {})[m.name] = Best(version=m.best_version, value=m.best, sites=m.sites or ())
     failed = [id for id, r in rows.items() if r["state"] == "failed"]
     causes = {id: cause for id in failed if (cause := _cause(c, id))}
     return [
@@ -186,5 +192,7 @@ def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cau
         latest=latest,
         best=best,
         cause=cause,
+        **(r["task_code"] or {}),
+        test_only=r["test_only"] or (),
         privacy=PrivacyView(**r["epsilon"]) if r["epsilon"] else None,
     )

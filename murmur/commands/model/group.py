@@ -11,7 +11,7 @@ from murmur import completion
 from murmur.commands.coordinator.group import Data, connected, knowing
 from murmur.commands.model.export import export
 from murmur.options import Json
-from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
+from murmur.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
 
 model = typer.Typer(
     help="List, download, promote and export model versions.", no_args_is_help=True, suggest_commands=False
@@ -110,6 +110,10 @@ def promote(
     with exit_on_error(), connected(data) as c:
         found = find_version(c, version)
         moved = c.promote(found.run, found.n, alias)
+        new, old = (c.lineage(v.run, v.n).sites for v in (moved.version, moved.before or moved.version))
+    if new and old and new != old:
+        warning = f"Not comparable: it was measured at {', '.join(new)}, and {moved.before} at {', '.join(old)}."
+        err.print(plain(warning), soft_wrap=True)
     _tell(moved, json_)
 
 

@@ -50,7 +50,8 @@ def start_run(
     json_: Json = False,
 ) -> None:
     """Start a run. One site creates its first model, unless --task or --init gives one."""
-    from murmur.commands.run.report import beginning, code_of
+    from murmur.clients.task_code import code_digest
+    from murmur.commands.run.report import beginning
 
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
@@ -61,7 +62,9 @@ def start_run(
         with _weights(init, data) as file:
             first = beginning(task, parse_values(option), wanted, file) if task or file else nullcontext((None, wanted))
             with first as (path, wanted), connected(data) as c:
-                _follow(c, c.start_run(wanted, path, code=code_of(task)), watch_=watch_, timeout=timeout, json_=json_)
+                _follow(
+                    c, c.start_run(wanted, path, code=code_digest(task)), watch_=watch_, timeout=timeout, json_=json_
+                )
 
 
 @contextmanager
@@ -80,14 +83,19 @@ def _weights(init: Path | None, data: Path | None) -> Generator[Path | None]:
 
 def _follow(c: Client, run_id: str, *, watch_: bool, timeout: float | None, json_: bool) -> None:
     """Print the id of a new run, and follow the run if requested."""
+    from murmur.commands.run.report import warn
     from murmur.commands.run.watch import watch
 
     if json_ and not watch_:
         print_json({"id": run_id})
     elif not json_:
         out.print(f"run [bold]{run_id}[/] started")
+    warned = warn(c.run(run_id, rounds=0))
     if watch_:
-        raise typer.Exit(watch(c, run_id, as_json=json_, timeout_s=timeout, started=True))
+        code = watch(c, run_id, as_json=json_, timeout_s=timeout, started=True)
+        if not code:
+            warn(c.run(run_id, rounds=0), but=warned)
+        raise typer.Exit(code)
 
 
 @run.command("clone")

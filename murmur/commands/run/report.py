@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import importlib.util
 import re
 import tempfile
 from collections.abc import Generator, Sequence
@@ -14,13 +12,14 @@ from typing import Any
 from murmur.client import Client
 from murmur.commands.run.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
-from murmur.output import USAGE, fail, out, plain, print_json, print_table
+from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import failure
+from murmur.web.run.site_warnings import site_warnings
 from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
@@ -47,7 +46,7 @@ def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | N
     from murmur.protocol.recipe import parse_recipe
 
     with tempfile.TemporaryDirectory() as folder:
-        path, found = Path(folder) / "model.safetensors", load_task(task, options)
+        path, found = Path(folder) / "model.safetensors", load_task(task, options, recipe.task_options)
         if init is None:
             initial_model(found, recipe.seed, path)
         else:
@@ -58,13 +57,12 @@ def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | N
         yield path, recipe
 
 
-def code_of(reference: str) -> str:
-    """SHA-256 of the Python file in a task's reference; empty if there is none."""
-    name = reference.removeprefix("flower:").rpartition(":")[0]
-    if not name.endswith(".py"):
-        spec = importlib.util.find_spec(name) if name and name.replace(".", "_").isidentifier() else None
-        name = spec.origin or "" if spec and spec.has_location else ""
-    return hashlib.sha256(Path(name).read_bytes()).hexdigest() if name else ""
+def warn(detail: RunDetail, but: Sequence[str] = ()) -> list[str]:
+    """Print and return the warnings about a run's sites, except those that were printed before."""
+    warnings = [warning for warning in site_warnings(detail) if warning not in but]
+    for warning in warnings:
+        err.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
+    return warnings
 
 
 def find_version(client: Client, wanted: str) -> VersionView:
@@ -110,6 +108,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     run = detail.run
     about = f"{run.recipe.strategy.name}, {kind(run)}, round {run.round} of {run.rounds}"
     out.print(f"[bold]{run.id}[/]  {about}, {plain(standing(run))}", soft_wrap=True)
+    warn(detail)
     if newest is None:
         why = headline(run) or told(detail.current.why if detail.current else "")
         return out.print(

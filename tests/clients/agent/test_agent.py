@@ -125,7 +125,7 @@ def test_settings_of_apps_are_left_out_for_a_coordinator_that_rejects_them(runni
     monkeypatch.setattr(agent_module, "app_defaults", lambda *_: {"digits": TrainDefaults(lr=0.1)})
     running.start(coordinator)
     until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
-    assert sorted(rejected) == [*NAMES]
+    assert sorted(set(rejected)) == [*NAMES] and len(rejected) <= 2 * len(NAMES)  # the hash of the code goes first
 
 
 def test_agents_come_through_a_bad_network(running, coordinator):

@@ -279,3 +279,15 @@ def test_a_flower_app_does_a_whole_round(tmp_path: Path, app: str, initial: str,
     found.run()
     assert len(found.findings) == len(said) and bad(found) == []
     assert all(words in finding.said for words, finding in zip(said, found.findings, strict=True))
+
+
+def test_a_site_with_only_test_data_is_ready(tmp_path: Path):
+    inspection = inspected(tmp_path, "no train")
+    assert not bad(inspection)
+    assert {"evaluation", "metrics"} <= {f.subject for f in inspection.findings}
+
+
+def test_other_code_than_the_recipe_demands_is_red(tmp_path: Path):
+    code = inspected(tmp_path).facts["task_sha256"]
+    assert not bad(inspected(tmp_path, task_sha256=code[:12]))
+    assert [subject for subject, _ in bad(inspected(tmp_path, task_sha256="0" * 12))] == ["code"]

@@ -129,6 +129,15 @@ class Tokens(Deep):
         return [nn.Sequential(*parts[a:b]) for a, b in itertools.pairwise(at)]
 
 
+class Skipping(Tokens):
+    """Its stages leave out an operation of forward()."""
+
+    def model(self) -> nn.Module:
+        model = Language(tied=False)
+        model.register_forward_hook(lambda _module, _inputs, output: 2 * output)
+        return model
+
+
 class Language(nn.Module):
     def __init__(self, tied: bool) -> None:
         super().__init__()

@@ -288,6 +288,7 @@ def test_a_plan_that_never_works_is_not_a_plan(plan, words):
         ),
         ("Drawn", {"tensor": 2}, "found no layer to split"),
         ("Tokens", {"pipeline": 2}, "'embed.weight' of the model is needed in two stages"),
+        ("Skipping", {"pipeline": 2}, "other outputs when it is split"),
         ("PartlyFrozen", {"pipeline": 2}, "stage 0 of the pipeline has nothing to train"),
         ("AtHome", {"tensor": 2}, "don't support tasks with `local` tensors"),
         ("TwoSets", {"pipeline": 2}, "join several with torch.utils.data.ConcatDataset"),

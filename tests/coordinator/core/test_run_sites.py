@@ -1,0 +1,114 @@
+"""Sites with other code or without training data, and metrics that different sites measured."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from murmur.coordinator.store.results import add_metrics, add_version
+from murmur.protocol.messages import TASK_TERMS, Failure, Kind, Poll
+from murmur.web.run.site_warnings import site_warnings
+
+from ..harness import INFO, MASKED, PLAIN, Agent, World, masked_round, plain_round
+
+USUAL, OTHER = "a" * 64 + ":Task", "b" * 64 + ":Task"
+
+
+def report(world: World, **codes: str) -> None:
+    """These agents poll with this code; without any, as agents of an earlier release."""
+    for name, code in codes.items():
+        info = INFO.model_copy(update={"code": {"t": code} if code else {}})
+        world.conversation.poll(name, Poll(info=info), knows=(TASK_TERMS,) if code else ())
+
+
+def cohort(world: World, run: str) -> str:
+    current = world.store.runs.detail(run).current
+    assert current is not None
+    return "".join(a.client for a in current.assignments)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "asked", "named", "warnings"),
+    [
+        ({}, "abcde", {"a": OTHER}, ["other code at a."]),
+        ({"task_sha256": "a" * 12}, "bcd", {"a": OTHER, "e": ""}, ["is not aaaaaaaaaaaa: a.", "needs: e."]),
+        ({"task_options": {"size": 2}}, "abcd", {"a": OTHER, "e": ""}, ["other code at a.", "needs: e."]),
+    ],
+)
+def test_a_site_with_other_code_is_named_or_left_out(
+    world: World, recipe: dict[str, Any], asked: str, named: dict[str, str], warnings: list[str]
+) -> None:
+    agents = [world.agent(name) for name in "abcde"]
+    report(world, a=OTHER, b=USUAL, c=USUAL, d=USUAL, e="")
+    run = world.start(**PLAIN, **recipe)
+    world.tick()
+    detail = world.store.runs.detail(run)
+    assert (cohort(world, run), detail.run.other_code) == (asked, named)
+    assert all(text in warning for text, warning in zip(warnings, site_warnings(detail), strict=True))
+    assert agents[1].poll() is not None
+    sent = agents[1].assignment.model_dump()
+    assert {key: sent[key] for key in ("task_sha256", "task_options") if key in sent} == recipe
+
+
+def test_a_site_without_training_data_returns_for_the_final_evaluation(world: World, agents: list[Agent]) -> None:
+    run, external = world.start(**MASKED, rounds=2), agents[3]
+    world.tick()
+    assert external.poll() is not None
+    work = external.assignment
+    world.conversation.fail(external.name, work.id, Failure(fence=work.fence, code="no_training_data", detail=""))
+    world.store.run_sites.add_test_only(run, external.name)
+    for _ in range(2):
+        masked_round(world, agents[:3], [1.0] * 3, [1] * 3)
+    masked_round(world, agents, [1.0] * 4, [1] * 4)
+    detail = world.store.runs.detail(run)
+    assert (detail.run.state, detail.run.test_only, external.assignment.kind) == ("finished", ("d",), Kind.EVALUATE)
+    assert [len(r.assignments) for r in detail.rounds] == [4, 3, 4]
+    assert [len(m.sites) for m in detail.metrics if m.name == "loss"] == [3, 3, 4]
+
+
+def measured(world: World, *versions: tuple[str, float], size: int = 0) -> str:
+    """A run whose versions have these sites and accuracies."""
+    run = world.start(**PLAIN, cohort={"size": size})
+    world.now += 1
+    with world.store.db.write() as t:
+        for n, (sites, value) in enumerate(versions):
+            if n:
+                add_version(t, {"run": run, "n": n, "sha256": "0" * 64, "bytes": 1, "contributors": []})
+            add_metrics(t, run, {n: {"accuracy": (value, 1.0)}}, sites)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("versions", "size", "best"),
+    [
+        ([("abcd", 0.5), ("abcd", 0.8), ("abc", 0.9)], 0, 1),  # the hardest site is lost at the end
+        ([("abcd", 0.5), ("abcd", 0.8), ("abc", 0.9)], 4, 1),
+        ([("abcd", 0.5), ("abc", 0.9), ("abcd", 0.7), ("abcd", 0.8)], 0, 3),  # it comes back
+        ([("abcd", 0.5), ("abcd", 0.95), ("abc", 0.8), ("abc", 0.9)], 0, 3),  # it is lost for most of the run
+        ([("abcd", 0.5), ("abc", 0.4)], 0, 1),
+        ([("abc", 0.5), ("bcd", 0.9), ("abd", 0.8), ("abd", 0.7)], 3, 1),  # samples
+        ([("", 0.5), ("", 0.9), ("abc", 0.8)], 0, 1),  # an earlier release began the run
+    ],
+)
+def test_only_versions_of_the_same_sites_compete(world: World, versions: Any, size: int, best: int) -> None:
+    assert world.store.runs.view(measured(world, *versions, size=size)).best["accuracy"].version == best
+
+
+def test_a_run_without_a_site_is_not_the_best_of_its_model(world: World) -> None:
+    complete, _, newest = (measured(world, one) for one in (("abcd", 0.8), ("abc", 0.9), ("abc", 0.85)))
+    best = world.store.runs.best_of(world.store.runs.view(newest))
+    assert best is not None and (best.run, best.value) == (complete, 0.8)
+
+
+def test_early_stopping_counts_only_versions_of_the_same_sites(world: World, agents: list[Agent]) -> None:
+    """The loss is always 2. A site joins for version 2, which therefore says nothing about versions 0 and 1."""
+    run = world.start(**PLAIN, rounds=10, metrics=["loss"], stop={"patience": 2})
+    plain_round(world, agents, [1.0] * 4, [1] * 4)
+    agents.append(world.agent("e"))
+    plain_round(world, agents[:4], [1.0] * 4, [1] * 4)  # its cohort was chosen before
+    for _ in range(10):
+        if world.store.runs.view(run).over:
+            break
+        plain_round(world, agents, [1.0] * 5, [1] * 5)
+    assert world.store.runs.view(run).reason == "no better loss in 2 rounds: 2 at version 2"
