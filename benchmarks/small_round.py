@@ -32,7 +32,7 @@ _assignment: TypeAdapter[Assignment] = TypeAdapter(Assignment)
 
 def measure(scale: Scale) -> list[Figure]:
     """Seconds from one committed version to the next, median over the rounds of a run; plain and masked."""
-    rounds, agents = (3, 3) if scale.quick else (20, AGENTS)
+    rounds, agents = (3, 3) if scale.quick else (12, AGENTS)
     found = {secure: _rounds(scale, agents, rounds, secure=secure) for secure in (False, True)}
     said = f"{agents} agents, {rounds} rounds"
     return [
@@ -82,8 +82,8 @@ async def _plain(agent: Agent, work: dict[str, Any]) -> None:
     if work["kind"] == "evaluate":
         return await _evaluated(agent, work)
     await agent.blob(work["model"])
-    await agent.deliver(work, *update_of(MODEL_BYTES, 0.0), METRICS)
-    await _step(agent, work, "", "done")
+    accepted = await agent.deliver(work, *update_of(MODEL_BYTES, 0.0), METRICS, "?after=")
+    _expect(await _next(agent, work, "", accepted), "done")
 
 
 async def _masked(agent: Agent, work: dict[str, Any]) -> None:
@@ -95,23 +95,21 @@ async def _masked(agent: Agent, work: dict[str, Any]) -> None:
     layout = layout_of(MODEL_BYTES)
     context = context_of(assignment, layout, assignment.secure)
     session = ClientSession(context, agent.name, agent.key, policy=Policy(), known={})
-    await _say(agent, work, "advert", session.advertise())
-    await _say(agent, work, "shares", session.share(await _step(agent, work, "", "roster")))
-    session.open(await _step(agent, work, "roster", "inbox"))
+    roster = _expect(await _say(agent, work, "advert", session.advertise(), ""), "roster")
+    session.open(_expect(await _say(agent, work, "shares", session.share(roster), "roster"), "inbox"))
     block = block_of(assignment, layout, assignment.secure)
     integers = np.zeros(0, np.int64)
     aux = block.encode(weight=1, clipped=0, metrics={"train_loss": (1.0, 1)}, integers=integers)
     masked = session.mask([np.zeros(context.dim, np.float32)], weight=1, aux=aux)
     update = masked_layout(context.dim, context.aux).header() + b"".join(bytes(piece) for piece in masked)
-    await agent.deliver(work, update, hashlib.sha256(update).hexdigest(), None)
-    await _say(agent, work, "agree", session.agree(await _step(agent, work, "inbox", "survivors")))
+    accepted = await agent.deliver(work, update, hashlib.sha256(update).hexdigest(), None, "?after=inbox")
+    survivors = _expect(await _next(agent, work, "inbox", accepted), "survivors")
     # Unmasking starts when enough clients have revealed. The others find the round finished, or are late.
-    found = await _next(agent, work, "survivors")
-    if found["kind"] == "reveal":
-        with contextlib.suppress(Refused):
-            await _say(agent, work, "reveal", session.reveal(found["body"]))
-        found = await _next(agent, work, "reveal")
-    _expect(found, "done")
+    step = await _say(agent, work, "agree", session.agree(survivors), "survivors")
+    with contextlib.suppress(Refused):
+        if step["kind"] == "reveal":
+            step = await _say(agent, work, "reveal", session.reveal(step["body"]), "reveal")
+        _expect(step, "done")
 
 
 async def _evaluated(agent: Agent, work: dict[str, Any]) -> None:
@@ -119,24 +117,22 @@ async def _evaluated(agent: Agent, work: dict[str, Any]) -> None:
     await agent.deliver(work, empty, hashlib.sha256(empty).hexdigest(), {})
 
 
-async def _say(agent: Agent, work: dict[str, Any], kind: str, body: str) -> None:
-    await agent.signed(f"/v1/assignments/{work['id']}/answers/{kind}?fence={work['fence']}", body)
+async def _say(agent: Agent, work: dict[str, Any], kind: str, body: str, after: str) -> dict[str, Any]:
+    """Send an answer; returns the coordinator's next step."""
+    path = f"/v1/assignments/{work['id']}/answers/{kind}?fence={work['fence']}&after={after}"
+    return await _next(agent, work, after, await agent.signed(path, body))
 
 
-async def _step(agent: Agent, work: dict[str, Any], after: str, wanted: str) -> str:
-    """The body of the coordinator's next step, which must be the expected one."""
-    found = await _next(agent, work, after)
-    _expect(found, wanted)
-    return found["body"]
+async def _next(agent: Agent, work: dict[str, Any], after: str, accepted: dict[str, Any]) -> dict[str, Any]:
+    """The next step: from the response to a message, or by long polling."""
+    path, step = f"/v1/assignments/{work['id']}/step?fence={work['fence']}&after={after}", accepted.get("step")
+    while step is None:
+        step = await agent.bearer("GET", path, headers="Prefer: wait=300\r\n")
+    return step
 
 
-async def _next(agent: Agent, work: dict[str, Any], after: str) -> dict[str, Any]:
-    path = f"/v1/assignments/{work['id']}/step?fence={work['fence']}&after={after}"
-    while (found := await agent.bearer("GET", path, headers="Prefer: wait=300\r\n")) is None:
-        pass
-    return found
-
-
-def _expect(found: dict[str, Any], wanted: str) -> None:
-    if found["kind"] != wanted:
-        raise RuntimeError(f"the coordinator said {found['kind']}, {wanted} should follow: {found['reason']}")
+def _expect(step: dict[str, Any], wanted: str) -> str:
+    """The body of a step, which must be of this kind."""
+    if step["kind"] != wanted:
+        raise RuntimeError(f"the coordinator said {step['kind']}, {wanted} should follow: {step['reason']}")
+    return step["body"]

@@ -132,21 +132,22 @@ class Agent:
         kind = "Content-Type: application/json\r\n"
         return _json(await self._ask(f"POST {path} HTTP/1.1\r\n{_HEAD}{kind}{head}{_size(body)}\r\n".encode(), body))
 
-    async def deliver(self, work: dict[str, Any], update: bytes, sha256: str, metrics: dict[str, Any] | None) -> None:
+    async def deliver(
+        self, work: dict[str, Any], update: bytes, sha256: str, metrics: dict[str, Any] | None, query: str = ""
+    ) -> Any:
         """Deliver an update like real agents: a small one inside the message. metrics: None in a masked round."""
         at, fence = f"/v1/assignments/{work['id']}", work["fence"]
         complete: dict[str, Any] = {"fence": fence, "sha256": sha256}
         if metrics is not None:
             complete |= {"weight": 1.0, "metrics": metrics}
         if len(update) <= INLINE_BYTES:
-            await self.signed(f"{at}/complete", complete | {"data": _b64(update)})
-            return
+            return await self.signed(f"{at}/complete{query}", complete | {"data": _b64(update)})
         offer = {"fence": fence, "sha256": sha256, "size": len(update)}
         state = await self.signed(f"{at}/upload", offer)
         if state["offset"] < len(update):
             headers = f"Upload-Offset: {state['offset']}\r\nContent-Type: application/offset+octet-stream\r\n"
             await self.bearer("PATCH", f"{at}/upload?fence={fence}", update[state["offset"] :], headers)
-        await self.signed(f"{at}/complete", complete)
+        return await self.signed(f"{at}/complete{query}", complete)
 
     def request(self, method: str, path: str, size: int = 0, headers: str = "") -> bytes:
         """The head of a request with the token."""

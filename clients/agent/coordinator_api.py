@@ -115,12 +115,18 @@ class Link(Transfers):
 
         return self.persist(once)
 
-    def answer(self, assignment: Assignment, kind: AnswerKind, text: str) -> None:
-        path = f"{assignment_path(assignment)}/answers/{kind}?fence={assignment.fence}"
-        self.signed(path, text.encode(), Accepted)
+    def answer(self, assignment: Assignment, kind: AnswerKind, text: str, after: str | None = None) -> Step | None:
+        """Send an answer. With `after`, returns the step after this one (initially empty) if it follows soon.
 
-    def complete(self, assignment: Assignment, complete: Complete) -> None:
-        self.signed(f"{assignment_path(assignment)}/complete", message_json(complete), Accepted)
+        Coordinators of earlier releases ignore `after`.
+        """
+        path = f"{assignment_path(assignment)}/answers/{kind}?fence={assignment.fence}"
+        return self.signed(path if after is None else f"{path}&after={after}", text.encode(), Accepted).step
+
+    def complete(self, assignment: Assignment, complete: Complete, after: str | None = None) -> Step | None:
+        """Deliver an update; `after` and the result are as in `answer`."""
+        path = f"{assignment_path(assignment)}/complete"
+        return self.signed(path if after is None else f"{path}?after={after}", message_json(complete), Accepted).step
 
     def fail(self, assignment: Assignment, failure: Failure, *, tries: int = 8) -> None:
         self.signed(f"{assignment_path(assignment)}/failure", message_json(failure), Accepted, tries=tries)

@@ -29,7 +29,12 @@ class State(StrEnum):
     COMMITTED = "committed"
     FAILED = "failed"
 
+    def after(self, other: State) -> bool:
+        """Whether an attempt in this state has left or skipped the other one."""
+        return _POSITION[self] > _POSITION[other]
 
+
+_POSITION = {state: position for position, state in enumerate(State)}
 TERMINAL = frozenset({State.COMMITTED, State.FAILED})
 
 

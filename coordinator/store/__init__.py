@@ -41,7 +41,7 @@ class Store:
         self.events = Events(self.db)
         self.lease = Lease(self.db, holder=secrets.token_hex(8))
         self.rounds = Rounds(self.db, self.lease)
-        self.assignments = Assignments(self.db, self.rounds)
+        self.assignments = Assignments(self.db)
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)
         self.run_sites = RunSites(self.db)

@@ -35,6 +35,7 @@ from murmur.protocol.errors import (
     WrongOffset,
 )
 from murmur.protocol.messages import (
+    Accepted,
     AnswerKind,
     Assignment,
     Complete,
@@ -155,6 +156,7 @@ class CoordinatorDouble:
         self.bytes_sent = 0
         self.handed: set[str] = set()
         self.approved = True
+        self.adds_steps = False  # to the responses to messages, unlike earlier releases
         self.faults = 0.0
         self.random = random.Random(1)
 
@@ -329,7 +331,10 @@ class CoordinatorDouble:
                 part.progress.append((time.monotonic(), Progress.model_validate_json(body)))
             case _:
                 raise NotFound
-        return _Raw({"accepted": True})
+        if not (self.adds_steps and "after" in request.url.params):
+            return _Raw({"accepted": True})
+        self.lock.notify_all()
+        return Accepted(step=self.lock.wait_for(lambda: self.step(name, request.url.params["after"]), 60))
 
     def _take_answer(self, name: str, kind: AnswerKind, text: str) -> None:
         if kind in self.parts[name].answers:

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import re
 import sqlite3
+import threading
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, insert, text
+from sqlalchemy import Connection, Executable, Row, insert, text
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
@@ -27,6 +29,13 @@ from .group_commit import GroupCommit
 
 PASSING = ("locked", "busy", "full", "disk I/O", "unable to open", "readonly")  # errors that may be temporary
 WRITE_LOCK = 0x6D75726D7572  # "murmur"; an arbitrary number that no other lock uses
+
+
+class _Together(threading.local):
+    """A thread's state within `Database.together`."""
+
+    reader: Connection | None = None
+    callbacks: list[Callable[[], None]] | None = None
 
 
 class Database:
@@ -42,6 +51,8 @@ class Database:
         self._reader = self.engine  # SQLite's transactions always have a consistent view
         if self.shared:
             self._reader = self.engine.execution_options(isolation_level="REPEATABLE READ")
+        self._single = self.engine.execution_options(murmur_single=True)
+        self._together = _Together()
         self._group = None if self.shared else GroupCommit(self._writer)
 
     def now(self) -> float:
@@ -57,6 +68,12 @@ class Database:
         with _in_words(), self._reader.connect() as connection:
             yield connection
 
+    def ask(self, query: Executable, values: Mapping[str, Any]) -> Sequence[Row[Any]]:
+        """The rows of a single query; cheaper than `read`."""
+        reader = self._together.reader
+        with _in_words(), self._single.connect() if reader is None else nullcontext(reader) as connection:
+            return connection.execute(query, values).all()
+
     @contextmanager
     def write(self, *, durable: bool = True) -> Generator[Transaction]:
         """A transaction. It is rolled back if the block raises, and on disk when the block returns.
@@ -70,7 +87,33 @@ class Database:
             self.failpoint("before commit")
         self.failpoint("after commit")
         if transaction.newest_event:
-            self.on_commit(transaction.newest_event)
+            self.after_commit(partial(self.on_commit, transaction.newest_event))
+
+    @contextmanager
+    def together(self, asked_at: float) -> Generator[None]:
+        """Let this thread's writes to SQLite share a commit: they are on disk only when this block has ended.
+
+        Until then, reads may not see them, and their results must not leave the process.
+        asked_at: the monotonic time since which they wait.
+        """
+        assert self._group is not None, "only SQLite has a group commit"
+        callbacks = list[Callable[[], None]]()
+        with _in_words(), self._single.connect() as reader:
+            self._together.reader, self._together.callbacks = reader, callbacks
+            try:
+                with self._group.together(asked_at):
+                    yield
+            finally:
+                self._together.reader = self._together.callbacks = None
+                for callback in callbacks:
+                    callback()
+
+    def after_commit(self, wake: Callable[[], None]) -> None:
+        """Call `wake` when others can read this thread's writes: now, or at the end of `together`."""
+        if self._together.callbacks is None:
+            wake()
+        else:
+            self._together.callbacks.append(wake)
 
     @contextmanager
     def _connected(self, durable: bool) -> Generator[Connection]:

@@ -102,8 +102,9 @@ def _sqlite(url: URL) -> Engine:
 
     @event.listens_for(engine, "begin")
     def _begin(connection: Connection) -> None:
-        write = connection.get_execution_options().get("murmur_write")
-        connection.exec_driver_sql("BEGIN IMMEDIATE" if write else "BEGIN")
+        options = connection.get_execution_options()
+        if not options.get("murmur_single"):  # one statement has a consistent view by itself
+            connection.exec_driver_sql("BEGIN IMMEDIATE" if options.get("murmur_write") else "BEGIN")
 
     _ = (_settings, _begin)
     return engine

@@ -56,6 +56,13 @@ class _Batch:
         self.error: BaseException | None = None
 
 
+class _Deferred(threading.local):
+    """The batches that a thread has joined without waiting; None outside `together`."""
+
+    batches: set[_Batch] | None = None
+    asked_at = 0.0
+
+
 class GroupCommit:
     """The only connection that writes. Call `join` from any thread, but not nested in the same thread."""
 
@@ -67,6 +74,7 @@ class GroupCommit:
         self._batch: _Batch | None = None
         self._refused_at = 0.0  # when acquiring the write lock last failed
         self._closed = False
+        self._deferred = _Deferred()
         self._lazy = threading.Event()
         self._committer = threading.Thread(target=self._commit_lazily, name="lazy commits", daemon=True)
         self._committer.start()
@@ -77,7 +85,8 @@ class GroupCommit:
 
         An exception only undoes this block, and is raised after the data that it may have read is on disk.
         """
-        asked_at = time.monotonic()
+        deferred = self._deferred.batches
+        asked_at = time.monotonic() if deferred is None else self._deferred.asked_at
         failure: BaseException | None = None
         with self._turn:
             batch, connection = self._open(asked_at)
@@ -92,19 +101,38 @@ class GroupCommit:
             if failure is not None and not batch.members:
                 self._end(batch, commit=False)
                 raise failure
-            leads = not batch.led and (durable or failure is not None)
+            waits = deferred is None and (durable or failure is not None)
+            leads = waits and not batch.led
             batch.led = batch.led or leads
-        if leads:
-            with self._turn:  # waits for all earlier requests, to include them in the commit
-                self._end(batch, commit=True)
-        elif durable or failure is not None:
-            batch.done.wait()
+        if waits:
+            self._wait_for(batch, leads=leads)
+        elif deferred is not None:
+            deferred.add(batch)
         else:
             self._lazy.set()
-        if batch.error is not None and (durable or failure is not None):
-            raise batch.error
         if failure is not None:
             raise failure
+
+    @contextmanager
+    def together(self, asked_at: float) -> Generator[None]:
+        """In this block, `join` returns immediately in this thread. The block ends when all is on disk."""
+        batches = set[_Batch]()
+        self._deferred.batches, self._deferred.asked_at = batches, asked_at
+        try:
+            yield
+        finally:
+            self._deferred.batches = None
+            for batch in sorted(batches, key=lambda batch: batch.done.is_set()):  # the open one first
+                self._wait_for(batch, leads=True)
+
+    def _wait_for(self, batch: _Batch, *, leads: bool) -> None:
+        if leads:
+            with self._turn:  # waits for all earlier requests, to include them in the commit
+                if self._batch is batch:
+                    self._end(batch, commit=True)
+        batch.done.wait()
+        if batch.error is not None:
+            raise batch.error
 
     def close(self) -> None:
         self._closed = True
@@ -141,6 +169,7 @@ class GroupCommit:
         except BaseException as error:
             batch.error = error
             self._connection.rollback()
+            self._connection.connection.rollback()  # SQLAlchemy assumes that a failed commit has ended the transaction
         finally:
             batch.done.set()
 

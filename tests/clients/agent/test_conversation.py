@@ -9,7 +9,6 @@ import pytest
 
 from murmur.clients.agent import conversation as conversation_module
 from murmur.clients.agent.agent_state import coarse
-from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import AnswerKind, Kind, Total
@@ -186,24 +185,13 @@ def test_the_model_is_downloaded_once_for_two_rounds(double, party):
     assert not any("/blobs/" in request for request in second.requests)
 
 
-def test_the_answer_to_a_clients_keys_is_asked_for_before_they_are_sent(double, party, monkeypatch):
-    """Else each masked round takes one more round trip."""
-    step, answer = Link.step, Link.answer
-    asked, early = {name: threading.Event() for name in NAMES}, []
-
-    def listening(link, assignment, after):
-        asked[assignment.id.rpartition(".")[2]].set()
-        return step(link, assignment, after)
-
-    def sending(link, assignment, kind, text):
-        if kind is AnswerKind.ADVERT:
-            early.append(asked[assignment.id.rpartition(".")[2]].wait(5))
-        return answer(link, assignment, kind, text)
-
-    monkeypatch.setattr(Link, "step", listening)
-    monkeypatch.setattr(Link, "answer", sending)
-    party.talk(double())
-    assert early == [True] * 4
+def test_steps_that_come_with_the_responses_need_no_requests_of_their_own(double, party, monkeypatch):
+    monkeypatch.setattr(conversation_module, "PACE_S", 600.0)
+    coordinator = double()
+    coordinator.adds_steps = True
+    party.talk(coordinator)
+    assert coordinator.totals()[1].clients == 4
+    assert not any(request.endswith("/step") for request in coordinator.requests)
 
 
 def test_what_a_client_keeps_of_a_run_waits_at_its_site_for_the_next_round(double, party):

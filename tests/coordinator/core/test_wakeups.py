@@ -2,7 +2,9 @@
 
 import asyncio
 
-from murmur.coordinator.core.wakeups import ALL, EVERYBODY, Hub
+import pytest
+
+from murmur.coordinator.core.wakeups import ALL, EVERYBODY, STEPS, Hub
 
 
 def test_a_wake_reaches_only_requests_that_wait_under_the_name():
@@ -30,3 +32,28 @@ def test_a_name_has_a_new_number_after_each_wake_of_it_or_of_all():
     assert hub.woken("a") == first > hub.woken("c") == 0
     hub.wake([ALL])
     assert hub.woken("a") == hub.woken("b") == hub.woken("c") > first
+
+
+def test_a_new_state_wakes_the_requests_for_steps_and_not_the_polls():
+    async def wait() -> list[bool]:
+        hub = Hub()
+        hub.attach(asyncio.get_running_loop())
+        with hub.parked("a") as poll, hub.parked("a", "a" + STEPS) as step:
+            hub.moved(["a"])
+            moved = [await step.wait(60), await poll.wait(0.01)]
+            hub.wake(["a"])
+            return [*moved, await step.wait(60), await poll.wait(60)]
+
+    assert asyncio.run(wait()) == [True, False, True, True]
+
+
+@pytest.mark.parametrize("before", range(4))
+def test_the_conductor_wakes_at_the_last_expected_message_even_if_it_came_while_counting(before: int):
+    hub, woken = Hub(), list[bool]()
+    for _ in range(before):
+        hub.delivered()
+    hub.expect(3)
+    for _ in range(before, 3):
+        woken.append(hub._work.is_set())
+        hub.delivered()
+    assert not any(woken) and hub._work.is_set()
