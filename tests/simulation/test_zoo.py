@@ -127,6 +127,7 @@ def test_a_site_with_only_test_data_measures_and_does_not_train(weighting: Any) 
     [
         {"secure": "real"},
         {"strategy": {"name": "fednova"}},
+        pytest.param({"strategy": {"name": "fednova"}, "backend": "processes"}, marks=pytest.mark.integration),
         pytest.param({"secure": "ideal", "backend": "processes", "workers": 2}, marks=pytest.mark.integration),
     ],
 )
