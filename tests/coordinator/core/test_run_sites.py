@@ -57,7 +57,6 @@ def test_a_site_without_training_data_returns_for_the_final_evaluation(world: Wo
     assert external.poll() is not None
     work = external.assignment
     world.conversation.fail(external.name, work.id, Failure(fence=work.fence, code="no_training_data", detail=""))
-    world.store.run_sites.add_test_only(run, external.name)
     for _ in range(2):
         masked_round(world, agents[:3], [1.0] * 3, [1] * 3)
     masked_round(world, agents, [1.0] * 4, [1] * 4)
