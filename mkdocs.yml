@@ -79,6 +79,7 @@ nav:
       - Architecture: docs/architecture.md
       - Rules and formats: docs/internals.md
       - Rounds: docs/rounds.md
+      - Waiting and sharing: docs/waiting.md
       - Secure aggregation: docs/secure-aggregation.md
       - Design decisions: docs/design.md
       - Testing: docs/testing.md

@@ -364,9 +364,15 @@ class Client:
         """Pause a run. Clients may finish and upload their current work."""
         return RunDetail.model_validate(self._json("POST", f"/runs/{run}/pause"))
 
-    def resume_run(self, run: str) -> RunDetail:
-        """Continue a paused run."""
-        return RunDetail.model_validate(self._json("POST", f"/runs/{run}/resume"))
+    def resume_run(self, run: str, *, rounds: int | None = None) -> RunDetail:
+        """Continue a paused, failed or stopped run from its last version.
+
+        Args:
+            run: The run's id.
+            rounds: A new, larger total of rounds, for a run that has ended. A finished run needs it.
+        """
+        query = "" if rounds is None else f"?rounds={rounds:d}"
+        return RunDetail.model_validate(self._json("POST", f"/runs/{run}/resume{query}"))
 
     def prune_run(self, run: str, *, every: int = 10) -> Pruned:
         """Delete model files of a run. The first, newest, best and aliased versions keep theirs.
@@ -525,6 +531,14 @@ class Client:
     def approve(self, client: str) -> None:
         """Let an enrolled client take part. Compare its key fingerprint with the organization first."""
         self._json("POST", f"/clients/{client}/approve")
+
+    def suspend(self, client: str) -> None:
+        """Keep a client out of all rounds until `reinstate`. Runs that need it wait."""
+        self._json("POST", f"/clients/{client}/suspend")
+
+    def reinstate(self, client: str) -> None:
+        """Let a suspended client take part again."""
+        self._json("POST", f"/clients/{client}/reinstate")
 
     def revoke(self, client: str) -> None:
         """Exclude a client permanently. To join again, it needs a new invitation and a new key."""

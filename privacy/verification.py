@@ -129,6 +129,11 @@ def verify(
             broken.append(AuditFinding(code="not_a_manifest", detail=f"{name}: {error.detail}"))
             continue
         run = runs.setdefault(found.run, _Run())
+        other = run.rounds.get(found.round)
+        if other and _continues(other, found):
+            continue
+        if other and _continues(found, other):
+            del run.texts[found.round]
         if run.texts.setdefault(found.round, text) != text:
             broken.append(AuditFinding(code="two_manifests", run=found.run, round=found.round, detail=f"one is {name}"))
             continue
@@ -139,6 +144,12 @@ def verify(
     broken += _check_files(runs, models or {})
     chains = tuple(_chain(name, [run.rounds[n] for n in sorted(run.rounds)]) for name, run in sorted(runs.items()))
     return Report(chains=chains, broken=tuple(broken), notes=tuple(_notes(chains, identities, models)))
+
+
+def _continues(training: Manifest, evaluation: Manifest) -> bool:
+    """Whether a run got more rounds, so that this training took the place of its final evaluation."""
+    kinds = training.kind is Kind.TRAIN and evaluation.kind is Kind.EVALUATE
+    return kinds and training.attempt > evaluation.attempt and training.previous == evaluation.previous
 
 
 def _check_run(

@@ -29,6 +29,23 @@ class Why(Enum):
     NO_CREATOR = "no online client creates first models; their policy forbids it, or their agents are too old"
     REPEATERS_OFFLINE = "only the same clients can repeat a sum that was partly unmasked; offline: {clients}"
     UNMASKERS_OFFLINE = "too few clients are online to unmask the sum; offline: {clients}"
+    TOO_FEW_READY = "{n} clients are ready, {needed} are needed"
+    # why a site is not working
+    AWAITS_APPROVAL = "its staff have not approved the run yet"
+    DENIED_AT_SITE = "its staff have denied the run"
+    STOPPED_BY_STAFF = "stopped by its staff"
+    AGENT_SHUT_DOWN = "its agent was shut down"
+    OUTSIDE_HOURS = "outside its hours until {time}"
+    BUSY = "busy with another run"
+    DATA_UNFIT = "its data doesn't fit: {problems}"
+    FILE_MISSING = "a file there is missing or unreadable: {why}"
+    TASK_MISSING = "it lacks the task {task}"
+    UPGRADE_NEEDED = "upgrade needed: it lacks the algorithm {algorithm}"
+    TASK_DIFFERS = "its task has other code than the run requires"
+    AGENT_TOO_OLD = "upgrade needed: its agent can't check the task's code or set its options"
+    NO_TRAINING_DATA = "it has only test data"
+    SUSPENDED = "suspended by {by}"
+    OFFLINE = "its agent is offline"
     # why a client is not in a round's result
     NO_CONTACT = "no contact for {s} s while {state}"
     NO_PROGRESS = "no progress for {s} s while {state}"
@@ -50,6 +67,9 @@ class Why(Enum):
     GROUPS_LEFT = "{n} groups left while {state}, {needed} needed"
     CLIENTS_LEFT = "{n} clients left while {state}, {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
+    OTHERS_READY = "it waited for {clients}, and other clients are ready"
+    DENIED_BY_SITES = "the run was denied at {clients}, and {needed} clients are needed"
+    MORE_ROUNDS = "the run got more rounds after this evaluation"
     NO_EXAMPLES = "no client trained on any example"
     STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or the clients' lr"
     ROUND_FAILED = "round {n} failed {attempts} times (cohort.attempts), the last time because {why}"
@@ -182,6 +202,11 @@ class Why(Enum):
         return self.value if values else WITHOUT_VALUES.get(self, self.value)
 
 
+# A client that leaves a round for one of these reasons has not failed, and the attempt does not count.
+EXCUSES = frozenset(
+    {Why.AWAITS_APPROVAL, Why.DENIED_AT_SITE, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN, Why.SUSPENDED}
+    | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING}
+)
 # What a site reports of a reason whose values could reveal its data.
 WITHOUT_VALUES = {
     Why.DIVERGED: "training ended in NaN or infinity: lower train.lr, set train.clip_norm, or look for such values in "
@@ -236,7 +261,8 @@ EARLIER = {
 NESTED = ("why", "what")
 DEPTH = 4  # of nested reasons that are recognized in a text, which may come from anyone
 _FIELD = re.compile(r"\{(\w+)(!r)?\}")
-_SHAPES = {"why": ".*", "problems": ".*", "error": "[a-z]+(?:_[a-z]+)+", "refusal": r"\w+", "n": r"[\d…]+"}
+_ANY = dict.fromkeys(("why", "problems", "time"), ".*")
+_SHAPES = _ANY | {"error": "[a-z]+(?:_[a-z]+)+", "refusal": r"\w+", "n": r"[\d…]+"}
 
 
 class Reason(str):

@@ -62,6 +62,7 @@ REFUSED_S = 60.0  # after a response that requires human action
 SHORTEST_S = 0.05  # minimum between two polls
 LONGEST_S = 3600.0
 SWITCH_S = 0.5  # between two checks of the site's stop switch
+IDLE_S = 60.0  # after its last job, a trainer gives its GPU memory back
 FAREWELL_S = 3.0  # for reporting unfinished work at the end
 
 
@@ -123,7 +124,9 @@ class Agent:
             if self.page is not None:
                 self.page.start()
                 log.info("site page", extra={"url": self.page.url, "link": "murmur client site prints it"})
-            threading.Thread(target=self._watch_switch, name="switch", daemon=True).start()
+            threading.Thread(target=self._watch_site, name="switch", daemon=True).start()
+            self._site.reporter.send(self._link)  # before the first poll, so that no round asks a site that can't work
+            threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
             self._info = self._info.model_copy(update={"defaults": app_defaults(self.settings.tasks, self._stopped)})
             while not self._stopped.is_set():
                 self._stopped.wait(self._ask())
@@ -133,6 +136,10 @@ class Agent:
 
     def stop(self) -> None:
         """End `run` from another thread; reports unfinished work if the coordinator can be reached."""
+        self._site.reporter.shutting_down = True
+        farewell = threading.Thread(target=self._site.reporter.send, args=(self._link,), daemon=True)
+        farewell.start()
+        farewell.join(FAREWELL_S / 2)
         with self._changing:
             self._stopped.set()
             talks = list(self._conversations.values())
@@ -142,16 +149,29 @@ class Agent:
             thread.join(FAREWELL_S)
         self._link.abort()
 
-    def _watch_switch(self) -> None:
-        """End current work soon after the site was stopped, and log it."""
-        was = False
+    def _watch_site(self) -> None:
+        """End current work soon after the site was stopped, pause it outside its hours, and free idle GPUs."""
+        before = None
         while not self._stopped.wait(SWITCH_S):
-            stopped = self._site.switch.stopped() is not None
-            if stopped != was:
-                log.warning("stopped by the site" if stopped else "resumed by the site")
-            was = stopped
-            for conversation, _ in list(self._conversations.values()) if stopped else ():
-                conversation.cancel(refusal())
+            wait = self._site.reporter.site_wait()
+            code = wait and wait.code
+            if code != before and "stopped" in (code, before):
+                log.warning("stopped by the site" if code == "stopped" else "resumed by the site")
+            elif code != before and wait and code == "hours":
+                log.info("outside the site's hours", extra={"until": wait.detail})
+            before = code
+            for conversation, _ in list(self._conversations.values()) if wait else ():
+                if code == "stopped":
+                    conversation.cancel(refusal())
+                else:
+                    conversation.pause()
+            for task, trainer in self._trainers.items():
+                if wait or self._site.turns.unused_s(task) > IDLE_S:
+                    trainer.free_gpu()  # has no effect during a job
+
+    def _keep_reporting(self) -> None:
+        while not self._stopped.wait(SWITCH_S):
+            self._site.reporter.send(self._link)
 
     def _ask(self) -> float:
         """Poll once and handle the response; returns the seconds until the next poll. A stopped site does not poll."""
@@ -216,7 +236,8 @@ class Agent:
 
         def talk() -> None:
             try:
-                conversation.run()
+                with self._site.models.holding(assignment):
+                    conversation.run()
             finally:
                 with self._changing:
                     if self._conversations.get(assignment.id, (None,))[0] is conversation:

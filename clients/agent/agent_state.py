@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Protocol
 
 import httpx
 
+from murmur.protocol.availability import ROUTE
 from murmur.protocol.messages import Progress
 
 from ..identity import Identity
@@ -20,9 +20,11 @@ from ..site.privacy_ledger import SiteLedger
 from ..site.record import FILE as RECORD
 from ..site.record import Record
 from ..site.stop_switch import Switch, refusal
+from .availability import Reporter
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
+from .turns import Turns
 from .work_folders import WorkStore
 
 LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
@@ -41,7 +43,7 @@ class Trains(Protocol):
 class AgentState:
     """Shared state of an agent's conversations.
 
-    turn: lock of the job that trains; front: its progress, which waiting conversations report.
+    front: progress of the job that trains. Waiting conversations repeat it for coordinators of earlier releases.
     trained: the trainer of the last job.
     """
 
@@ -57,13 +59,14 @@ class AgentState:
         self.record = Record(settings.directory / RECORD)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
-        self.turn = threading.Lock()
+        self.turns = Turns(settings.studies)
+        self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns)
         self.front = Progress(phase="waiting")
         self.trained: Trains | None = None
 
     def before_sending(self, request: httpx.Request) -> None:
         """Record a message before it is sent. A stopped site only sends that it was stopped."""
-        if self.switch.stopped() and describe(request).kind not in {"failure", "token"}:
+        if self.switch.stopped() and request.url.path != ROUTE and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.leaves(request)
 

@@ -148,7 +148,8 @@ class WorkStore:
     def _prune(self) -> None:
         """Delete abandoned folders."""
         spare = [path for path in self._lasting.iterdir() if path not in self._in_use]
-        spare.sort(key=lambda path: path.stat().st_mtime, reverse=True)
+        # Those of jobs that only waited for their turn go first.
+        spare.sort(key=lambda p: (any(p.glob("checkpoint")) or any(p.glob("update")), p.stat().st_mtime), reverse=True)
         for place, path in enumerate(spare):
             if place >= SPARE or time.time() - path.stat().st_mtime > SPARE_S:
                 _delete(path)

@@ -126,7 +126,7 @@ def failure(error: BaseException, world: int) -> dict[str, Any]:
     """
     public = public_text(error)
     if isinstance(error, MurmurError) and not isinstance(error, PrivacyRefusal):
-        return {"problem": error.problem() | {"public": public}}
+        return {"problem": error.problem() | {"public": public, "cause": type(error.__cause__).__name__}}
     text = traceback_text(error)
     lost = r"gloo|NCCL|[Cc]onnection (closed|reset|refused)|[Bb]roken pipe"
     echo = world > 1 and isinstance(error, (RuntimeError, dist.DistError)) and bool(re.search(lost, str(error)))

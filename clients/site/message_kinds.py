@@ -14,6 +14,8 @@ from typing import Any
 
 import httpx
 
+from murmur.protocol.availability import ROUTE
+
 UPDATE, MODEL, PIECE, RESULT, INFO, OTHER = "update", "model", "piece", "result", "info", "other"
 
 # Kind, name for users, and content.
@@ -28,6 +30,7 @@ KINDS = {
     "failure": ("Refusal or error", "that this site does not deliver, with the reason that share_errors allows"),
     "enrolment": ("Enrolment", "this client's name and public key"),
     INFO: ("About this agent", "release, task names, settings of Flower apps, GPUs and CPU cores"),
+    "availability": ("Availability", "why this site is not working, and its answers to requests"),
     OTHER: ("Another message", "unknown to this release"),
     "poll": ("Polls for work", "requests for work, with the progress of current work"),
     "progress": ("Heartbeats", "phase and step of the training"),
@@ -39,7 +42,7 @@ KINDS = {
 COUNTED = ("poll", "progress", "question", "download", "token", "measurement")  # the others have rows
 _ASSIGNMENT = re.compile(r"/v1/assignments/(?P<id>[^/]+)/(?P<what>[a-z]+)(?:/(?P<kind>[a-z]+))?")
 _PATHS = {"/v1/poll": "poll", "/v1/token": "token", "/v1/enrol": "enrolment", "/v1/transfer": "measurement",
-          "/v1/study": "question"}  # fmt: skip
+          "/v1/study": "question", ROUTE: "question"}  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -116,12 +119,15 @@ def describe(request: httpx.Request) -> Outgoing:
 
 
 def info_of(request: httpx.Request) -> Outgoing | None:
-    """The agent's description in a poll, which counts as a separate message; None for other requests."""
-    if request.url.path != "/v1/poll" or (body := _body(request)) is None:
+    """The agent's description in a poll, or its availability, which are recorded when they change; otherwise None."""
+    kind = {"/v1/poll": INFO, ROUTE: "availability"}.get(request.url.path)
+    if kind is None or (body := _body(request)) is None:
         return None
-    info = _json(body)["info"]
+    info = _json(body)["info"] if kind == INFO else {key: value for key, value in _json(body).items() if value}
+    if not info:
+        return None
     text = json.dumps(info, sort_keys=True).encode()
-    return Outgoing(kind=INFO, body_bytes=0, size=len(text), sha256=_sha256(text), said=info)
+    return Outgoing(kind=kind, body_bytes=0, size=len(text), sha256=_sha256(text), said=info)
 
 
 def _body(request: httpx.Request) -> bytes | None:

@@ -23,6 +23,10 @@ def in_words(policy: SitePolicy) -> list[str]:
         _("At least {n:,} clients must cooperate to unmask a sum.", n=p.min_threshold),
         _("In large rounds, it masks with at least {n:,} other clients.", n=p.min_degree),
     ]
+    if p.hours:
+        said.append(_("It trains only at these hours: {hours}.", hours="; ".join(p.hours)))
+    if p.timezone:
+        said.append(_("Its time zone is {zone}.", zone=p.timezone))
     if "*" not in p.algorithms:
         said.append(_("It runs these algorithms only: {names}.", names=", ".join(p.algorithms) or _("none")))
     if p.colluders:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sqlite3
 import threading
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -20,16 +20,17 @@ from typing import Any, Literal
 import httpx
 from pydantic import ValidationError
 
+from murmur.protocol.availability import Decision
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_sections import MAX_WEIGHT, NARROW_MAX_WEIGHT
+from murmur.protocol.studies import ANALYSIS
 
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
 
 FILE = "record.sqlite"
-Decision = Literal["waiting", "approved", "denied"]
 _TABLES = """
 CREATE TABLE IF NOT EXISTS asked (      -- an assignment, as the coordinator has handed it out last
     assignment TEXT PRIMARY KEY,
@@ -132,9 +133,14 @@ def terms_of(assignment: Assignment) -> str:
     """Digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
 
     An adaptive clipping bound changes between rounds and is excluded. The default cap of weights depends on the
-    cohort, so both of its values count as one.
+    cohort, so both of its values count as one. The rounds of a study's analysis send different sums, but its file and
+    its options decide all of them.
     """
     settings = assignment.settings()
+    if assignment.custom and assignment.custom.name.startswith(ANALYSIS):
+        question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
+        question |= {"task": assignment.task, "masked": assignment.secure is not None, "dp": assignment.dp.mode}
+        return sha256_hex(canonical_json(question))
     if assignment.dp.adaptive:
         settings["dp"].pop("clip_norm")
     cap = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
@@ -151,7 +157,7 @@ class Record:
         self._lock = threading.RLock()
         self._sql: sqlite3.Connection | None = None
         self._closed = False
-        self._info = ""
+        self._described: dict[str, str] = {}  # by kind, the hash of what the agent last said about itself
 
     def close(self) -> None:
         """After this, nothing can be recorded, so a thread that still works sends nothing."""
@@ -166,6 +172,7 @@ class Record:
     def asked(self, a: Assignment) -> None:
         """Record an assignment; one that is assigned again replaces its earlier entry."""
         with self._write() as sql:
+            _expire_approval(sql, a)
             sql.execute(
                 "INSERT INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'working', ?) ON CONFLICT "
                 "(assignment) DO UPDATE SET about = excluded.about, state = 'working', why = '', ended_at = NULL",
@@ -178,6 +185,11 @@ class Record:
                 "UPDATE asked SET state = ? WHERE assignment = ?", ("waiting" if waiting else "working", assignment)
             )
 
+    def explain(self, assignment: str, why: str) -> None:
+        """Record what current work waits for; empty when it continues."""
+        with self._write() as sql:
+            sql.execute("UPDATE asked SET why = ? WHERE assignment = ?", (why, assignment))
+
     def ended(self, assignment: str, state: str, why: str = "") -> None:
         with self._write() as sql:
             sql.execute(
@@ -186,6 +198,27 @@ class Record:
             )
 
     # Consent
+
+    def request(self, a: Assignment) -> Decision:
+        """Record a run's request for approval, which comes before its assignments; returns the decision so far."""
+        with self._write() as sql:
+            _expire_approval(sql, a)
+            sql.execute(
+                "INSERT OR IGNORE INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'waiting', ?)",
+                (a.id, a.run, a.model_dump_json(), _now()),
+            )
+        return self.consent(a)
+
+    def withdraw(self, runs: Collection[str]) -> None:
+        """Remove the unanswered requests of runs that have ended."""
+        if not runs:
+            return
+        with self._write() as sql:
+            for run in runs:
+                sql.execute("DELETE FROM consent WHERE run = ? AND state = 'waiting'", (run,))
+                sql.execute(
+                    "UPDATE asked SET state = 'late', ended_at = ? WHERE run = ? AND state = 'waiting'", (_now(), run)
+                )
 
     def consent(self, a: Assignment) -> Decision:
         """The decision about this run with these settings; the first call records that an answer is needed."""
@@ -220,9 +253,9 @@ class Record:
         If it raises StorageFull or OperatorError, the request must not be sent.
         """
         out = describe(request)
-        if (info := info_of(request)) is not None and info.sha256 != self._info:
+        if (info := info_of(request)) is not None and info.sha256 != self._described.get(info.kind):
             self._note(info)
-            self._info = info.sha256
+            self._described[info.kind] = info.sha256
         if out.kind == PIECE:
             self._add_piece(out)
         elif out.counted:
@@ -401,6 +434,15 @@ class Record:
                     f"{self._path}, this site's record of what leaves it, cannot be used: {error}. Restore it, or "
                     "move it away to start a new one"
                 ) from None
+
+
+def _expire_approval(sql: sqlite3.Connection, a: Assignment) -> None:
+    """Ask again if a run got more rounds. The earlier approval stays in the record, under other terms."""
+    newest = "SELECT json_extract(about, '$.rounds') FROM asked WHERE run = ? ORDER BY rowid DESC LIMIT 1"
+    rounds = (sql.execute(newest, (a.run,)).fetchone() or [0])[0]
+    if rounds and a.rounds > rounds:
+        renamed = "UPDATE consent SET terms = terms || '.' || ? WHERE run = ? AND state = 'approved'"
+        sql.execute(renamed, (rounds, a.run))
 
 
 def _dump(said: dict[str, Any] | None) -> str | None:

@@ -77,11 +77,11 @@ def algorithm_file(recipe: Recipe, named: Mapping[str, str]) -> str:
 
 
 def assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
-    """The request for a first model, with the terms that round 1 would have among the clients that are online."""
+    """A request for a first model or for an approval, with the terms that a round would have among these clients."""
     recipe, empty = attempt.recipe, Layout(()).header()
-    asked = masked_round.assignment(
-        replace(attempt, base=hashlib.sha256(empty).hexdigest(), base_bytes=len(empty)), client, fence
-    )
+    if not attempt.base:
+        attempt = replace(attempt, base=hashlib.sha256(empty).hexdigest(), base_bytes=len(empty))
+    asked = masked_round.assignment(replace(attempt, threshold=0), client, fence)
     if not recipe.secure.on:
         return asked
     names = [client, *(name for name in recipe.cohort.among([*online]) if name != client)][: recipe.asked]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import EXCUSES, Reason, Why
 
 from ..store.attempts import Attempt, Participation
 from .rounds import State
@@ -12,15 +12,24 @@ from .rounds import State
 UNKNOWN, SLACK, MOST = 5.0, 3.0, 20.0  # multiples of the patience, the longest gap, and the patience: see `pace_s`
 
 
-def why_lost(attempt: Attempt, part: Participation, now: float, gaps_s: Callable[[str], Sequence[float]]) -> str:
+def why_lost(
+    attempt: Attempt,
+    part: Participation,
+    now: float,
+    gaps_s: Callable[[str], Sequence[float]],
+    wait: Reason | None = None,
+) -> str:
     """Why a client is not waited for any longer; empty otherwise.
 
     A client without heartbeats is dropped. One with heartbeats but no progress gets more time, based on its earlier
     gaps between two steps (gaps_s, by name), because compiling or a large batch can take minutes.
+    wait: why it says that it is not working. It then needs no progress, and its silence is no failure.
     """
     patience_s = attempt.recipe.cohort.patience_s
     if now - max(part.heard_at, attempt.state_at) > patience_s:
-        return Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
+        return wait if wait and wait.code in EXCUSES else Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
+    if wait:
+        return ""
     owes_an_answer = attempt.state != State.COLLECTING and part.phase != "downloading"
     moved_at = attempt.state_at if owes_an_answer else max(part.progress_at, attempt.state_at)
     if now - moved_at <= patience_s:

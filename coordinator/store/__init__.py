@@ -18,10 +18,12 @@ from .manifests import Manifests
 from .privacy import Ledger
 from .records import Records
 from .registry import Registry
+from .reopening import Reopening
 from .rounds import Rounds
 from .run_sites import RunSites
 from .runs import Runs
 from .simulations import Simulations
+from .sites import Sites
 from .sql.database import Database
 from .sql.migrate import migrate
 from .studies import Studies
@@ -38,6 +40,7 @@ class Store:
         self.accounts = Accounts(self.db, self.credentials)
         self.audit = Audit(self.db)
         self.clients = Clients(self.db)
+        self.sites = Sites(self.db)
         self.events = Events(self.db)
         self.lease = Lease(self.db, holder=secrets.token_hex(8))
         self.rounds = Rounds(self.db, self.lease)
@@ -45,6 +48,7 @@ class Store:
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)
         self.run_sites = RunSites(self.db)
+        self.reopening = Reopening(self.db)
         self.manifests = Manifests(self.db)
         self.registry = Registry(self.db)
         self.records = Records(self.db)

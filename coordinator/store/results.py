@@ -30,8 +30,11 @@ def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Totals], cli
     ]
     if not rows:
         return
-    t.execute(insert(metric), rows)
     known = {r["name"]: dict(r) for r in t.execute(select(result).where(result.c.run == run_id)).mappings()}
+    # A run that got more rounds measures its last version again; the values of its final evaluation stay.
+    rows = [row for row in rows if row["name"] not in known or known[row["name"]]["version"] != row["version"]]
+    if rows:
+        t.execute(insert(metric), rows)
     recipe = t.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     changed: dict[str, dict[str, Any]] = {}
     for row in rows:

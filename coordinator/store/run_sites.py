@@ -7,6 +7,7 @@ from collections import Counter
 from sqlalchemy import select, update
 
 from murmur.protocol.messages import TASK_TERMS
+from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import Recipe
 
 from .sql.database import Database
@@ -17,8 +18,8 @@ class RunSites:
     def __init__(self, db: Database) -> None:
         self._db = db
 
-    def review(self, run_id: str, recipe: Recipe, *, trains: bool = False) -> set[str]:
-        """Record the online sites whose code differs, and return those that can't take part in the next round."""
+    def review(self, run_id: str, recipe: Recipe, *, trains: bool = False, record: bool = True) -> dict[str, Reason]:
+        """Record the online sites whose code differs, and return those that can't join the next round, with why."""
         code = client.c.info[("code", recipe.task)].as_string()
         online = [client.c.state == "active", client.c.expected_at > self._db.clock()]
         online += [client.c.id.in_(recipe.cohort.clients)] if recipe.cohort.clients else []
@@ -34,10 +35,11 @@ class RunSites:
                         unfit[name] = ""
         others = {name: of for name, of in codes.items() if of != usual and not recipe.task_sha256} | unfit
         now = {"code": usual, "other_code": (before["other_code"] if before else {}) | others}
-        if (usual or others) and now != before:
+        if record and (usual or others) and now != before:
             with self._db.write() as t:
                 t.execute(update(run).where(run.c.id == run_id).values(task_code=now))
-        return {*unfit, *((test_only or ()) if trains else ())}
+        reasons = {name: Why.TASK_DIFFERS() if of else Why.AGENT_TOO_OLD() for name, of in unfit.items()}
+        return dict.fromkeys((test_only or ()) if trains else (), Why.NO_TRAINING_DATA()) | reasons
 
     def add_test_only(self, run_id: str, name: str) -> None:
         """Leave a site out of the run's next training rounds."""

@@ -1,11 +1,13 @@
 """Sums by client over all runs: assignments that were done or lost, and privacy that was spent.
 
-Ended runs don't change, so each is added to the table `tally` once. A reader adds only the other runs to that.
+Ended runs don't change, so each is added to the table `tally` once, and taken back if it is resumed. A reader adds
+only the other runs to that.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import (
@@ -28,8 +30,8 @@ from sqlalchemy import (
 from murmur.protocol.views.budgets import OwnerBudget
 
 from . import tables
-from .attempts import NOT_LATE
-from .sql.database import Database
+from .attempts import AT_FAULT
+from .sql.database import Database, Transaction
 from .tables import assignment, round_, run, tally
 
 BATCH = 50  # runs in one transaction
@@ -67,15 +69,14 @@ class Tallies:
             if not ids:
                 return False
             which = run.c.id.in_(ids)
-            rows = c.execute(union_all(*_by_name(_assignments(which)), *_by_name(_privacy(which)))).all()
+            ends = select(run.c.id, run.c.state, run.c.finished_at, run.c.tallied).where(which).order_by(run.c.id)
+            before, rows = c.execute(ends).all(), c.execute(_sums_of(which)).all()
         with self._db.write() as t:
-            if t.scalar(select(run.c.id).where(which, run.c.tallied).limit(1)):  # another process was faster
+            # Another process was faster, or a run was resumed.
+            if t.execute(ends).all() != before or any(row.tallied or row.state == "running" for row in before):
                 return False
             t.execute(update(run).where(which).values(tallied=True))
-            for client, name, value in (row for row in rows if row.value):
-                more = update(tally).where(tally.c.client == client, tally.c.name == name)
-                if not t.execute(more.values(value=tally.c.value + value)).rowcount:
-                    t.execute(insert(tally).values(client=client, name=name, value=value))
+            _add(t, rows, 1)
         return True
 
     def _all(self, sums: Query) -> Sums:
@@ -89,7 +90,24 @@ class Tallies:
         return found
 
 
+def take_back(t: Transaction, run_id: str) -> None:
+    """Subtract a run that continues, if it was added."""
+    if t.execute(update(run).where(run.c.id == run_id, run.c.tallied).values(tallied=False)).rowcount:
+        _add(t, t.execute(_sums_of(run.c.id == run_id)).all(), -1)
+
+
 _OPEN = run.c.tallied == false()
+
+
+def _sums_of(runs: ColumnElement[bool]) -> Any:
+    return union_all(*_by_name(_assignments(runs)), *_by_name(_privacy(runs)))
+
+
+def _add(t: Transaction, rows: Sequence[Any], sign: int) -> None:
+    for client, name, value in (row for row in rows if row.value):
+        more = update(tally).where(tally.c.client == client, tally.c.name == name)
+        if not t.execute(more.values(value=tally.c.value + sign * value)).rowcount:
+            t.execute(insert(tally).values(client=client, name=name, value=sign * value))
 
 
 def _by_name(sums: Query) -> list[Query]:
@@ -108,7 +126,7 @@ def _assignments(runs: ColumnElement[bool]) -> Query:
     done = _count(state.in_(("uploaded", "counted")))
     # If several clients failed and none delivered, the recipe was wrong, not a client.
     wrong = select(*place).where(*mine).group_by(*place).having(done == 0, _count(state == "failed") > 1).subquery()
-    lost = _count(state == "failed", wrong.c.run.is_(None)) + _count(state == "dropped", NOT_LATE)
+    lost = _count(state == "failed", wrong.c.run.is_(None)) + _count(state == "dropped", AT_FAULT)
     query = select(assignment.c.client, done.label("done"), lost.label("lost")).where(*mine)
     query = query.outerjoin(wrong, and_(*(column == wrong.c[column.name] for column in place)))
     return query.group_by(assignment.c.client)

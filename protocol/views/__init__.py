@@ -8,7 +8,7 @@ from typing import Any, Literal, cast
 from pydantic import BaseModel, ConfigDict
 
 from ..joining import is_loopback, parse_join
-from ..reasons import Reason, Why, read, stored
+from ..reasons import EXCUSES, Reason, Why, read, stored
 from ..recipe import Recipe
 
 LATE = Why.LATE()
@@ -42,8 +42,16 @@ class Track(View):
     upload_bytes_s: float | None = None
 
 
+class SiteWait(Explained):
+    """A site that is not working, why, and whom to call there. run: in a client's list, the run that it affects."""
+
+    client: str
+    contact: str = ""
+    run: str = ""
+
+
 class ClientView(View):
-    """A client. online_at: since when it is, or was last, online without an absence."""
+    """A client. online_at: since when it is, or was last, online without an absence. waits: what it reports."""
 
     id: str
     state: Literal["pending", "active", "revoked"]
@@ -56,6 +64,8 @@ class ClientView(View):
     track: Track | None = None
     display_name: str = ""
     contact: str = ""
+    suspended_by: str | None = None
+    waits: tuple[SiteWait, ...] = ()
 
     @property
     def title(self) -> str:
@@ -129,6 +139,11 @@ class AssignmentView(Explained):
         """Whether its update arrived after the deadline, which is no failure."""
         return self.state == "dropped" and self.why.code is Why.LATE
 
+    @property
+    def excused(self) -> bool:
+        """Whether it left for a reason that is no failure either, such as the end of its hours."""
+        return self.state == "dropped" and self.why.code in EXCUSES
+
 
 class GroupView(Explained):
     """A group of a round's clients: its size, how many are left, and why it was dropped if it was."""
@@ -162,12 +177,14 @@ class RoundView(Explained):
     """The latest attempt of a round. `state` is a value of coordinator.rounds.State.
 
     n: in round 0, one client creates the first model. It is in no list of rounds.
+    excused: how many of the earlier attempts do not count against `cohort.attempts`; only for a run's newest round.
     world: only for rounds in a simulated world; the clients' times are then simulated, counted from `opened_at`.
     """
 
     n: int
     kind: Literal["train", "evaluate"]
     attempt: int
+    excused: int = 0
     state: str
     opened_at: datetime
     closed_at: datetime | None
@@ -333,6 +350,7 @@ class RunDetail(View):
     """A run with its rounds. reports: of the newest committed round's clients; empty in masked runs.
 
     forecast: epsilon if each remaining round is summed once; None if there is no bound.
+    waits: the sites that keep the current round from starting or from ending.
     """
 
     run: RunView
@@ -341,6 +359,7 @@ class RunDetail(View):
     metrics: tuple[MetricPoint, ...] = ()
     reports: tuple[SiteReport, ...] = ()
     forecast: float | None = None
+    waits: tuple[SiteWait, ...] = ()
 
 
 class VersionView(View):

@@ -22,6 +22,7 @@ from murmur.clients.identity import Identity
 from murmur.privacy.fixed_point import decode
 from murmur.privacy.server import ServerSession
 from murmur.privacy.terms import block_of, context_of
+from murmur.protocol.availability import Availability, OpenRuns
 from murmur.protocol.errors import (
     Conflict,
     MurmurError,
@@ -157,6 +158,8 @@ class CoordinatorDouble:
         self.handed: set[str] = set()
         self.approved = True
         self.adds_steps = False  # to the responses to messages, unlike earlier releases
+        self.open_runs: OpenRuns | None = None  # None: it takes no reports, like earlier releases
+        self.reports: list[Availability] = []
         self.faults = 0.0
         self.random = random.Random(1)
 
@@ -279,6 +282,11 @@ class CoordinatorDouble:
             return _Raw({"token": token, "expires_s": 600})
         if what == "poll":
             return self._poll(self._bearer(request), Poll.model_validate_json(body))
+        if what == "availability":
+            if self.open_runs is None:
+                raise NotFound
+            self.reports.append(Availability.model_validate_json(body))
+            return self.open_runs
         if what == "blobs":
             return self._blob(self._bearer(request), rest[0], request.headers.get("Range"))
         assignment, verb = rest[0], rest[1]

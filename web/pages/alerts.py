@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import EXCUSES, Why
 from murmur.protocol.views import ClientView, EventView, RunDetail, RunView
 
 from ..run import attention
@@ -98,7 +98,7 @@ def _standing(detail: RunDetail, offline: dict[str, ClientView], now: datetime |
     if now and not gone and (wait := attention.waiting(run, current, now)) and wait.since:
         said = _("No contact with {client} in {round}", client=wait.who, round=here)
         yield Alert(said=said, tone="warn", run=run, at=wait.since, incident=(run.id, current.n))
-    lost = [a.client for a in current.assignments if a.lost and not a.late]
+    lost = [a.client for a in current.assignments if a.lost and not (a.late or a.excused)]
     if lost and len(lost) > LOST * len(current.assignments):
         said = _(
             "{lost} of {asked} clients dropped out of {round}",
@@ -139,7 +139,7 @@ def _failures(events: Sequence[EventView]) -> Iterable[EventView]:
     trackers: set[object] = set()  # trackers already handled: only the newest state counts
     for e in reversed(events):
         state, attempt = e.data.get("state"), (e.data.get("round"), e.data.get("attempt"))
-        lost = e.kind == "client" and state in ("failed", "dropped") and e.why.code is not Why.LATE
+        lost = e.kind == "client" and state in ("failed", "dropped") and e.why.code not in {Why.LATE, *EXCUSES}
         if e.kind == "sink":
             if state == "rejected" or (state == "failed" and e.data["sink"] not in trackers):
                 yield e
@@ -148,7 +148,7 @@ def _failures(events: Sequence[EventView]) -> Iterable[EventView]:
         elif e.kind == "run" and state == "failed":
             last.setdefault(e.run, None)
             yield e
-        elif e.kind == "phase" and state == "failed":
+        elif e.kind == "phase" and state == "failed" and not e.data.get("excused"):
             if e.run not in last:
                 yield e
             else:

@@ -25,6 +25,7 @@ from ..run.timeline import timeline
 from ..text import labels
 from ..text.language import ENGLISH, LANGUAGES, _, many, marked, speaking, spoken
 from ..text.reasons import told
+from ..text.waits import wait_lines, wait_text
 from . import run_table
 from .content import PAGES
 
@@ -96,6 +97,8 @@ def environment() -> Environment:
         svg=svg,
         attention=attention,
         site_warnings=site_warnings,
+        wait_lines=wait_lines,
+        wait_text=wait_text,
         table=run_table,
         timeline=timeline,
         people=people,

@@ -99,6 +99,8 @@ class Pages:
         add("/clients", self.clients, viewer)
         add("/clients/{id}", self.client, viewer)
         add("/clients/{id}/approve", self.approve, admin, "POST")
+        add("/clients/{id}/suspend", self.suspend, admin, "POST")
+        add("/clients/{id}/reinstate", self.reinstate, admin, "POST")
         add("/clients/{id}/revoke", self.revoke, admin, "POST")
         add("/invitations", self.invite, admin, "POST")
         add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
@@ -316,8 +318,8 @@ class Pages:
         self.console.pause_run(id, request.state.account.name)
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
 
-    def resume(self, request: Request, id: str) -> Response:
-        self.console.resume_run(id, request.state.account.name)
+    def resume(self, request: Request, id: str, rounds: Annotated[int | None, Form(ge=1)] = None) -> Response:
+        self.console.resume_run(id, request.state.account.name, rounds)
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
 
     def prune(self, request: Request, id: str) -> Response:
@@ -331,6 +333,14 @@ class Pages:
     def approve(self, request: Request, id: str) -> Response:
         self.console.approve(id, request.state.account.name)
         return RedirectResponse("/clients", 303)
+
+    def suspend(self, request: Request, id: str) -> Response:
+        self.console.suspend(id, request.state.account.name)
+        return RedirectResponse(f"/clients/{quote(id, safe='')}", 303)
+
+    def reinstate(self, request: Request, id: str) -> Response:
+        self.console.suspend(id, request.state.account.name, suspended=False)
+        return RedirectResponse(f"/clients/{quote(id, safe='')}", 303)
 
     def revoke(self, request: Request, id: str) -> Response:
         self.console.revoke(id, request.state.account.name)

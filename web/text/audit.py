@@ -21,6 +21,8 @@ AUDITED = (
     "client approved",
     "client rejected",
     "client revoked",
+    "client suspended",
+    "client reinstated",
     "run started",
     "first model created",
     "run paused",

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import EXCUSES, Why
 from murmur.protocol.recipe_sections import CLIPPED, Dp, clipped_tensors
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
@@ -95,6 +95,7 @@ EVENTS = {
     ("run", "resumed"): ("live", "Run resumed by {by}"),
     ("run", "finished"): ("ok", "Run finished"),
     ("run", "stopped"): ("warn", "Run stopped by {by}"),
+    ("run", "ended"): ("mute", "Run ended, and was resumed later"),
     ("run", "deleted"): ("warn", "Run deleted by {by}"),
     ("run", "failed"): ("bad", "Run failed: {reason}"),
     ("phase", "selecting"): ("live", "{where}: choosing clients"),
@@ -115,6 +116,11 @@ EVENTS = {
     ("client", "pending"): ("warn", "{client} enrolled and waits for approval"),
     ("client", "active"): ("ok", "{client} approved by {by}"),
     ("client", "revoked"): ("bad", "{client} revoked by {by}"),
+    ("client", "waiting"): ("warn", "{client} is not working: {reason}"),
+    ("client", "excused"): ("warn", "{client} left {round}: {reason}"),
+    ("client", "ready"): ("ok", "{client} can work again"),
+    ("client", "suspended"): ("warn", "{client} suspended by {by}"),
+    ("client", "reinstated"): ("ok", "{client} reinstated by {by}"),
     ("client", "online"): ("ok", "{client} is online"),
     ("client", "offline"): ("warn", "{client} is offline"),
     ("secure", "advert"): ("mute", "{client} sent its keys for {round}"),
@@ -199,6 +205,8 @@ def assignment(a: AssignmentView, *, secure: bool, evaluate: bool = False) -> tu
         word = _("Masked update sent")
     elif a.late:
         word, tone = _("Too late"), "warn"
+    elif a.excused:
+        word, tone = _("Not available"), "warn"
     return word, tone
 
 
@@ -259,6 +267,8 @@ def _happened(e: EventView, *, final: bool) -> str:
         return "held"
     if (e.kind, state) == ("run", "paused") and e.why.code is Why.INTERRUPTED:
         return "interrupted"
+    if (e.kind, state) == ("client", "dropped") and e.why.code in EXCUSES:
+        return "excused"
     if (e.kind, state) == ("phase", "selecting") and data.get("reason"):
         return "waiting"
     if (e.kind, state) == ("phase", "collecting") and final:

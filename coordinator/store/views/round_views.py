@@ -14,7 +14,7 @@ from sqlalchemy import Connection, RowMapping, and_, func, select
 from murmur.protocol.messages import COMPARE, ROUNDS
 from murmur.protocol.views import AssignmentView, MetricPoint, Phase, RoundView, SiteReport
 
-from ..attempts import WANTS
+from ..attempts import WANTS, same_attempt
 from ..sql.times import utc
 from ..tables import answer, assignment, attempt, client, metric, round_, upload, version
 from ..tables import update as arrived
@@ -54,7 +54,9 @@ def rounds_between(c: Connection, run_id: str, first: int, last: int, *, timed: 
     for row in c.execute(mine).mappings():
         parts.setdefault(row["round"], []).append(row)
     found = [_round(a, parts.get(a["round"], ()), timed=timed) for a in c.execute(opened).mappings()]
-    return tuple(_with_sizes(c, run_id, _with_answers(c, run_id, r)) for r in found) if timed else tuple(found)
+    if timed:
+        found = [_with_excused(c, run_id, _with_sizes(c, run_id, _with_answers(c, run_id, r))) for r in found]
+    return tuple(found)
 
 
 def metrics_between(c: Connection, run_id: str, first: int, last: int) -> tuple[MetricPoint, ...]:
@@ -70,7 +72,7 @@ def site_reports(c: Connection, run_id: str) -> tuple[SiteReport, ...]:
     query = select(assignment.c.client, arrived.c.weight, arrived.c.metrics, client.c.info)
     query = query.select_from(assignment).join(client)
     query = query.join(arrived, arrived.c.assignment == assignment.c.id).order_by(assignment.c.client)
-    query = query.where(assignment.c.run == run_id, assignment.c.round == newest)
+    query = query.join(attempt, same_attempt()).where(*committed, assignment.c.round == newest)
     found: list[SiteReport] = []
     for row in c.execute(query.where(assignment.c.state == "counted", arrived.c.weight.is_not(None))):
         knows = row.info.get("knows", ())
@@ -87,6 +89,11 @@ def site_reports(c: Connection, run_id: str) -> tuple[SiteReport, ...]:
 def pieces(first: int, last: int, size: int) -> Iterator[tuple[int, int]]:
     """Split the numbers `first` to `last` into pieces of `size`; yields the first and last number of each."""
     return ((n, min(n + size - 1, last)) for n in range(first, last + 1, size))
+
+
+def _with_excused(c: Connection, run_id: str, of: RoundView) -> RoundView:
+    earlier = (attempt.c.run == run_id, attempt.c.round == of.n, attempt.c.n < of.attempt, attempt.c.excused)
+    return of.model_copy(update={"excused": c.scalar(select(func.count()).where(*earlier))}) if of.attempt > 1 else of
 
 
 def _with_answers(c: Connection, run_id: str, of: RoundView) -> RoundView:

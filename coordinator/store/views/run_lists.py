@@ -26,7 +26,7 @@ from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, Sim
 from murmur.protocol.views.registry import BestVersion
 from murmur.protocol.views.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, place
 
-from ..attempts import NOT_LATE
+from ..attempts import AT_FAULT, same_attempt
 from ..results import directions_of
 from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
@@ -160,8 +160,9 @@ def _fits(query: RunQuery) -> list[ColumnElement[bool]]:
 def _cause(c: Connection, run_id: str) -> Missing | None:
     """The first client that the last round of a failed run lost, and why."""
     last = select(func.max(round_.c.n)).where(round_.c.run == run_id).scalar_subquery()
-    lost = (assignment.c.state.in_(("failed", "dropped")), NOT_LATE, assignment.c.reason != "")
+    lost = (assignment.c.state.in_(("failed", "dropped")), AT_FAULT, assignment.c.reason != "")
     query = select(*assignment.c["client", "reason", "reason_data"]).where(assignment.c.run == run_id, *lost)
+    query = query.join(attempt, same_attempt()).where(~attempt.c.excused)
     when = func.coalesce(assignment.c.lost_at, assignment.c.progress_at)  # of a drop, or of a reported failure
     row = c.execute(query.where(assignment.c.round == last).order_by(assignment.c.attempt, when).limit(1)).first()
     return Missing(client=row.client, reason=row.reason, reason_data=row.reason_data) if row else None

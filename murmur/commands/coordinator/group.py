@@ -180,13 +180,20 @@ def invitations(
 
 @coordinator.command("clients")
 def list_clients(data: Data = None, json_: Json = False) -> None:
-    """List clients with their key fingerprints."""
+    """List clients with their key fingerprints, and why they are not working."""
+    from murmur.web.text.waits import wait_lines
+
     with exit_on_error(), connected(data) as c:
         found = c.clients()
     if json_:
         return print_json([v.model_dump(mode="json") for v in found])
-    rows = ((v.id, v.state, "online" if v.online else "away", v.seen_at, v.fingerprint) for v in found)
+    rows = (
+        (v.id, "suspended" if v.suspended_by else v.state, "online" if v.online else "away", v.seen_at, v.fingerprint)
+        for v in found
+    )
     print_table("Clients", ("client", "state", "", "seen", "fingerprint"), rows)
+    for line in wait_lines([wait for v in found for wait in v.waits]):
+        out.print(plain(line), soft_wrap=True)
 
 
 @coordinator.command()
@@ -194,6 +201,22 @@ def approve(name: Annotated[str, typer.Argument(help="the client's name")], data
     """Approve a client. Compare its key fingerprint with the organization first."""
     with exit_on_error(), connected(data) as c:
         c.approve(name)
+    out.print(f"{plain(name)} is active")
+
+
+@coordinator.command()
+def suspend(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
+    """Keep a client out of all rounds until it is reinstated. Runs that need it wait."""
+    with exit_on_error(), connected(data) as c:
+        c.suspend(name)
+    out.print(f"{plain(name)} is suspended")
+
+
+@coordinator.command()
+def reinstate(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
+    """Let a suspended client take part again."""
+    with exit_on_error(), connected(data) as c:
+        c.reinstate(name)
     out.print(f"{plain(name)} is active")
 
 

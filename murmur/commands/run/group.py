@@ -247,10 +247,15 @@ def pause_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
 
 
 @run.command("resume")
-def resume_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
-    """Resume a paused run."""
+def resume_run(
+    run_id: RunId,
+    data: Data = None,
+    json_: Json = False,
+    rounds: Annotated[int | None, typer.Option(min=1, help="a new, larger total for a run that has ended")] = None,
+) -> None:
+    """Continue a paused, failed or stopped run from its last version, or give a finished one more rounds."""
     with knowing(data, run_id) as c:
-        found = c.resume_run(run_id)
+        found = c.resume_run(run_id, rounds=rounds)
     _tell_run(found.run, json_)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 
 from rich.console import Console, Group, RenderableType
@@ -23,6 +23,7 @@ from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
+from murmur.web.text.waits import wait_lines
 
 EVERY_S = 1.0  # between two updates of the clients' progress
 SHOWN = 20  # clients in the live view
@@ -154,16 +155,20 @@ def log_line(event: EventView, rounds: int) -> str:
 
 @contextmanager
 def _board(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
-    """The run's live view at the bottom of a terminal, updated every second; otherwise nothing."""
-    if not screen.is_terminal:
-        yield
-        return
-    ended = threading.Event()
-    with Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) as live:
+    """The run's live view at the bottom of a terminal, updated every second; otherwise a line for each new wait."""
+    ended, printed = threading.Event(), set[tuple[int, str]]()
+    view = Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) if screen.is_terminal else None
+    with view or nullcontext():
 
         def look() -> None:
             with suppress(MurmurError):  # the coordinator may be unavailable for a while, as for the events
-                live.update(board(client.run(detail.run.id, rounds=1), datetime.now(UTC)), refresh=True)
+                now = client.run(detail.run.id, rounds=1)
+                if view:
+                    return view.update(board(now, datetime.now(UTC)), refresh=True)
+                for line in wait_lines(now.waits):
+                    if (now.run.round, line) not in printed:
+                        printed.add((now.run.round, line))
+                        screen.print(f"waiting for {plain(line)}", soft_wrap=True)
 
         def keep_looking() -> None:
             while not ended.wait(EVERY_S):
@@ -176,7 +181,8 @@ def _board(client: Client, detail: RunDetail, screen: Console) -> Generator[None
         finally:
             ended.set()
             looker.join()
-        look()  # the final view shows the result
+        if view:
+            look()  # the final view shows the result
 
 
 def board(detail: RunDetail, now: datetime) -> RenderableType:
@@ -198,7 +204,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
         rows.append(plain(run.privacy.text))
     if current and current.n and current.assignments and not run.over:
         rows.append(_clients(current, secure=secure))
-    return Group(*rows)
+    return Group(*rows, *(f"[yellow]{plain(line)}[/]" for line in wait_lines(detail.waits)))
 
 
 def _phase(current: RoundView) -> str:

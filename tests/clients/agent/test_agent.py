@@ -3,7 +3,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -20,9 +19,9 @@ from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, OperatorError, ProtocolMismatch
 from murmur.protocol.messages import AnswerKind, TrainDefaults
 
-from ...waiting import wait_until
 from ..conftest import FakeTrainer
 from ..coordinator_double import CoordinatorDouble, Wire
+from ..running import Running, until
 from ..servers import serve
 
 NAMES = ("alpha", "beta", "delta", "gamma")
@@ -33,53 +32,6 @@ def fast(monkeypatch):
     monkeypatch.setattr(conversation_module, "PACE_S", 0.02)
     monkeypatch.setattr(agent_module, "APPROVAL_S", 0.02)
     monkeypatch.setattr(agent_module, "REFUSED_S", 0.02)
-
-
-class Running:
-    """Agents in threads of this process, each in its own folder."""
-
-    def __init__(self, folder, names=NAMES, policy=None, tasks=None):
-        self.folder, self.agents, self.threads, self.errors = folder, {}, {}, []
-        self.trainers = {name: FakeTrainer() for name in names}
-        self.homes, identities = {}, {}
-        for name in names:
-            home = folder / name
-            home.mkdir()
-            values = {
-                "name": name,
-                "coordinator": "http://127.0.0.1:1",
-                "policy": policy or {},
-                "tasks": {"digits": {"reference": "digits:Digits"}} if tasks is None else tasks,
-            }
-            self.homes[name] = parse_settings(values, home)
-            identities[name] = create_identity(home / "identity.pem")
-        self.identities = identities
-
-    def start(self, coordinator, *names):
-        for name in names or self.homes:
-            agent = Agent(
-                self.homes[name], link=coordinator.link(name), make_trainer=lambda n, e, name=name: self.trainers[name]
-            )
-            self.agents[name] = agent
-            self.threads[name] = threading.Thread(target=self._run, args=(agent,), daemon=True)
-            self.threads[name].start()
-
-    def _run(self, agent):
-        try:
-            agent.run()
-        except Exception as error:
-            self.errors.append(error)
-
-    def stop(self):
-        for agent in self.agents.values():
-            agent.stop()
-        for thread in self.threads.values():
-            thread.join(60)
-            assert not thread.is_alive()
-
-
-def until(condition, what, seconds=20):
-    wait_until(condition, seconds, what, every_s=0.01)
 
 
 @pytest.fixture
@@ -181,7 +133,7 @@ def test_a_site_that_was_stopped_asks_for_nothing_until_it_is_resumed_over_a_res
     alone.stop()
     alone.start(coordinator, "alpha")
     time.sleep(0.2)
-    assert coordinator.requests == [] and switch.stopped().by == "a test"
+    assert {*coordinator.requests} == {"POST /v1/token", "POST /v1/availability"} and switch.stopped().by == "a test"
     switch.resume()
     until(lambda: "alpha" in coordinator.handed, "work")
     alone.stop()

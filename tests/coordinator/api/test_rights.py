@@ -53,6 +53,8 @@ NEEDS = {
     Right.ADMINISTER: {
         "POST /clients/{id}/approve",
         "POST /clients/{id}/revoke",
+        "POST /clients/{id}/suspend",
+        "POST /clients/{id}/reinstate",
         "POST /invitations",
         "POST /invitations/{name}/withdraw",
         "POST /runs/{id}/prune",
@@ -75,6 +77,8 @@ NEEDS = {
         "POST /settings/users/{user}/remove",
         "POST /v1/admin/clients/{client}/approve",
         "POST /v1/admin/clients/{client}/revoke",
+        "POST /v1/admin/clients/{client}/suspend",
+        "POST /v1/admin/clients/{client}/reinstate",
         "PUT /v1/admin/clients/{client}/profile",
         "POST /v1/admin/invitations",
         "DELETE /v1/admin/invitations/{name}",

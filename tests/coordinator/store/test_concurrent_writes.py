@@ -25,6 +25,7 @@ from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
 from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import Made
+from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.views import PrivacyView
@@ -145,6 +146,9 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "runs.stop working": lambda s: s.runs.stop("working", by="ada"),
     "runs.pause": lambda s: s.runs.pause("working", "disk full"),
     "runs.resume": lambda s: s.runs.resume("paused", by="ada"),
+    "reopening.reopen": lambda s: s.reopening.reopen("ended", PLAIN, by="ada"),
+    "sites.report": lambda s: s.sites.report("a", Availability(site=Wait(code="stopped"))),
+    "sites.suspend": lambda s: s.sites.suspend("a", True, by="ada"),
     "heartbeats.note": progress,
     "studies.publish": lambda s: s.studies.publish("heart", "5" * 64, {}, by="ada"),
     "studies.publish another": lambda s: s.studies.publish("heart", "6" * 64, {}, by="bob"),

@@ -1,0 +1,21 @@
+"""The route with which agents say why they are not working."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter, Request
+from fastapi.responses import JSONResponse
+from starlette.concurrency import run_in_threadpool
+
+from murmur.protocol.availability import ROUTE, Availability
+
+from .agents import Bearer
+from .http import WithParts, answer, body_of, read
+
+router = APIRouter()
+
+
+@router.post(ROUTE)
+async def availability(request: Request, client: Bearer, p: WithParts) -> JSONResponse:
+    """Why this site is not working. A site that approves runs gets their requests in return."""
+    report = read(Availability, await body_of(request))
+    return answer(await run_in_threadpool(p.service.report_availability, client, report))

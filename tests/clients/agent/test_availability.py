@@ -1,0 +1,143 @@
+"""An agent says why it is not working, and continues when it can."""
+
+import hashlib
+from contextlib import ExitStack
+
+import pytest
+
+from murmur.clients.agent import agent as agent_module
+from murmur.clients.agent import availability, conversation
+from murmur.clients.agent.model_cache import KEPT, ModelCache
+from murmur.clients.agent.turns import Turns
+from murmur.clients.site.record import Record, terms_of
+from murmur.clients.site.stop_switch import Switch
+from murmur.clients.trainer.trainer import TrainerFailed
+from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
+from murmur.protocol.availability import Availability, OpenRuns, Wait
+from murmur.protocol.encoding import b64
+from murmur.protocol.errors import ContractViolated, OperatorError
+
+from ..coordinator_double import CoordinatorDouble
+from ..running import Running, until
+from ..scripted import A
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch, request):
+    """One agent with a plain assignment, its trainer, and a coordinator that takes reports."""
+    for module, name in ((agent_module, "SWITCH_S"), (availability, "ASK_S"), (conversation, "RETRY_S")):
+        monkeypatch.setattr(module, name, 0.02)
+    running = Running(tmp_path, ("alpha",), {"require_secure": False} | getattr(request, "param", {}))
+    coordinator = CoordinatorDouble(tmp_path / "coordinator", running.identities, masked=False)
+    coordinator.open_runs = OpenRuns()
+    yield running, running.trainers["alpha"], coordinator
+    running.stop()
+
+
+def test_training_pauses_outside_the_hours_and_frees_the_gpu(site, monkeypatch):
+    running, trainer, coordinator = site
+    trainer.hold.clear()
+    running.start(coordinator)
+    assert trainer.started.wait(60) and not trainer.freed
+    monkeypatch.setattr(availability, "next_start", lambda *_: "Mon 18:00 CET")
+    until(lambda: coordinator.reports[-1].site == Wait(code="hours", detail="Mon 18:00 CET"), "the report")
+    until(lambda: trainer.freed > 2 and not trainer._now, "the pause")
+    assert len(trainer.jobs) == 1
+    trainer.hold.set()
+    monkeypatch.setattr(availability, "next_start", lambda *_: "")
+    until(coordinator.counted, "the update")
+    assert trainer.jobs[0] == trainer.jobs[1] and trainer.jobs[1].checkpoint
+    monkeypatch.setattr(agent_module, "IDLE_S", 0.0)
+    freed = trainer.freed
+    until(lambda: trainer.freed > freed + 1, "the idle trainer")
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (TrainerFailed(0, "FileNotFoundError", "/patients/smith.csv", public="FileNotFoundError"), "file"),
+        (OperatorError("/patients/smith.csv", cause="PermissionError", public="making the task failed"), "file"),
+        (ContractViolated("smith", public="age: empty"), "data"),
+    ],
+)
+def test_a_job_waits_until_its_data_is_fixed(site, error, code):
+    running, trainer, coordinator = site
+    trainer.error = error
+    running.start(coordinator)
+    until(lambda: coordinator.reports and coordinator.reports[-1].runs, "the report")
+    assert coordinator.reports[-1].runs["run1"].code == code and "smith" not in str(coordinator.reports)
+    trainer.error = None
+    until(lambda: coordinator.counted() and coordinator.reports[-1] == Availability(), "the update")
+    assert coordinator.parts["alpha"].failure is None
+
+
+def test_an_earlier_coordinator_gets_the_error_instead(site):
+    running, trainer, coordinator = site
+    trainer.error, coordinator.open_runs = ContractViolated("age"), None
+    running.start(coordinator)
+    until(lambda: coordinator.parts["alpha"].failure, "the failure")
+
+
+@pytest.mark.parametrize("code", ["stopped", "shut_down"])
+def test_a_site_says_that_it_leaves_before_it_gives_up_its_work(site, code):
+    running, trainer, coordinator = site
+    trainer.hold.clear()
+    running.start(coordinator)
+    assert trainer.started.wait(60)
+    Switch(running.homes["alpha"].directory).stop("ada") if code == "stopped" else running.stop()
+    until(lambda: coordinator.parts["alpha"].failure, "the failure")
+    paths = [request.rpartition("/")[2] for request in coordinator.requests]
+    assert paths[: paths.index("failure")].count("availability") == 2 and coordinator.reports[1].site == Wait(code=code)
+
+
+@pytest.mark.parametrize("site", [{"ask": True}], indirect=True)
+def test_requests_arrive_without_a_round_and_disappear_with_their_run(site):
+    running, _, coordinator = site
+    coordinator.assignments = {}
+    coordinator.open_runs = OpenRuns(runs=("r",), requests=(A,))
+    running.start(coordinator)
+    until(lambda: coordinator.reports and coordinator.reports[-1].decisions == {"r": "waiting"}, "the request")
+    record = running.agents["alpha"]._site.record
+    assert any(m.said == {"decisions": {"r": "waiting"}} for m in record.sent())
+    coordinator.open_runs = OpenRuns()
+    until(lambda: not record.consents(), "the end")
+
+
+def test_an_approval_covers_neither_more_rounds_nor_another_question(tmp_path):
+    record, ten = Record(tmp_path / "record"), A.model_copy(update={"rounds": 10})
+    record.request(ten)
+    record.decide("r", "approved")
+    assert record.request(ten) == "approved"
+    assert record.request(A.model_copy(update={"rounds": 20, "id": "r.11.2.alpha"})) == "waiting"
+    assert [consent.state for consent in record.consents()] == ["approved", "waiting"]
+    record.close()
+    question = CustomAlgorithm(name="study.regression", sha256="0" * 64, options={"formula": "a ~ b"})
+    changes = ({}, {"sends": (SentTensor(name="sum", shape=(2,), most=1),)}, {"options": {"formula": "a ~ c"}})
+    first, later, other = (terms_of(A.model_copy(update={"custom": question.model_copy(update=c)})) for c in changes)
+    assert first == later != other
+
+
+def test_runs_take_turns_and_a_study_does_not_wait_for_them():
+    turns = Turns({"s"})
+    jobs = {run: ExitStack() for run in "abcs"}
+    first = {
+        run: stack.enter_context(turns.queued(A.model_copy(update={"run": run, "task": run})))
+        for run, stack in jobs.items()
+    }
+    assert first["a"]() and first["s"]() and turns.behind() == {"b", "c"}
+    jobs["a"].close()
+    with turns.queued(A.model_copy(update={"run": "a"})):
+        assert first["b"]() and turns.behind() == {"c", "a"}
+
+
+def test_the_models_of_waiting_jobs_stay(tmp_path):
+    cache, paths = ModelCache(tmp_path), []
+    with ExitStack() as waiting:
+        for data in (bytes([n]) for n in range(KEPT + 2)):
+            a = A.model_copy(update={"model": hashlib.sha256(data).hexdigest()})
+            waiting.enter_context(cache.holding(a))
+            cache.keep(a, b64(data))
+            paths.append(cache.fetch(a, link=None))
+        assert all(path.exists() for path in paths)
+    cache.fetch(a, link=None)
+    assert len([*tmp_path.iterdir()]) == KEPT

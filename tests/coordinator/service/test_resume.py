@@ -1,0 +1,94 @@
+"""Ended runs continue from their last version."""
+
+import pytest
+
+from murmur.privacy.verification import verify
+from murmur.protocol.errors import Conflict, OperatorError
+from murmur.protocol.messages import Failure
+
+from ..harness import MASKED, PLAIN, Agent, World, masked_round, plain_round, service
+
+ADAM = PLAIN | {"strategy": {"server": "Adam", "server_lr": 0.1}, "cohort": {"min": 4, "attempts": 2}}
+
+
+def play(world: World, agents: list[Agent], *values: float) -> None:
+    for value in values:
+        plain_round(world, agents, [value] * 4, [1] * 4)
+
+
+def fail(world: World, agents: list[Agent]) -> None:
+    world.tick()
+    for agent in agents:
+        agent.poll()
+        world.conversation.fail(agent.name, agent.assignment.id, Failure(fence=1, code="client_error", detail="Key"))
+    world.tick()
+
+
+@pytest.mark.parametrize("end", ["failed", "stopped", "finished"])
+def test_a_resumed_run_ends_like_an_uninterrupted_one(world: World, agents: list[Agent], end: str):
+    straight = world.start(**ADAM, rounds=2)
+    play(world, agents, 1, -3, 0)
+    run = world.start(**ADAM, rounds=1 if end == "finished" else 2)
+    play(world, agents, 1)
+    if end == "finished":
+        play(world, agents, 0)
+    elif end == "stopped":
+        service(world).stop_run(run, "ada")
+    else:
+        fail(world, agents)
+        fail(world, agents)
+    assert world.store.runs.view(run).state == end
+    exported, before = [*world.store.manifests.texts(run)], world.store.tallies.assignments()
+    while world.store.tallies.add_ended():
+        pass
+    service(world).resume_run(run, "ada", 2)
+    assert world.store.tallies.assignments() == before
+    fail(world, agents)  # it has all its attempts again
+    play(world, agents, -3, 0)
+    ours, theirs = (world.store.runs.detail(id) for id in (run, straight))
+    assert (ours.run.state, ours.run.round, ours.run.reason, ours.metrics) == ("finished", 2, "", theirs.metrics)
+    assert world.store.runs.versions(run)[0].sha256 == world.store.runs.versions(straight)[0].sha256
+    states = [e.data["state"] for e in world.store.events.since(0, run) if e.kind == "run"]
+    assert states == ["running", "ended", "running", "finished"]  # `watch` stops at the last one only
+    manifests = [*exported, *world.store.manifests.texts(run)]
+    for order in (manifests, manifests[::-1]):
+        assert verify({str(n): text for n, text in enumerate(order)}).ok
+
+
+def test_a_masked_evaluation_does_not_bind_the_cohort_of_further_rounds(world: World, agents: list[Agent]):
+    run = world.start(**MASKED)
+    for _ in range(2):
+        masked_round(world, agents, [1] * 4, [1] * 4)
+    service(world).suspend("d", "ada")
+    service(world).resume_run(run, "ada", 2)
+    masked_round(world, agents[:3], [1] * 3, [1] * 3)
+    assert world.model(run)["b"] == pytest.approx(2, abs=1e-3)
+
+
+def test_the_privacy_budget_covers_all_parts_of_a_run(world: World, agents: list[Agent]):
+    dp = {"mode": "central", "clip_norm": 10.0, "noise_multiplier": 4.0, "budget": 1.7}
+    run = world.start(**PLAIN, dp=dp, strategy={"weighting": "uniform"}, cohort={"min": 4, "size": 4})
+    play(world, agents, 1, 0)
+    with pytest.raises(OperatorError, match="2 rounds would fit"):
+        service(world).resume_run(run, "ada", 3)
+    service(world).resume_run(run, "ada", 2)
+    play(world, agents, 1, 0)
+    privacy = world.store.runs.view(run).privacy
+    assert privacy and (privacy.spent, privacy.accountant) == (2, "pld")
+
+
+def test_a_run_that_cannot_continue_says_why(world: World, agents: list[Agent]):
+    run = world.start(**PLAIN)
+    with pytest.raises(Conflict, match="only a run that has ended"):
+        service(world).resume_run(run, "ada", 5)
+    play(world, agents, 1, 0)
+    with pytest.raises(Conflict, match="name a larger number with --rounds"):
+        service(world).resume_run(run, "ada")
+    service(world).delete_version(run, 1, "ada")
+    with pytest.raises(Conflict, match=f"the file of {run}@1 was deleted"):
+        service(world).resume_run(run, "ada", 2)
+    early = world.start(**PLAIN, rounds=9, stop={"metric": "loss", "patience": 1})
+    while not world.store.runs.view(early).over:
+        play(world, agents, 1)
+    with pytest.raises(Conflict, match="ended this run early"):
+        service(world).resume_run(early, "ada", 20)
