@@ -86,7 +86,7 @@ def rescale(
     summed: int,
     steps: tuple[float, float] = (0.0, 0.0),
 ) -> None:
-    """Convert the mean of the clients' updates to the server's step, in place.
+    """Convert the mean of the clients' updates to the server's step, in place; also some of its tensors, or pieces.
 
     layout: of the version. summed: updates in the mean.
     steps: the sums over clients of weight * effective steps and of weight.
@@ -97,12 +97,12 @@ def rescale(
     Source: Karimireddy et al. 2020, algorithm 1, arXiv:1910.06378; Wang et al. 2020, section 4, arXiv:2007.07481.
     """
     if strategy.name == "scaffold" and strategy.population:
-        for t in controls(layout):
-            mean[t.name][...] *= min(1.0, summed / strategy.population)
+        for name in (name for name in mean if name.startswith(CONTROL) and name in layout.buffers):
+            mean[name][...] *= min(1.0, summed / strategy.population)
     if strategy.name == "fednova":
         total, weight = steps
         if not (total >= 0 and weight > 0):
             raise BadUpdate(f"the clients took {total:g} effective steps together: their updates cannot be scaled")
-        for t in layout.tensors:
-            if t.dtype in FLOATS and t.name not in layout.buffers:
-                mean[t.name][...] *= total / weight
+        for name, values in mean.items():
+            if values.dtype.kind == "f" and name not in layout.buffers:
+                values[...] *= total / weight

@@ -155,8 +155,21 @@ def sum_digest(ring_sum: Array, aux_sum: Array, ring_bits: int = 32) -> str:
 
     Both little-endian, in the order of an upload (`tensors.masked_layout`). Bits above the ring's are 0.
     """
-    digest = hashlib.sha256(aux_sum.astype("<u8", copy=False).data)
-    words = ring_sum.astype(ring_dtype(ring_bits), copy=False)
-    for first in range(0, len(words), CHUNK):
-        digest.update((words[first : first + CHUNK] & words.dtype.type((1 << ring_bits) - 1)).data)
-    return digest.hexdigest()
+    digest = SumDigest(aux_sum, ring_bits)
+    digest.add(ring_sum)
+    return digest.hex()
+
+
+class SumDigest:
+    """`sum_digest` of a ring vector that arrives in pieces."""
+
+    def __init__(self, aux_sum: Array, ring_bits: int) -> None:
+        self._hash, self._bits = hashlib.sha256(aux_sum.astype("<u8", copy=False).data), ring_bits
+
+    def add(self, ring_sum: Array) -> None:
+        words = ring_sum.astype(ring_dtype(self._bits), copy=False)
+        for first in range(0, len(words), CHUNK):
+            self._hash.update((words[first : first + CHUNK] & words.dtype.type((1 << self._bits) - 1)).data)
+
+    def hex(self) -> str:
+        return self._hash.hexdigest()

@@ -76,8 +76,8 @@ class Masks:
                 operation(piece, part, out=piece)
 
 
-def apply(keys: Sequence[tuple[bytes, bool]], values: Array, *, threads: int = 0) -> None:
-    """Add a sum of masks to a whole vector in place. threads: 0 for one per processor.
+def apply(keys: Sequence[tuple[bytes, bool]], values: Array, *, start: int = 0, threads: int = 0) -> None:
+    """Add a sum of masks, from their element `start` on, to a vector in place. threads: 0 for one per processor.
 
     The result does not depend on the number of threads.
     """
@@ -86,7 +86,7 @@ def apply(keys: Sequence[tuple[bytes, bool]], values: Array, *, threads: int = 0
         masks = Masks(keys, values.dtype)
 
         def work(first: int) -> None:
-            masks.seek(first)
+            masks.seek(start + first)
             masks.apply(values[first : first + CHUNK])
 
         return work

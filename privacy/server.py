@@ -174,13 +174,19 @@ class ServerSession:
         for vector, size, dtype in ((ring_sum, self._context.dim, words), (aux_sum, self._context.aux, AUX)):
             if vector.shape != (size,) or vector.dtype != dtype or not vector.flags.writeable:
                 raise ValueError(f"expected a writeable ({size},) {dtype}, got {vector.shape} {vector.dtype}")
+        masks, faults = self.remaining_masks(adverts=adverts, shares=shares, survivors=survivors, reveals=reveals)
+        apply([(key.aux, plus) for key, plus in masks], aux_sum)
+        apply([(key.ring, plus) for key, plus in masks], ring_sum)
+        return faults
+
+    def remaining_masks(
+        self, *, adverts: Mapping[str, str], shares: Mapping[str, str], survivors: str, reveals: Mapping[str, str]
+    ) -> tuple[list[tuple[keys.MaskKeys, bool]], tuple[Fault, ...]]:
+        """The masks that `unmask` applies, each with its sign, and its result; for a sum that is read in pieces."""
         read = self._round(adverts, shares, survivors)
         shown, faults = self._good_reveals(reveals, read)
         self._rebuilt(read.near, read.standing, shown, faulty=[fault.client for fault in faults])
-        derived = self._standing_masks(read, shown)
-        apply([(key.aux, plus) for key, plus in derived], aux_sum)
-        apply([(key.ring, plus) for key, plus in derived], ring_sum)
-        return faults
+        return self._standing_masks(read, shown), faults
 
     def listed(self, survivors: str) -> tuple[str, ...]:
         """U3: the clients in a list of survivors."""

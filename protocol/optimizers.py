@@ -32,6 +32,7 @@ OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
     "Rprop": ("eta1", "eta2", "step_size1", "step_size2"),
     "SGD": ("dampening", "momentum", "nesterov", "weight_decay"),
 }
+ELEMENTWISE = frozenset(OPTIMIZERS) - {"Adafactor", "Muon"}  # these can step any part of a tensor by itself
 
 
 def check_optimizer(name: str, options: Iterable[str], key: str) -> None:

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.optimizers import ELEMENTWISE
 
 from ..job import Job
-
-# Optimizers of torch.optim that update each element separately, so they work on parts of a weight.
-ELEMENTWISE = frozenset(
-    {"SGD", "ASGD", "Adagrad", "Adadelta", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Rprop"}
-)
 
 
 def check_plan(job: Job, gpus: int) -> None:

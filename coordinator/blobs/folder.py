@@ -11,6 +11,7 @@ import os
 import uuid
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,7 @@ class FolderBlobs:
         return str(self.root.absolute())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return FolderBlobs, (self.root.absolute(),)
+        return _opened_once, (self.root.absolute(),)
 
     def has(self, sha256: str) -> bool:
         return self._path(sha256).is_file()
@@ -249,6 +250,12 @@ class FolderBlobs:
 
     def _part(self, part: str) -> Path:
         return self._parts / checked_part(part)
+
+
+@lru_cache(maxsize=1)
+def _opened_once(root: Path) -> FolderBlobs:
+    """The aggregation worker receives its blobs with every sum, and opening them waits for the disk twice."""
+    return FolderBlobs(root)
 
 
 def _older(paths: Iterable[Path], than: float) -> Generator[tuple[Path, int]]:

@@ -27,13 +27,18 @@ def release(
     """
     noise = noise or Noise()
     for piece in sums:
-        if dp.mode == "central":
-            add_noise(piece, dp.update_noise * dp.clip_norm, noise)
-        np.divide(piece, denominator, out=piece)
+        release_piece(piece, dp, denominator=denominator, noise=noise)
     if not dp.adaptive:
         return None, {"clip_norm": dp.clip_norm}
     following, unclipped = next_clip_norm(bits, dp, denominator=denominator, noise=noise)
     return following, {"clip_norm": dp.clip_norm, "unclipped": unclipped}
+
+
+def release_piece(piece: Array, dp: Dp, *, denominator: int, noise: Noise | None = None) -> Array:
+    """What `release` does to each piece of the sum; returns the piece."""
+    if dp.mode == "central":
+        add_noise(piece, dp.update_noise * dp.clip_norm, noise or Noise())
+    return np.divide(piece, denominator, out=piece)
 
 
 def next_clip_norm(bits: float, dp: Dp, *, denominator: int, noise: Noise) -> tuple[float, float]:

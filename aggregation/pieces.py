@@ -1,0 +1,70 @@
+"""The mean update in pieces, so that a round's memory does not depend on the size of its model.
+
+A *vector* is all elements of an update in the order of its layout, as flat arrays of any length. A `Piece` is the part
+of it that belongs to one tensor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+import numpy as np
+
+from murmur.protocol.errors import BadUpdate
+from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file
+from murmur.protocol.wire import from_bf16
+
+from .weighted_sum import CHUNK, Array, Contribution, RunningMean
+
+# Elements of a piece. A multiple of every processor's vector width, so torch computes it like a whole tensor.
+PIECE = 1 << 20
+
+
+class Piece(NamedTuple):
+    """Flat values of a tensor, from its element `first` on."""
+
+    name: str
+    first: int
+    values: Array
+
+
+def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int = 2 * CHUNK) -> Iterator[Array]:
+    """The same numbers as `weighted_mean`, as a vector that is computed while it is read.
+
+    updates: in the order of client ids. Raises BadUpdate for a file with another layout.
+    """
+    for update in updates:
+        check_file(update.path, layout)
+    offset = len(layout.header())
+    for dtype, tensors in groupby(layout.tensors, lambda t: t.dtype):  # these are adjacent in a file
+        numel = sum(t.numel for t in tensors)
+        for first in range(0, numel, chunk):
+            raw = np.empty(min(chunk, numel - first), DTYPES[dtype])
+            running = RunningMean(Layout((TensorSpec("chunk", dtype, raw.shape),)), chunk=len(raw))
+            for update in updates:
+                with update.path.open("rb", buffering=0) as file:
+                    file.seek(offset)
+                    if file.readinto(raw.data) != raw.nbytes:
+                        raise BadUpdate(f"the update of {update.client} is truncated")
+                values = from_bf16(raw) if dtype == "BF16" else raw
+                running.add_parts(update.client, update.weight, [("chunk", slice(None), values)])
+            offset += raw.nbytes
+            yield running.mean()["chunk"]
+
+
+def pieces_of(vector: Iterable[Array], layout: Layout, size: int) -> Iterator[Piece]:
+    """Cut a vector at the borders of its tensors, and within them every `size` elements. Reads it to its end."""
+    arrays, rest = iter(vector), np.empty(0)
+    for t in layout.tensors:
+        for first in range(0, t.numel, size):
+            parts, missing = list[Array](), min(size, t.numel - first)
+            while missing:
+                while not len(rest):
+                    rest = next(arrays)
+                parts.append(rest[:missing])
+                rest, missing = rest[missing:], missing - len(parts[-1])
+            yield Piece(t.name, first, parts[0] if len(parts) == 1 else np.concatenate(parts))
+    if len(rest) or sum(map(len, arrays)):
+        raise ValueError("the vector is longer than its layout")

@@ -1,0 +1,34 @@
+"""The memory that a recipe needs in the coordinator's aggregation worker."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .optimizers import ELEMENTWISE
+from .recipe import Recipe
+
+WORKER_BYTES = 450_000_000  # torch and a few pieces of the model
+
+
+class Need(NamedTuple):
+    """The recipe's setting that needs the whole model in memory, and the bytes per parameter that were measured."""
+
+    setting: str
+    per_parameter: int
+
+    def bytes(self, parameters: int) -> int:
+        return WORKER_BYTES + self.per_parameter * parameters
+
+
+def whole_model_need(recipe: Recipe) -> Need | None:
+    """Why the worker holds a whole model, and how much it needs; None if it sums and steps piece by piece."""
+    strategy = recipe.strategy
+    if strategy.custom:
+        return Need(f'strategy.name = "{strategy.name}"', 32)
+    if strategy.flower:
+        return Need(f'strategy.flower = "{strategy.flower}"', 32)
+    if strategy.server not in ELEMENTWISE:
+        return Need(f'strategy.server = "{strategy.server}"', 28)
+    if recipe.secure.groups:
+        return Need(f"secure.groups = {recipe.secure.groups}", 16)
+    return Need(f'strategy.combine = "{strategy.combine}"', 8) if strategy.combine != "mean" else None
