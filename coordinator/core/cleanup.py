@@ -19,6 +19,8 @@ SWEEP_S = 3600.0
 FIRST_S = 60.0  # after the start, to serve waiting agents first
 GRACE_S = 86_400.0  # a model may be uploaded one day and its run started the next
 TALLY_S = 0.2  # at a time: after an upgrade, all earlier runs are waiting
+STATE_S = 300.0  # how long a replaced server state stays: a backup that has begun still needs it
+EXPIRE_S = 20.0  # between two checks for such states
 ROOM_S = 2.0  # between two checks for free space
 
 
@@ -26,7 +28,7 @@ class Janitor:
     def __init__(self, store: Store, blobs: Blobs, simulations: Path | None) -> None:
         """simulations: folder of simulations on this machine."""
         self._store, self._blobs, self._simulations = store, blobs, simulations
-        self._looked_at = time.monotonic()
+        self._looked_at = self._expired_at = time.monotonic()
         self._swept_at = self._looked_at - SWEEP_S + FIRST_S
 
     def tend(self) -> None:
@@ -39,6 +41,10 @@ class Janitor:
             self._clear()
             while self._store.tallies.add_ended() and time.monotonic() - now < TALLY_S:
                 pass
+        if now - self._expired_at >= EXPIRE_S:
+            self._expired_at = now
+            for sha256 in self._store.deletion.expire_states(STATE_S):
+                self._blobs.delete(sha256)
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
             self._sweep()

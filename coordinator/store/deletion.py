@@ -74,6 +74,26 @@ class Deletion:
                 with self._db.write() as t:
                     _give_up(t, rule.model or ALL, version.c.run.in_(runs[at : at + BATCH]), *due, by="coordinator")
 
+    def expire_states(self, age_s: float) -> set[str]:
+        """Give up server states that a newer version replaced this long ago; returns those that nothing else needs.
+
+        Runs continue only from their newest version. The first one's state stays, because a new run may have the same.
+        """
+        following = (_later.c.run == version.c.run, _later.c.n == version.c.n + 1)
+        replaced = select(_later.c.n).where(*following, _later.c.created_at <= self._db.clock() - age_s).exists()
+        query = select(version.c.run, version.c.n, version.c.optimizer).join_from(version, run)
+        query = query.where(version.c.optimizer.is_not(None), version.c.n > 0, run.c.simulation.is_(None), replaced)
+        with self._db.read() as c:
+            rows = c.execute(query.limit(4 * BATCH)).all()
+        if not (states := {row.optimizer for row in rows}):
+            return states
+        with self._db.write() as t:
+            expired = tuple_(version.c.run, version.c.n).in_([(row.run, row.n) for row in rows])
+            t.execute(update(version).where(expired).values(optimizer=None))
+            for column in (version.c.optimizer, version.c.sha256):
+                states -= set(t.execute(select(column).where(column.in_(states))).scalars())
+        return states
+
     def delete_version(self, run_id: str, n: int, *, by: str) -> None:
         """Give up the file of one version. Raises NotFound, and Conflict if it is needed."""
         this = (version.c.run == run_id, version.c.n == n)
