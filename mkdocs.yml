@@ -48,6 +48,7 @@ nav:
   - Guides:
       - Install: docs/install.md
       - Studies: docs/studies.md
+      - Disclosure control: docs/disclosure.md
       - Tables: docs/tables.md
       - Tasks: docs/tasks.md
       - Custom loops: docs/custom-loops.md

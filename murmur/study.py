@@ -204,7 +204,7 @@ class PublishedStudy(StudyView, Analyses):
         return [run for run in self._client.runs(task=self.name) if run.recipe.strategy.name.startswith(ANALYSIS)]
 
     def release(self, sites: Sequence[str] = ()) -> Release:
-        """Freeze the list of sites for further results.
+        """Freeze the list of sites for further results, and let the sites take in changed rows if there are enough.
 
         Args:
             sites: The sites; by default all that are ready. Those that you name may have red columns.
@@ -244,14 +244,17 @@ class PublishedStudy(StudyView, Analyses):
         from murmur.protocol.tensors import Layout, write_file
         from murmur.studies.plan import most_sums
 
-        sites = self._cohort({*analysis.about.columns, self.dictionary().person})
+        release = self._current_release({*analysis.about.columns, self.dictionary().person})
+        sites, options = release.sites, options_of(analysis) | {"release": release.n}
+        if release.n == 1:
+            del options["release"]  # the default, which coordinators of earlier releases don't know
         recipe = {
             "name": name or (self.name if analysis.kind == "regression" else f"{self.name}-{analysis.kind}"),
             "task": self.name,
             "rounds": most_sums(analysis),
             "metrics": [],
             "cohort": {"min": len(sites), "clients": sites},
-            "strategy": {"name": ANALYSIS + analysis.kind, "options": options_of(analysis)},
+            "strategy": {"name": ANALYSIS + analysis.kind, "options": options},
         }
         with tempfile.TemporaryDirectory() as folder:
             model = Path(folder) / "model.safetensors"
@@ -290,19 +293,19 @@ class PublishedStudy(StudyView, Analyses):
     def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         return self.result(self.start(analysis, name=name), timeout_s=timeout_s)
 
-    def _cohort(self, columns: Collection[str]) -> tuple[str, ...]:
-        """The sites of a run that needs these columns."""
+    def _current_release(self, columns: Collection[str]) -> Release:
+        """The release of a run that needs these columns."""
         releases, statuses = self._releases(), self.status()
         if releases:
             self._check_ready(releases[-1].sites, statuses, columns)
-            return releases[-1].sites
+            return releases[-1]
         waiting = [site.site for site in statuses if site.why(columns)]
         if waiting and len(statuses) - len(waiting) >= FEWEST_SITES:
             raise OperatorError(
                 f"not ready: {', '.join(waiting)}. The first run freezes the list of sites, and a single site can't "
                 f"join later. Wait, or continue without them: murmur study release {self.name}"
             )
-        return self.release([site.site for site in statuses if site.site not in waiting]).sites
+        return self.release([site.site for site in statuses if site.site not in waiting])
 
     def _releases(self) -> tuple[Release, ...]:
         """If the study has results but no release, as after an upgrade, their sites become release 1."""

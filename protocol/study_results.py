@@ -10,7 +10,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from .errors import OperatorError
-from .studies import SiteStatus
+from .studies import MIN_PEOPLE, SiteStatus
 
 RESULT, DICTIONARY = "result", "dictionary"  # tensors of a run's last version: JSON as bytes
 FEW_ROWS = 10  # per term of a regression
@@ -30,10 +30,22 @@ NOTES = {
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
     "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
     "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
+    "untested": "The model was not tested, because too few held-out people have one of the outcomes.",
+    "merged": "In training, small groups of categories or missing values joined a larger group: {columns}.",
+    "hidden": "Counts of fewer than {limit} people or of too few sites are hidden, and so is what would reveal them.",
+    "padded": "Sites left out a few more people, so that no two results differ by fewer than {limit}.",
+    "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
+    "reveal their values. Each site has logged this.",
+    "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
+    "concern {limit} people.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",
     "to_check": "Sites still have to check or confirm these columns: {columns}.",
 }
-WARNINGS = ("unfit", "to_check")  # notes that need someone's action
+WARNINGS = ("near", "waiting", "unfit", "to_check")  # notes that need someone's action
+HIDDEN_COLUMNS = {  # why a column has no statistics
+    "few": "fewer than three sites have ten or more values",
+    "lacking": "a site lacks it, so subtraction would reveal that site's totals",
+}
 Note = tuple[str, dict[str, Any]]  # a key of NOTES, and its values
 
 
@@ -50,6 +62,10 @@ class Result(_Values):
         sites: The number of sites that contributed.
         site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
         rows: The number of rows that were used.
+        min_people: The fewest people behind any of its numbers: the largest limit of its sites.
+        padded: Whether sites left out a few more people, to keep the result apart from others.
+        near: Whether it differs from another result by fewer people than `min_people`.
+        waiting: Whether sites have changed rows that wait for a new release.
         to_check: The result's columns that are yellow at a site, with these sites.
         unfit: The columns that were left out because they are red at a site, with these sites.
         dictionary: The part of the dictionary that the run used, as JSON has study.toml.
@@ -60,6 +76,10 @@ class Result(_Values):
     sites: int
     site_names: list[str] = []
     rows: int
+    min_people: int = MIN_PEOPLE
+    padded: bool = False
+    near: bool = False
+    waiting: bool = False
     to_check: dict[str, list[str]] = {}
     unfit: dict[str, list[str]] = {}
     dictionary: dict[str, Any] = Field(exclude=True, repr=False)
@@ -76,6 +96,7 @@ class Result(_Values):
     def note_values(self) -> Iterator[Note]:
         if self.site_names:
             yield "site_names", {"sites": ", ".join(self.site_names)}
+        yield from ((key, {"limit": self.min_people}) for key in ("padded", "near", "waiting") if getattr(self, key))
         for key, columns in (("unfit", self.unfit), ("to_check", self.to_check)):
             if columns:
                 yield key, {"columns": ", ".join(f"{name} ({', '.join(sites)})" for name, sites in columns.items())}
@@ -113,23 +134,31 @@ class ColumnSummary(_Values):
 
     Attributes:
         hidden: Why the column has no statistics; otherwise empty.
-        known: The number of rows with a value.
+        known: The number of rows with a value; None if the number of missing values is hidden.
         counts: The rows in each category.
         by_outcome: The rows in each category, by the outcome's categories.
-        mean: The mean of a number.
+        mean: The mean of a number; None if it would reveal a hidden count.
         deviation: Its sample standard deviation.
         quartiles: Its first quartile, median and third quartile.
         histogram: The rows in eight equal parts of its range.
     """
 
     hidden: str = ""
-    known: int = 0
+    known: int | None = 0
     counts: dict[str, int | None] = {}
     by_outcome: dict[str, dict[str, int | None]] = {}
     mean: float | None = None
     deviation: float | None = None
     quartiles: list[float] = []
     histogram: list[int | None] = []
+
+    def count_text(self, count: int | None, hidden: str = "hidden") -> str:
+        """A count as a share of the known rows, or as it is if their number is hidden."""
+        return hidden if count is None else f"{count / self.known:.0%}" if self.known else str(count)
+
+    def missing_text(self, rows: int, hidden: str = "hidden") -> str:
+        """The share of these rows without a value."""
+        return hidden if self.known is None else f"{1 - self.known / max(1, rows):.0%}"
 
     @property
     def moment_texts(self) -> list[str]:
@@ -159,6 +188,7 @@ class Summary(Result):
     def note_values(self) -> Iterator[Note]:
         if any(column.quartiles for column in self.columns.values()):
             yield "quartiles", {"type": self.quartile_type}
+        yield "hidden", {"limit": self.min_people}
         yield from super().note_values()
 
 
@@ -170,12 +200,16 @@ class Model(Result):
         event: The outcome's category whose odds, hazard or risk is modelled; None if the outcome is a number.
         event_label: The label of that category.
         events: The number of rows with the event.
+        people: The number of people in the rows. A row without a `person` counts as one.
+        empty_sites: The number of sites without a usable row; `sites` doesn't include them.
     """
 
     outcome: str
     event: str | None = None
     event_label: str | None = None
     events: int | None = None
+    people: int | None = None
+    empty_sites: int = 0
 
     @property
     def target(self) -> str:
@@ -186,6 +220,8 @@ class Model(Result):
         yield "rows", {"rows": self.rows, "sites": self.sites}
         if self.event:
             yield "event", {"event": self.target, "events": self.events}
+        if self.empty_sites:
+            yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
 
 
 class Estimate(_Values):
@@ -248,9 +284,7 @@ class Fit(Model):
         time: The column with the time until the event, in a Cox regression.
         references: The reference category of each column that has categories.
         unused: The categories without usable rows, by column. They have no estimate.
-        people: The number of people in the complete rows. A row without a `person` counts as one.
-        empty_sites: The number of sites without a complete row; `sites` doesn't include them.
-        missing: The number of rows in which each column is missing.
+        missing: The number of rows in which each column is missing; None if they are few, or all at one site.
         deviance: The deviance; in a linear regression, the sum of squared residuals.
     """
 
@@ -262,9 +296,7 @@ class Fit(Model):
     time: str | None = None
     references: dict[str, str] = {}
     unused: dict[str, list[str]] = {}
-    people: int | None = None
-    empty_sites: int = 0
-    missing: dict[str, int]
+    missing: dict[str, int | None]
     deviance: float
 
     def note_values(self) -> Iterator[Note]:
@@ -275,10 +307,8 @@ class Fit(Model):
             yield "references", {"categories": "; ".join(self._equals(*pair) for pair in self.references.items())}
         if unused := [self._equals(name, code) for name, codes in self.unused.items() for code in codes]:
             yield "unused", {"categories": "; ".join(unused)}
-        if missing := [f"{self.label(name)} {n}" for name, n in self.missing.items() if n]:
+        if missing := [f"{self.label(name)} {n or 'hidden'}" for name, n in self.missing.items() if n != 0]:
             yield "missing", {"columns": ", ".join(missing)}
-        if self.empty_sites:
-            yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
         if self.people and self.people < self.rows:
             yield "people", {"people": self.people}
         if self.rows < FEW_ROWS * len(self.estimates):
@@ -292,7 +322,9 @@ class RiskFit(Model):
     Attributes:
         auc: The area under the ROC curve on the held-out rows; None without them.
         tested: The number of held-out rows.
+        untested: Whether there is no `auc` because too few people were held out.
         left_out: The columns that too few sites know.
+        merged: The columns with a small group that joined a larger one in training.
         importance: Each column's share in the predictions of curves or trees.
         curves: For each column, pairs of a bin's name and what it adds to the log-odds.
         depth: The depth of the trees.
@@ -300,7 +332,9 @@ class RiskFit(Model):
 
     auc: float | None
     tested: int = 0
+    untested: bool = False
     left_out: list[str] = []
+    merged: list[str] = []
     importance: dict[str, float] = {}
     curves: dict[str, list[tuple[str, float]]] = {}
     depth: int | None = None
@@ -309,8 +343,11 @@ class RiskFit(Model):
         yield from self._basis()
         if self.auc is not None:
             yield "auc", {"auc": f"{self.auc:.3f}", "tested": self.tested}
-        if self.left_out:
-            yield "left_out", {"columns": ", ".join(self.left_out)}
+        if self.untested:
+            yield "untested", {}
+        for key, columns in (("left_out", self.left_out), ("merged", self.merged)):
+            if columns:
+                yield key, {"columns": ", ".join(columns)}
         yield from super().note_values()
 
 

@@ -19,7 +19,7 @@ from .design import Array, scaled
 OCTAVES = 20  # how often cells are halved towards the lower end of a range
 BINS = 33  # of a column, the last for missing values
 MISSING = BINS - 1
-FEWEST_ROWS = 10  # in a number's bin, so that no edge marks an individual value
+FEWEST_PEOPLE = 10  # in a number's bin, so that no edge marks an individual value
 NEVER = float(np.finfo(np.float32).max)  # an edge that no value reaches; versions and JSON have no infinity
 
 
@@ -32,26 +32,27 @@ def cell_borders(cells: int, per_octave: int) -> Array:
     return np.concatenate([[0], lowest, np.arange(per_octave, cells + 1) / cells])
 
 
-def count_cells(borders: Array, places: Array) -> Tensor:
-    """The number of places, from 0 to 1, in each cell."""
-    return torch.from_numpy(np.bincount(borders[1:-1].searchsorted(places, "right"), minlength=len(borders) - 1))
+def count_cells(borders: Array, places: Array, weights: Array | None = None) -> Tensor:
+    """The number of places, from 0 to 1, in each cell, or the sum of their weights."""
+    return torch.from_numpy(np.bincount(borders[1:-1].searchsorted(places, "right"), weights, len(borders) - 1))
 
 
 BORDERS = cell_borders(1024, 16)  # the edges of a column's bins are chosen from these
 CELLS = len(BORDERS) - 1
 
 
-def cells_of(column: Column, values: Array) -> Tensor:
-    """(CELLS,): a site's rows in each cell. values: from `encoded`."""
+def cells_of(column: Column, values: Array, shares: Array | None = None) -> Tensor:
+    """(CELLS,): a site's people in each cell. values: from `encoded`. shares: see `SiteData.shares`."""
     if column.categories:  # each has its own bin
         return torch.zeros(CELLS)
-    return count_cells(BORDERS, (scaled(column, values[~np.isnan(values)]) + 1) / 2)
+    known = ~np.isnan(values)
+    return count_cells(BORDERS, (scaled(column, values[known]) + 1) / 2, None if shares is None else shares[known])
 
 
-def edges_of(column: Column, cells: Tensor) -> Tensor:
+def edges_of(column: Column, cells: Tensor, fewest: int = FEWEST_PEOPLE) -> Tensor:
     """(BINS - 2,): where each bin after the first starts, in the column's unit, padded with NEVER."""
-    found = range(1, len(column.categories)) if column.categories else _quantiles(column, cells)
-    return torch.tensor([*found, *[NEVER] * BINS][: BINS - 2], dtype=torch.float32)
+    starts = range(1, len(column.categories)) if column.categories else _quantiles(column, cells, fewest)
+    return torch.tensor([*starts, *[NEVER] * BINS][: BINS - 2], dtype=torch.float32)
 
 
 def sizes(edges: Tensor) -> list[int]:
@@ -72,14 +73,20 @@ def rounded(rows: Tensor) -> Tensor:
     return ((rows / step).round() * step).clamp(min=10)
 
 
-def _quantiles(column: Column, cells: Tensor) -> list[float]:
+def blurred(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
+    """Log-odds of groups in steps of about `limit` events: with all digits, they give away rows and events."""
+    step = 2 ** (limit / hessian).log2().round()
+    return (values / step).round() * step
+
+
+def _quantiles(column: Column, cells: Tensor, fewest: int) -> list[float]:
     assert column.range, "models only have numbers with a range"
     low, span = column.range[0], column.range[1] - column.range[0]
-    inside, remaining, found = 0.0, float(cells.sum()), list[float]()
+    inside, remaining, starts = 0.0, float(cells.sum()), list[float]()
     for rows, (start, end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
         inside += rows
-        if inside >= max(FEWEST_ROWS, remaining / (MISSING - len(found))) and remaining - inside >= FEWEST_ROWS:
+        if inside >= max(fewest, remaining / (MISSING - len(starts))) and remaining - inside >= fewest:
             edge, digits = low + end * span, 1 - math.floor(math.log10((end - start) * span))
-            found.append(math.ceil(edge) if column.type == "whole" else round(edge, digits))
+            starts.append(math.ceil(edge) if column.type == "whole" else round(edge, digits))
             inside, remaining = 0.0, remaining - inside
-    return found
+    return starts

@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 
 from murmur import Server, Tensors
-from murmur.studies.bins import BINS, MISSING, NEVER, rounded, sizes
+from murmur.studies.bins import BINS, MISSING, NEVER, blurred, rounded, sizes
+from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 from murmur.tables.columns import Column
 
@@ -61,9 +62,12 @@ class Curves(RiskModel):
             state["rate"] /= 2
         else:
             state["loss"], state["best"] = loss, Tensors(base=model["base"], curve=model["curve"])
-            state["direction"] = self._direction(total["sums"], penalty_KBB, pull_KB)
+            state["direction"] = self._direction(total["sums"], penalty_KBB, pull_KB, self.fewest_people(model))
         model |= state["best"] + state["direction"] * (state["rate"] if step + 1 < self.steps else 0)
         model["cover"] = rounded(total["sums"][..., 2])
+        if step + 1 == self.steps:  # a number's neighbouring bins blur each other, so two decimals are coarse enough
+            steps_KB = blurred(model["curve"], total["sums"][..., 1] + self.ridge, limit_of(model))
+            model["curve"] = torch.where(_separate(penalty_KBB), steps_KB, model["curve"].round(decimals=2)) + 0.0
 
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
         return model["base"] + model["curve"].T.gather(0, bins).sum(1)
@@ -78,12 +82,11 @@ class Curves(RiskModel):
                 curves[name] += [("missing", curve[MISSING])] if curve[MISSING] else []
         return {"importance": self.shares((model["curve"].abs() * model["cover"]).sum(1)), "curves": curves}
 
-    def _direction(self, sums: Tensor, penalty_KBB: Tensor, pull_KB: Tensor) -> Tensors:
+    def _direction(self, sums: Tensor, penalty_KBB: Tensor, pull_KB: Tensor, fewest: int) -> Tensors:
         """Newton's step for the constant, then for each curve. Rare categories and rare missing values stay at 0."""
-        gradient_KB, hessian_KB, rows_KB = sums.unbind(2)
+        gradient_KB, hessian_KB, people_KB = sums.unbind(2)
         base = -gradient_KB[0].sum() / hessian_KB[0].sum()
-        separate_KB = (penalty_KBB != 0).sum(2) == 1
-        gradient_KB = (gradient_KB + base * hessian_KB) * ~(separate_KB & (rows_KB < self.fewest))
+        gradient_KB = (gradient_KB + base * hessian_KB) * ~(_separate(penalty_KBB) & (people_KB < fewest))
         curve_KB = -torch.linalg.solve(hessian_KB.diag_embed() + penalty_KBB, gradient_KB + pull_KB)
         return Tensors(base=base - (curve_KB * hessian_KB).sum() / hessian_KB[0].sum(), curve=curve_KB)
 
@@ -94,6 +97,11 @@ class Curves(RiskModel):
             bends = torch.eye(size, dtype=torch.float64).diff(n=2, dim=0)
             penalty[:size, :size] = penalty[:size, :size] * 2 / size + self.smooth * size**3 * bends.T @ bends
         return penalty
+
+
+def _separate(penalty_KBB: Tensor) -> Tensor:
+    """(K, B): the bins that are not tied to a neighbour."""
+    return (penalty_KBB != 0).sum(2) == 1
 
 
 def _labels(column: Column, edges: Tensor) -> list[str]:

@@ -135,7 +135,7 @@ def _terms(name: str, column: Column) -> list[Term]:
     if column.type not in ("number", "whole"):
         raise OperatorError(f"{name} is a {column.type}: a formula can only have numbers and categories")
     if not column.range:
-        raise OperatorError(f"{name} has no range in the study: sites need it to scale their values")
+        raise OperatorError(f"{name} has no range in the study, which sites need for scaling: add range = [low, high]")
     low, high = column.range
     return [Term(name, centre=(low + high) / 2, width=(high - low) / 2, unit=column.unit)]
 

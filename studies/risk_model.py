@@ -2,69 +2,66 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from abc import abstractmethod
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
-from zlib import crc32
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
+from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.studies import FEWEST_SITES
-from murmur.protocol.study_results import RESULT, RiskFit
+from murmur.protocol.studies import ENOUGH_PEOPLE, FEWEST_SITES
+from murmur.protocol.study_results import RiskFit
 from murmur.tables.columns import Column
-from murmur.tables.study import Study
 
-from .bins import CELLS, binned, cells_of, edges_of
+from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, binned, cells_of, edges_of, sizes
 from .design import Array
-from .result import modelled_event, outcome_fields, read_dictionary, written
-from .site import ENOUGH_PEOPLE, PEOPLE, has_enough, study_columns
+from .disclosure.analysis import Analysis, Census, limit_of
+from .disclosure.cells import SiteData
+from .result import modelled_event, outcome_fields
 
 # N = rows, K = columns
 
 SCORES = 1000  # cells of the predicted risk, for the area under the curve
 HELD_OUT = 0.2  # share of a site's people
-DONE = "done/"  # prefix of empty tensors, one for each sum so far: `sends` may only depend on names and shapes
+FEWEST = 20  # people behind any value of a model, by default
+DONE = "step/"  # prefix of empty tensors, one for each sum so far: `declare` may only depend on names and shapes
+TRAINING, TEST = "training", "test"
 
 Shapes = dict[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A site's training rows. bins: (N, K). outcomes: (N,) of 0 and 1. seed: the same in every round."""
+    """A site's training rows.
+
+    bins: (N, K). outcomes: (N,) of 0 and 1. shares: (N,), see `SiteData.shares`. seed: the same in every round.
+    """
 
     bins: Tensor
     outcomes: Tensor
+    shares: Tensor
     seed: int
 
     def derivatives(self, log_odds: Tensor) -> Tensor:
-        """(N, 3): gradient and Hessian of each row's logistic loss, and 1 to count the row."""
+        """(N, 3): gradient and Hessian of each row's logistic loss, and its share of a person."""
         risk = log_odds.sigmoid()
-        return torch.stack([risk - self.outcomes, risk * (1 - risk), torch.ones_like(risk)], 1)
+        return torch.stack([risk - self.outcomes, risk * (1 - risk), self.shares], 1)
 
 
-class RiskModel(Algorithm, ABC):
+class RiskModel(Analysis):
     """Learn the risk of an outcome with two categories, also from rows with missing values.
 
-    study: SHA-256 of the dictionary that sites must have accepted. dictionary: the model's columns and the outcome, as
-    JSON. hold_out: test the model on a fifth of the people. fewest: rows behind any value of the model.
+    hold_out: test the model on a fifth of the people. fewest: people behind any value of the model, unless the sites'
+    limit is higher. In training, small categories and few missing values join a column's most common or middle bin.
     """
 
-    kind: ClassVar[str]
-    study: str = ""
-    dictionary: str = ""
     hold_out: bool = True
-    fewest: int = 20
+    fewest: int = FEWEST
     most: float = 1e8
-    weighting = "sum"
-
-    @property
-    def about(self) -> Study:
-        return read_dictionary(self.dictionary)
 
     @property
     def columns(self) -> dict[str, Column]:
@@ -104,77 +101,120 @@ class RiskModel(Algorithm, ABC):
         """(K,) as each column's share of the total."""
         return dict(zip(self.columns, (importance / importance.sum().clamp(min=1e-12)).tolist(), strict=True))
 
-    def ask(self, server: Server) -> Ask | None:
-        server.model = server.model or Tensors(base=torch.zeros((), dtype=torch.float64))
-        return None if RESULT in server.model else Ask()
+    def fewest_people(self, model: Tensors) -> int:
+        return max(self.fewest, limit_of(model))
 
-    def sends(self, model: Tensors) -> dict[str, Sent]:
-        step, size = _step(model), len(self.columns)
-        if step < 0:
-            shapes: Shapes = {"cells": (size, CELLS), "sites": (size,), "rows": (), "events": ()}
-        else:
-            shapes = self.shapes(model, step) if step < self.steps else {"scores": (2, SCORES)}
-        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+    @property
+    def most_sums(self) -> int:
+        return self.steps + 2
 
-    def work(self, site: Site) -> Tensors:
-        model, step, seed = site.before.to("cpu"), _step(site.before), crc32(site.client.encode())
-        values = study_columns(site, [*self.about.columns], self.study)
-        known = ~np.isnan(values[self.about.outcome])
-        held_out = drawn(len(known), HELD_OUT * self.hold_out, seed)[values[PEOPLE]]
-        chosen = known & (~held_out if step < self.steps else held_out)
-        event = self.about.columns[self.about.outcome].categories.index(modelled_event(self.about, self.about.outcome))
-        outcomes = torch.from_numpy(values[self.about.outcome][chosen] == event).double()
-        if step < 0:
-            return Tensors(
-                cells=torch.stack([cells_of(column, values[name][chosen]) for name, column in self.columns.items()]),
-                sites=torch.tensor([has_enough(values, chosen & ~np.isnan(values[name])) for name in self.columns]),
-                rows=torch.tensor(len(outcomes)),
-                events=outcomes.sum(),
-            )
-        bins = binned(model, [values[name][chosen] for name in self.columns])
-        if step < self.steps:
-            return self.sums(model, Rows(bins, outcomes, seed), step)
-        cells = (self.log_odds(model, bins).sigmoid() * SCORES).long().clamp(max=SCORES - 1)
-        return Tensors(scores=torch.stack([torch.bincount(cells[outcomes == o], minlength=SCORES) for o in (0, 1)]))
+    def check_options(self, min_people: int) -> None:
+        if self.fewest < min(min_people, FEWEST):
+            message = f"fewest = {self.fewest} is below this site's limit of {min_people} people: leave out the option"
+            raise OperatorError(message).without_data()
 
-    def step(self, server: Server, mean: Tensors) -> None:
-        step = _step(server.model)
-        if step < 0:
-            self._begin(server, mean)
-        elif step < self.steps:
-            self.improve(server, mean, step)
-        else:
-            server.model |= written(self._result(server, mean["scores"]))
-            server.state.clear()
-        server.model[f"{DONE}{step + 1}"] = torch.zeros(0)
+    def rows(self, data: SiteData) -> dict[str, Array]:
+        known = data.known(self.about.outcome)
+        held_out = drawn(len(known), HELD_OUT * self.hold_out, data.seed)[data.people]
+        return {TRAINING: known & ~held_out, TEST: known & held_out}
 
-    def _begin(self, server: Server, total: Tensors) -> None:
-        used, rows, events = total["sites"] >= FEWEST_SITES, int(total["rows"]), int(total["events"])
+    def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
+        rows, events = data.rows[TRAINING], self._events(data)
+        cells: dict[Hashable, list[Array]] = {}
+        for part in (TRAINING, TEST):
+            cells[part] = [data.rows[part] & ~events, data.rows[part] & events]
+        for name, column in self.columns.items():
+            bins = np.minimum(data.columns[name], MISSING - 1)
+            categories = (rows & (bins == at) for at in range(min(len(column.categories), MISSING)))
+            cells["bins", name] = [*categories, rows & np.isnan(bins)]
+            cells["known", name] = [rows & data.known(name)]
+        return cells
+
+    def begin(self, server: Server, census: Census) -> None:
+        training = census.require(TRAINING, f"a value of {self.about.outcome}", "use another outcome")
+        used = torch.cat([census.cells["known", name].widespread for name in self.columns])
         if not used.any():
             raise OperatorError(
                 f"no column is known, with the outcome, for {ENOUGH_PEOPLE} or more people at {FEWEST_SITES} sites"
             )
-        if min(events, rows - events) < self.fewest:
-            raise OperatorError(f"the rarer outcome has fewer than {self.fewest} rows, too few for a model")
-        server.state |= {"rows": rows, "events": events}
-        server.model = Tensors(
+        outcomes, test, fewest = census.cells[TRAINING], census.cells[TEST], self.fewest_people(server.model)
+        if outcomes.people.min() < fewest:
+            raise OperatorError(f"the rarer outcome has fewer than {fewest} people, too few for a model")
+        outcomes.require("the rarer outcome", "use another outcome")
+        merged = torch.arange(BINS).repeat(len(used), 1)
+        for bins, name in zip(merged, self.columns, strict=True):
+            counts = census.cells["bins", name]
+            small = torch.tensor([*range(len(counts.people) - 1), MISSING])[counts.small()]
+            common = (counts.people * ~counts.small())[:-1]
+            bins[small] = int(common.argmax()) if len(common) else -1  # the middle of a number, once it has bins
+        rows, events = int(training.rows), int(outcomes.rows[1])
+        server.state |= {"rows": rows, "events": events, "people": int(training.people), "sites": int(training.sites)}
+        server.model |= Tensors(
             base=torch.tensor(events / rows, dtype=torch.float64).logit(),
-            edges=torch.stack([*map(edges_of, self.columns.values(), total["cells"] * used[:, None])]),
             used=used.long(),
+            merged=merged,
+            tested=(test.people.min() >= test.limit).long(),
         )
+
+    def declare(self, model: Tensors) -> dict[str, Sent]:
+        if (step := _step(model)) < 0:
+            shapes: Shapes = {"cells": (len(self.columns), CELLS)}
+        else:
+            shapes = self.shapes(model, step) if step < self.steps else {"scores": (2, SCORES)}
+        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+
+    def compute(self, model: Tensors, data: SiteData) -> Tensors:
+        step = _step(model)
+        rows = data.rows[TRAINING] if step < self.steps else data.rows[TEST] & bool(model["tested"])
+        outcomes, shares = torch.from_numpy(self._events(data)[rows]).double(), data.shares(rows)
+        values = [data.columns[name][rows] for name in self.columns]
+        if step < 0:
+            cells = [cells_of(column, own, shares) for column, own in zip(self.columns.values(), values, strict=True)]
+            return Tensors(cells=torch.stack(cells) * model["used"][:, None])
+        bins = binned(model, values)
+        if step < self.steps:
+            bins = model["merged"].T.gather(0, bins)
+            return self.sums(model, Rows(bins, outcomes, torch.from_numpy(shares), data.seed), step)
+        cells = (self.log_odds(model, bins).sigmoid() * SCORES).long().clamp(max=SCORES - 1)
+        return Tensors(scores=torch.stack([torch.bincount(cells[outcomes == o], minlength=SCORES) for o in (0, 1)]))
+
+    def advance(self, server: Server, total: Tensors) -> RiskFit | None:
+        model, step = server.model, _step(server.model)
+        model[f"{DONE}{step + 1}"] = torch.zeros(0)
+        if step >= self.steps:
+            return self._result(server, total["scores"])
+        if step >= 0:
+            return self.improve(server, total, step)
+        fewest = max(FEWEST_PEOPLE, limit_of(model))
+        cells = zip(self.columns.values(), total["cells"], strict=True)
+        model["edges"] = torch.stack([edges_of(column, own, fewest) for column, own in cells])
+        middle = torch.tensor(sizes(model["edges"]))[:, None] // 2
+        model["merged"] = torch.where(model["merged"] < 0, middle, model["merged"])
         server.model |= self.initial(server)
+        return None
+
+    def _events(self, data: SiteData) -> Array:
+        outcome = self.about.outcome
+        return data.columns[outcome] == self.about.columns[outcome].categories.index(
+            modelled_event(self.about, outcome)
+        )
 
     def _result(self, server: Server, scores: Tensor) -> RiskFit:
         return RiskFit(
             kind=self.kind,
             study=self.study,
             dictionary=self.about.values,
-            sites=len(server.asked),
-            rows=server.state["rows"],
-            events=server.state["events"],
+            **{name: server.state[name] for name in ("rows", "events", "people", "sites")},
+            empty_sites=len(server.asked) - server.state["sites"],
             auc=area(scores),
             tested=int(scores.sum()),
+            untested=self.hold_out and not scores.any(),
             left_out=[name for name, used in zip(self.columns, server.model["used"], strict=True) if not used],
+            merged=[
+                name
+                for name, bins, used in zip(self.columns, server.model["merged"], server.model["used"], strict=True)
+                if used and not bins.equal(torch.arange(BINS))
+            ],
             **outcome_fields(self.about, self.about.outcome),
             **self.findings(server),
         )

@@ -1,182 +1,196 @@
-"""Counts, means, quartiles and histograms of all columns of a study from two or three masked sums."""
+"""Counts, means, quartiles and histograms of all columns of a study."""
 
 from __future__ import annotations
+
+from collections.abc import Hashable
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
-from murmur.protocol.studies import FEWEST_SITES
-from murmur.protocol.study_results import RESULT, Summary
+from murmur import Sent, Server, Tensors
+from murmur.protocol.study_results import Summary
 from murmur.studies import precise_sums
 from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
 from murmur.studies.design import Array, scaled
-from murmur.studies.result import read_dictionary, written
-from murmur.studies.site import has_enough, study_columns
-from murmur.tables.columns import Column
-from murmur.tables.study import Study
+from murmur.studies.disclosure.analysis import Analysis, Census
+from murmur.studies.disclosure.cells import MISSING_SITES, Counts, SiteData
 
-# N = rows, K = columns, C = cells of a column, B = bars of a histogram, O = categories of the outcome,
-# Q = quartiles
+# N = rows, K = columns, C = cells of a column, O = categories of the outcome, Q = quartiles
 
 CELLS, BARS = 64, 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
 QUARTILES = (0.25, 0.5, 0.75)
-SMALL = 5  # smaller counts are hidden
 HIDDEN = -1.0
+ALL = "all rows"
 
 
-class Statistics(Algorithm):
-    """Describe all columns of a dictionary.
+class Statistics(Analysis):
+    """Describe all columns of a dictionary: numbers with a range, and categories. most: of a site's sums.
 
-    study: SHA-256 of the dictionary that sites must have accepted. dictionary: the columns to describe, as JSON:
-    numbers with a range, and categories. The last version has the `result`, a `Summary` as JSON. Counts below 5
-    are hidden, and so is another one where the total would tell them, and a column that fewer than three sites know.
+    Small counts are hidden with their complements, and so is a column that few sites know.
     """
 
     kind = "statistics"
-    study: str = ""
-    dictionary: str = ""
     most: float = 1e7
-    weighting = "sum"
 
     @property
-    def about(self) -> Study:
-        return read_dictionary(self.dictionary)
+    def most_sums(self) -> int:
+        return 3
 
-    def ask(self, server: Server) -> Ask | None:
-        server.model = server.model or Tensors(start=torch.zeros(()))
-        return None if RESULT in server.model and not server.state else Ask()
+    @property
+    def crossed(self) -> list[str]:
+        """The columns that are counted by outcome."""
+        columns, outcome = self.about.columns, self.about.outcome
+        if not outcome or not columns[outcome].categories:
+            return []
+        return [name for name, column in columns.items() if column.categories and name != outcome]
 
-    def sends(self, model: Tensors) -> dict[str, Sent]:
-        about = self.about
-        size, outcomes = len(about.columns), _outcomes(about)
-        if not _is_first(model):
-            return {"fine": Sent((size, 3, CELLS), self.most)}
-        shapes: dict[str, tuple[int, ...]] = {"total": (), "cells": (size, CELLS), "coarse": (size, len(BORDERS) - 1)}
-        shapes |= dict.fromkeys(("known", "sites"), (size,))
-        shapes |= {"by_outcome": (size, CELLS, outcomes)} if outcomes else {}
-        counts = {name: Sent(shape, self.most) for name, shape in shapes.items()}
-        return counts | precise_sums.declare({"sum": (size,), "squares": (size,)}, self.most)
+    def rows(self, data: SiteData) -> dict[str, Array]:
+        known = {f"known {name}": data.known(name) for name in self.about.columns}
+        crossed = {f"crossed {name}": data.known(name, self.about.outcome) for name in self.crossed}
+        return {ALL: data.known(), **known, **crossed}
 
-    def work(self, site: Site) -> Tensors:
-        about = self.about
-        encoded = study_columns(site, [*about.columns], self.study)
-        values = torch.stack(
-            [torch.from_numpy(scaled(column, encoded[name])) for name, column in about.columns.items()], 1
+    def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
+        """The categories or bars of each column, then its missing values; and the rows with uncommon numbers."""
+        cells: dict[Hashable, list[Array]] = {}
+        for name, column in self.about.columns.items():
+            rows, size = data.rows[f"known {name}"], len(column.categories) or BARS
+            lines = data.columns[name] if column.categories else np.floor(self._places(data, name) * BARS)
+            cells[name] = [*(rows & (lines == line) for line in range(size)), rows ^ data.rows[ALL]]
+            cells["varied", name] = [data.unusual(name, rows, BARS)]
+        return cells
+
+    def begin(self, server: Server, census: Census) -> None:
+        rows = census.require(ALL, "a row", "wait for more rows")
+        size, columns = len(self.about.columns), self.about.columns
+        lines_KC = torch.full((size, CELLS + 1), HIDDEN, dtype=torch.float64)  # the last one: missing values
+        known, window, moments = torch.zeros(size).double(), torch.zeros(size, 2).double(), torch.zeros(size).double()
+        for at, (name, column) in enumerate(columns.items()):
+            if f"known {name}" not in census.used:
+                continue
+            counts, own = census.cells[name], census.rows[f"known {name}"]
+            hidden = counts.with_complements(
+                torch.cat([counts[:-1].small(), counts[-1:].small(MISSING_SITES)]), MISSING_SITES
+            )
+            hidden = counts.with_complements(hidden) if hidden[:-1].any() else hidden
+            shown = counts.rows.masked_fill(hidden, HIDDEN)
+            lines_KC[at, : len(shown) - 1], lines_KC[at, -1], known[at] = shown[:-1], shown[-1], own.rows
+            if column.categories:
+                continue
+            # With few different values, the mean and the deviation are equations for the hidden counts.
+            moments[at] = not hidden.any() or bool(census.cells["varied", name].people >= own.limit)
+            if own.people >= len(QUARTILES) * own.limit + own.limit:  # enough people on both sides of each quartile
+                ranks = torch.cat(_ranks(own.rows[None])[:2], 1)[0]
+                bars = torch.searchsorted(counts.rows[:-1].cumsum(0), ranks)
+                window[at] = torch.stack([bars.min(), bars.max() + 1]) / BARS
+        server.state |= {"rows": int(rows.rows), "lines": lines_KC, "known": known}
+        server.state["lacking"] = [
+            name for name in columns if f"known {name}" not in census.used and census.rows[f"known {name}"].widespread
+        ]
+        server.state["tables"] = [name for name in self.crossed if f"crossed {name}" in census.used]
+        server.model |= Tensors(shown=(lines_KC != HIDDEN).long(), moments=moments, window=window)
+
+    def declare(self, model: Tensors) -> dict[str, Sent]:
+        size = len(self.about.columns)
+        if "quartile_cells" in model:
+            return {"fine": Sent((size, len(QUARTILES), CELLS), self.most)}
+        sends = precise_sums.declare({"sum": (size,), "squares": (size,)}, self.most)
+        for at, name in enumerate(self.crossed):
+            shape = (len(self.about.columns[one].categories) + 1 for one in (name, self.about.outcome))
+            sends[f"crossed/{at}"] = Counts.sent(*shape)
+        return sends | {"coarse": Sent((size, len(BORDERS) - 1), self.most)}
+
+    def compute(self, model: Tensors, data: SiteData) -> Tensors:
+        values, middles = list[Tensor](), list[Array]()
+        for at, (name, column) in enumerate(self.about.columns.items()):
+            rows, (low, high) = data.rows[f"known {name}"], model["window"][at].tolist()
+            values.append(torch.from_numpy(scaled(column, data.columns[name])[rows & bool(model["moments"][at])]))
+            # Only the bars that have a quartile are divided further, so the coordinator can't locate an extreme value.
+            middles.append(self._places(data, name)[rows & (high > 0)].clip(low, np.nextafter(high, 0)))
+        if "quartile_cells" in model:
+            return Tensors(fine=torch.stack([*map(_fine, middles, model["quartile_cells"])]))
+        sums = precise_sums.split(
+            sum=torch.stack([own.sum() for own in values]), squares=torch.stack([own.square().sum() for own in values])
         )
-        if not _is_first(site.before):
-            around = site.before["around"]
-            return Tensors(fine=torch.stack([_fine(values[:, k], around[k]) for k in range(len(about.columns))]))
-        known = ~values.isnan()
-        filled = values.nan_to_num()
-        cells = [_cells(values[:, k], column) for k, column in enumerate(about.columns.values())]
-        sums = Tensors(
-            total=torch.tensor(len(values)),
-            known=known.sum(0),
-            sites=torch.tensor([has_enough(encoded, rows) for rows in known.numpy().T]),
-            coarse=torch.stack([count_cells(BORDERS, _places(column)) for column in values.T]),
-            **precise_sums.split(sum=filled.sum(0), squares=filled.square().sum(0)),
-            cells=torch.stack([_counts(column[known[:, k]]) for k, column in enumerate(cells)]),
-        )
-        if outcomes := _outcomes(about):
-            outcome = torch.from_numpy(encoded[about.outcome])
-            of_each = [
-                [_counts(column[known[:, k] & (outcome == o)]) for o in range(outcomes)]
-                for k, column in enumerate(cells)
-            ]
-            sums["by_outcome"] = torch.stack([torch.stack(column, 1) for column in of_each])
-        return sums
+        sums |= {f"crossed/{at}": self._by_outcome(model, data, name) for at, name in enumerate(self.crossed)}
+        return sums | {"coarse": torch.stack([count_cells(BORDERS, own) for own in middles])}
 
-    def step(self, server: Server, mean: Tensors) -> None:
-        """The first sum finds a cell next to each quartile, the second its value there, and the third its neighbour.
-
-        A run of an earlier release ends after the second, so that one also has a result: that value, type 1.
-        """
+    def advance(self, server: Server, total: Tensors) -> Summary | None:
+        """The first sum finds a cell next to each quartile, the second its value there, and the third its neighbour."""
         state, model = server.state, server.model
-        if server.round == 1:
-            state["first"] = first = precise_sums.join(mean)
-            server.model = Tensors({**model, "around": _cells_at(first, _ranks(first)[0])})
-            return
-        first: Tensors = state["first"]
-        near, far, weight = _ranks(first)
-        if server.round == 2:
-            state["near"] = _values_at(first, near, mean["fine"])
-        near_KQ2, around = state["near"], _cells_at(first, far)
-        if finished := torch.equal(around, model["around"]):
-            far_KQ2 = _values_at(first, far, mean["fine"])
-            state.clear()
-        else:
-            far_KQ2, weight = near_KQ2, weight * 0
-        pairs = ((near_KQ2, 1 - weight), (far_KQ2, weight))
-        neighbours = torch.stack([torch.cat([values, share[..., None]], 2) for values, share in pairs], 2)
-        result = Summary(
+        near, far, weight = _ranks(state["known"])
+        if "quartile_cells" not in model:
+            state["first"] = precise_sums.join(total.without("crossed/*"))
+            state["by_outcome"] = {
+                name: _without_small_lines(self.counts(server, total, f"crossed/{at}"), self._shown(model, name))
+                for at, name in enumerate(self.crossed)
+                if name in state["tables"] and self._has_tables(model)
+            }
+            model["quartile_cells"] = _cells_at(state["first"]["coarse"], near)
+            return None
+        first, coarse = state["first"], state["first"]["coarse"]
+        near_KQ2 = state.setdefault("near", _values_at(coarse, near, total["fine"]))
+        if not torch.equal(around := _cells_at(coarse, far), model["quartile_cells"]):
+            model["quartile_cells"] = around
+            return None
+        pairs = ((near_KQ2, 1 - weight), (_values_at(coarse, far, total["fine"]), weight))
+        known = state["known"]
+        mean = first["sum"] / known.clamp(min=1)
+        published = Tensors(
+            known=known,
+            lines=state["lines"],
+            moments=model["moments"],
+            mean=mean,
+            deviation=((first["squares"] - known * mean.square()) / (known - 1).clamp(min=1)).clamp(min=0).sqrt(),
+            quartiles=model["window"][:, 1],
+            neighbours=torch.stack([torch.cat([values, share[..., None]], 2) for values, share in pairs], 2),
+        )
+        return Summary(
             kind=self.kind,
             study=self.study,
             dictionary=self.about.values,
             sites=len(server.asked),
-            rows=int(first["total"]),
-            columns=described(self.about, self._published(first, neighbours)),
-            quartile_type=7 if finished else 1,
+            rows=state["rows"],
+            columns=described(self.about, published, state["by_outcome"], state["lacking"], BARS),
+            quartile_type=7,
         )
-        server.model = Tensors({**model, "around": around, **written(result)})
 
-    def _published(self, first: Tensors, neighbours: Tensor) -> Tensors:
-        """neighbours: (K, Q, 2, 3), the value, largest error and weight of both neighbours of each quartile."""
-        known, cells = first["known"], first["cells"]
-        average = first["sum"] / known.clamp(min=1)
-        spread = ((first["squares"] - known * average.square()) / (known - 1).clamp(min=1)).clamp(min=0).sqrt()
-        numbers = torch.tensor([not column.categories for column in self.about.columns.values()])
-        published = Tensors(
-            known=known,
-            mean=average,
-            deviation=spread,
-            neighbours=neighbours,
-            bars=torch.stack([_hide(row) for row in cells.reshape(len(known), BARS, -1).sum(2)]),
-            categories=torch.stack([_hide(row) for row in cells]),
-        )
-        if "by_outcome" in first:
-            published["by_outcome"] = torch.stack([_hide_rows(table) for table in first["by_outcome"]])
-            if first["sites"][[*self.about.columns].index(self.about.outcome)] < FEWEST_SITES:
-                published["by_outcome"][:] = HIDDEN
-        for name, tensor in published.items():
-            tensor[first["sites"] < FEWEST_SITES] = HIDDEN
-            if name in ("categories", "by_outcome"):
-                tensor[numbers] = HIDDEN
-            elif name != "known":
-                tensor[~numbers] = HIDDEN
-        return published
+    def _places(self, data: SiteData, name: str) -> Array:
+        """(N,): a number's place in its range, from 0 to below 1."""
+        return ((scaled(self.about.columns[name], data.columns[name]) + 1) / 2).clip(0, np.nextafter(1, 0))
+
+    def _shown(self, model: Tensors, name: str) -> Tensor:
+        """Whether the count of each category is shown."""
+        return model["shown"][[*self.about.columns].index(name), : len(self.about.columns[name].categories)] > 0
+
+    def _has_tables(self, model: Tensors) -> bool:
+        """Their totals would reveal a hidden count of the outcome."""
+        return bool(self._shown(model, self.about.outcome).all())
+
+    def _by_outcome(self, model: Tensors, data: SiteData, name: str) -> Tensor:
+        """(C + 1, O + 1, 4). The last line and column are what subtracting the table from its totals leaves."""
+        outcome, rows = self.about.outcome, data.rows[f"crossed {name}"] & self._has_tables(model)
+        lines = [(data.columns[name] == code) & shown for code, shown in enumerate(self._shown(model, name).tolist())]
+        outcomes = [data.columns[outcome] == code for code in range(len(self.about.columns[outcome].categories))]
+        inside, nobody = rows & np.any(lines, 0), rows & False
+        cells = [
+            [*(rows & line & one for one in outcomes), line & (rows ^ data.rows[f"known {name}"])] for line in lines
+        ]
+        cells.append([*(one & (inside ^ data.rows[f"known {outcome}"]) for one in outcomes), nobody])
+        return torch.stack([*map(data.count, cells)])
 
 
-def _is_first(model: Tensors) -> bool:
-    """Whether this is the first sum. Decided by a name, because both sides know only names and shapes."""
-    return "around" not in model
+def _without_small_lines(table: Counts, shown: Tensor) -> Tensor:
+    """(C, O): the rows by category and outcome, without the lines that have or reveal a small count."""
+    hidden = torch.cat([~shown | table[:-1].small(1).any(1), torch.tensor([True])])
+    hidden = table.with_complements(hidden, 1)
+    return table.rows.masked_fill(hidden[:, None], HIDDEN)[:-1, :-1]
 
 
-def _outcomes(about: Study) -> int:
-    """The number of the outcome's categories, 0 if it has none."""
-    return len(about.columns[about.outcome].categories) if about.outcome else 0
-
-
-def _cells(values: Tensor, column: Column) -> Tensor:
-    """The cell of each value, NaN where it is missing."""
-    return values if column.categories else (values + 1) / 2 * CELLS
-
-
-def _counts(cells: Tensor) -> Tensor:
-    return torch.bincount(cells.long().clamp(0, CELLS - 1), minlength=CELLS)
-
-
-def _places(values: Tensor) -> Array:
-    """The known values of a scaled column, from 0 to 1."""
-    return ((values[~values.isnan()].numpy() + 1) / 2).clip(0, np.nextafter(1, 0))
-
-
-def _fine(values: Tensor, around: Tensor) -> Tensor:
-    """(3, C): counts in the quartiles' cells, each divided again; none for a hidden column."""
-    places = _places(values)
+def _fine(places: Array, around: Tensor) -> Tensor:
+    """(Q, C): counts in the quartiles' cells, each divided again."""
     cells = BORDERS.searchsorted(places, "right") - 1
     return torch.stack([count_cells(_divided(cell), places[cells == cell]) for cell in around.long().tolist()])
 
@@ -185,47 +199,28 @@ def _divided(cell: int) -> Array:
     return np.linspace(BORDERS[cell], BORDERS[cell + 1], CELLS + 1)
 
 
-def _ranks(first: Tensors) -> tuple[Tensor, Tensor, Tensor]:
+def _ranks(rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """(K, Q) each: the ranks of the two values between which a quartile lies, from 1, and the second one's weight.
 
-    The first is the quartile of type 1, and their weighted mean that of type 7, the default of R and NumPy.
+    Their weighted mean is the quartile of type 7, the default of R and NumPy.
     Source: Hyndman and Fan 1996, "Sample Quantiles in Statistical Packages", doi:10.2307/2684934.
     """
-    rows, shares = first["coarse"].sum(1, keepdim=True), torch.tensor(QUARTILES, dtype=torch.float64)
+    rows, shares = rows[:, None], torch.tensor(QUARTILES, dtype=torch.float64)
     near, exact = (rows * shares).ceil(), (rows - 1) * shares + 1
     return near, near + (exact - near).sign(), (exact - near).abs()
 
 
-def _cells_at(first: Tensors, ranks: Tensor) -> Tensor:
-    """(K, Q): the cell with the value of each rank; none for a hidden column, so that nothing is sent."""
-    cells = torch.searchsorted(first["coarse"].cumsum(1), ranks).clamp(max=len(BORDERS) - 2).double()
-    return torch.where(first["sites"][:, None] < FEWEST_SITES, HIDDEN, cells)
+def _cells_at(coarse: Tensor, ranks: Tensor) -> Tensor:
+    """(K, Q): the cell with the value of each rank."""
+    cells = torch.searchsorted(coarse.cumsum(1), ranks).clamp(max=len(BORDERS) - 2)
+    return (cells * coarse.any(1, keepdim=True)).double()
 
 
-def _values_at(first: Tensors, ranks: Tensor, fine: Tensor) -> Tensor:
+def _values_at(coarse: Tensor, ranks: Tensor, fine: Tensor) -> Tensor:
     """(K, Q, 2): the value of each rank, from -1 to 1, and its largest error. fine: (K, Q, C), counts in its cell."""
-    cells, coarse = _cells_at(first, ranks).long().clamp(min=0), first["coarse"]
+    cells = _cells_at(coarse, ranks).long()
     inside = ranks - (coarse.cumsum(1) - coarse).gather(1, cells)
     parts = torch.searchsorted(fine.cumsum(2), inside[..., None])[..., 0].clamp(max=CELLS - 1)
     borders = torch.from_numpy(BORDERS)
     width = (borders[cells + 1] - borders[cells]) / CELLS
     return torch.stack([2 * (borders[cells] + (parts + 0.5) * width) - 1, width], 2)
-
-
-def _hide(counts: Tensor) -> Tensor:
-    """Hide small counts, and one more if the total would reveal a single hidden one."""
-    small = (counts > 0) & (counts < SMALL)
-    if int(small.sum()) == 1 and bool(((counts > 0) & ~small).any()):
-        others = torch.where((counts > 0) & ~small, counts, torch.inf)
-        small[int(others.argmin())] = True
-    return torch.where(small, HIDDEN, counts)
-
-
-def _hide_rows(table: Tensor) -> Tensor:
-    """(C, O): counts without the rows that have a small one; and without one more row if the totals would tell it."""
-    filled = (table > 0).any(1)
-    hidden = filled & ((table > 0) & (table < SMALL)).any(1)
-    if int(hidden.sum()) == 1 and bool((filled & ~hidden).any()):
-        totals = torch.where(filled & ~hidden, table.sum(1), torch.inf)
-        hidden[int(totals.argmin())] = True
-    return torch.where(hidden[:, None], HIDDEN, table)

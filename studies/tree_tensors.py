@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .bins import BINS, MISSING, rounded
+from .bins import BINS, MISSING, blurred, rounded
 
 # N = rows, M = nodes of a tree, L = nodes of a level, C = columns of a tree. Children of node i are 2i + 1 and 2i + 2.
 
@@ -62,8 +62,8 @@ class Splits:
                 model["cover"][tree, 2 * at + 1 : 2 * at + 3] = rounded(self.rows[node])
 
 
-def grown(sums: Tensor, ridge: float, fewest: int) -> Splits:
-    """sums: (L, C, BINS, 3), gradients, Hessians and rows. fewest: rows in a child."""
+def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
+    """sums: (L, C, BINS, 3), gradients, Hessians and people. fewest: people in a child. limit: see `blurred`."""
     whole = sums[:, 0].sum(1)  # (L, 3), the same for each column
     below, missing = sums[:, :, :MISSING].cumsum(2)[:, :, :-1], sums[:, :, MISSING, None]
     left = torch.stack([below, below + missing], 1)  # (L, 2, C, cuts, 3): missing values right, then left
@@ -71,6 +71,10 @@ def grown(sums: Tensor, ridge: float, fewest: int) -> Splits:
 
     def quality(side: Tensor) -> Tensor:
         return side[..., 0] ** 2 / (side[..., 1] + ridge)
+
+    def value(side: Tensor) -> Tensor:
+        exact = -side[..., 0] / (side[..., 1] + ridge)
+        return blurred(exact, side[..., 1] + ridge, limit) if limit else exact
 
     gain = quality(left) + quality(right) - quality(whole)[:, None, None, None]
     gain[(left[..., 2] < fewest) | (right[..., 2] < fewest)] = -1
@@ -86,7 +90,7 @@ def grown(sums: Tensor, ridge: float, fewest: int) -> Splits:
         cut=cut,
         left=side,
         gain=flat[nodes, best],
-        values=-children[..., 0] / (children[..., 1] + ridge),
+        values=value(children),
         rows=children[..., 2],
-        own=-whole[:, 0] / (whole[:, 1] + ridge),
+        own=value(whole),
     )

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from murmur import Server, Tensors
 from murmur.studies.bins import BINS
+from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes, drawn
 from murmur.studies.tree_tensors import descend, grown, score
 
@@ -46,7 +47,7 @@ class Trees(RiskModel):
         return {"sums": (self.together, 2 ** (step % self.depth), len(self._columns(0)), BINS, 3)}
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
-        """(T, nodes of the level, C, bins, 3): gradients, Hessians and rows."""
+        """(T, nodes of the level, C, bins, 3): gradients, Hessians and people."""
         first, level = step // self.depth * self.together, step % self.depth
         each = rows.derivatives(score(model, rows.bins, first))
         found = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
@@ -59,8 +60,9 @@ class Trees(RiskModel):
         return Tensors(sums=found)
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
+        fewest, limit = self.fewest_people(server.model), limit_of(server.model)
         for tree, sums in enumerate(total["sums"], step // self.depth * self.together):
-            made, columns = grown(sums, self.ridge, self.fewest), self._columns(tree)
+            made, columns = grown(sums, self.ridge, fewest, limit), self._columns(tree)
             made.write(server.model, tree, step % self.depth, columns, self.rate / self.together)
             server.state["gain"].index_add_(0, torch.tensor(columns)[made.column], made.gain.clamp(min=0))
 

@@ -36,7 +36,7 @@ class Level(StrEnum):
 class ColumnCheck:
     """said: for people at the site only, because it may quote the table. values: empty if the column is red.
 
-    changes: how many values each rule changed, also for the site only.
+    changes: how many values each rule changed, also for the site only. private: it is yellow only at the site.
     """
 
     name: str
@@ -44,6 +44,7 @@ class ColumnCheck:
     said: str = ""
     values: Sequence[Value] = ()
     changes: dict[str, int] = field(default_factory=dict[str, int])
+    private: bool = False
 
 
 def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]]:
@@ -89,9 +90,12 @@ def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnChec
             _missing_or_category(column, source, cells, values),
             _doubts(name, column, source, table, values),
         )
-        message, changes = ". ".join(filter(None, doubts)), _changes(name, column, source, cells, values)
-        level = Level.YELLOW if message else Level.GREEN
-        checks.append(ColumnCheck(name=name, level=level, said=message, values=values, changes=changes))
+        message = ". ".join(filter(None, (*doubts, _absent_values(column, source, values))))
+        level, changes = Level.YELLOW if message else Level.GREEN, _changes(name, column, source, cells, values)
+        private = bool(message) and not any(doubts)
+        checks.append(
+            ColumnCheck(name=name, level=level, said=message, values=values, changes=changes, private=private)
+        )
     return checks
 
 
@@ -185,12 +189,9 @@ def _missing_or_category(column: Column, source: Source, cells: Sequence[str], v
 
 def _doubts(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
     known = [value for value in values if value is not None]
-    distinct = {*known}
     if len(known) < MOSTLY_MISSING * len(values) and not source.confirmed:
         share = f"{1 - len(known) / len(values):.0%} of the" if known else "all"
         return f"{share} values are missing: confirm the column if that is right"
-    if len(distinct) == 1 and column.type != "text" and not source.confirmed:
-        return f"all values are {known[0]}: confirm the column if that is right"
     numbers = [value for value in known if isinstance(value, float)]
     if column.usual and numbers and not column.usual[0] <= (middle := median(numbers)) <= column.usual[1]:
         low, high = column.usual
@@ -205,8 +206,17 @@ def _doubts(name: str, column: Column, source: Source, table: Table, values: Seq
         for unit, change in others(column.unit, f"{name} {column.label}") if column.unit else ():
             if column.range[0] <= change(min(numbers)) and change(max(numbers)) <= column.range[1]:
                 return f"the values could be in {column.unit} or in {unit}: set unit = … to your table's unit"
+    return ""
+
+
+def _absent_values(column: Column, source: Source, values: Sequence[Value]) -> str:
+    """Which values a site has is a finding about its patients, so the coordinator doesn't learn of this doubt."""
+    if source.confirmed or not (distinct := {*values} - {None}):
+        return ""
+    if len(distinct) == 1 and column.type != "text":
+        return f"all values are {distinct.pop()}: confirm the column if that is right"
     absent = [c for c in column.categories if c not in distinct and not means_not_known(column.labels.get(c, ""))]
-    if absent and not source.confirmed:
+    if absent:
         listed = ", ".join(f"{code} ({column.labels[code]})" if code in column.labels else code for code in absent)
         return f"no row has {listed}: set values = {{ … }} if your codes differ from the study's, or confirm the column"
     return ""

@@ -37,6 +37,9 @@ class Study(BaseModel):
     time: str = Field(default="", description="Time until the event or the end of observation")
     event: str = Field(default="", description="Whether the event happened")
     person: str = Field(default="", description="A column that identifies people; it never leaves the site")
+    differences: Literal["pad", "log"] = Field(
+        default="log", description="If two results would differ by too few people: leave out more, or only log it"
+    )
     columns: dict[str, Column] = Field(min_length=1)
 
     @model_validator(mode="after")
@@ -96,8 +99,9 @@ class Mapping(BaseModel):
 
 
 def make_study(name: str, columns: Dict[str, Column], outcome: str = "", person: str = "") -> Study:
-    """A study of these columns; raises OperatorError for what doesn't fit together."""
-    return _checked({"name": name, "outcome": outcome, "person": person, "columns": columns}, Study, "the study")
+    """A new study of these columns; raises OperatorError for what doesn't fit together."""
+    values = {"name": name, "outcome": outcome, "person": person, "differences": "pad", "columns": columns}
+    return _checked(values, Study, "the study")
 
 
 def load_study(path: Path) -> Study:

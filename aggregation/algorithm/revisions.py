@@ -2,8 +2,8 @@
 
 Raise a revision if the same data and options give another result, or if what sites send or the server stores changes,
 whichever file the change is in. Sites with another revision then stay out of a run, and unfinished runs of the old one
-can't continue. Any other edit needs nothing. Nor does a correction of the server's final report that the report itself
-names, as with `quartile_type`. tests/algorithms/test_revisions.py compares the results.
+can't continue. Analyses of studies start again instead. Any other edit needs nothing.
+tests/algorithms/test_revisions.py compares the results.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ REVISIONS = {
     "power_of_choice": 1,
     "scaffold": 1,
     "server_validation": 1,
-    "study.curves": 1,
-    "study.network": 1,
-    "study.regression": 1,
-    "study.statistics": 1,
-    "study.trees": 1,
+    "study.curves": 2,
+    "study.network": 2,
+    "study.regression": 2,
+    "study.statistics": 2,
+    "study.trees": 2,
 }
 
 # Earlier releases identify an algorithm by its file's SHA-256. Revision 1 keeps that value, so their stored runs,
@@ -47,11 +47,6 @@ _FILE_HASHES = {
     "power_of_choice": "29aecc85a2b800933e302605bf98e8da138f1ac7460505b96730ca8d9e366823",
     "scaffold": "5f34432d3ccefeb481e35db95729fe90c391b0c2d1d54df5b320573f54b7538a",
     "server_validation": "8bca8b6127a0fb2be37aa3e163327d8a6f8ff495d13888f2968031b76ec9be9b",
-    "study.curves": "70f8847cd360feb8f8b2b3230707c20039d749e39d4d7cc7721252a92f3c42dd",
-    "study.network": "f6741d09ec5cdb6eef8f395b3ee093bcb3817fcc93f1ce8dfb8ae8ab4fd2b4a1",
-    "study.regression": "3d2614e097142ec02778f15aac8f477070ec919a109801cf7ff5b2e2ce2268ba",
-    "study.statistics": "42e4a4865a3c0405ad903c6a3fa3643dcb9a13f5a9ebc7e26bc3cef862fe54c7",
-    "study.trees": "900c47fa7ee4b5dc201ad54c29b52681d0b6ff7a9c28b29fbb12b54bcdb333c4",
 }
 
 

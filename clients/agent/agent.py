@@ -52,6 +52,7 @@ from .conversation import Conversation
 from .coordinator_api import Link
 from .enrolment import agent_info, enrol
 from .first_start import enrol_once
+from .studies import table_options
 
 __all__ = ["Agent", "enrol", "main"]
 
@@ -252,6 +253,8 @@ class Agent:
     def _make_trainer(self, name: str, entry: TaskEntry) -> Trainer:
         workdir = self.settings.workdir / "trainers" / name
         workdir.mkdir(parents=True, exist_ok=True)
+        if name in self.settings.studies:
+            return Trainer(entry.reference, table_options(self.settings, name), processes=1, workdir=workdir)
         start = shlex.join(("murmur", "client", "ranks", "--dir", str(self.settings.directory), "--task", name))
         nodes = Nodes(workdir, self.settings.nodes, start) if self.settings.nodes > 1 else None
         return Trainer(entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)

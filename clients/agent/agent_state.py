@@ -51,7 +51,7 @@ class AgentState:
         settings.workdir.mkdir(parents=True, exist_ok=True)
         self.settings = settings
         self.identity = identity
-        self.memory = PeerJournal(settings.workdir, settings.policy.min_clients)
+        self.memory = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
         self.models = ModelCache(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
         self.own = LocalState(settings.workdir / "own")

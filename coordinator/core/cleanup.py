@@ -29,6 +29,7 @@ class Janitor:
         """simulations: folder of simulations on this machine."""
         self._store, self._blobs, self._simulations = store, blobs, simulations
         self._looked_at = self._expired_at = time.monotonic()
+        self._open_runs = set[str]()
         self._swept_at = self._looked_at - SWEEP_S + FIRST_S
 
     def tend(self) -> None:
@@ -48,6 +49,14 @@ class Janitor:
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
             self._sweep()
+
+    def forget_steps(self, open_runs: set[str]) -> None:
+        """Delete the files of the steps of analyses that have ended since the last call. A sweep finds any others."""
+        for run in self._open_runs - open_runs:
+            if steps := self._store.deletion.steps_of(run):
+                for blob in steps - self._store.rounds.named_blobs():
+                    self._blobs.delete(blob)
+        self._open_runs = open_runs
 
     def pause(self, run: str, error: StorageFull) -> None:
         """Pause a run because the disk is full; it resumes automatically when there is space."""

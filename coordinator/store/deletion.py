@@ -5,10 +5,14 @@ The files themselves are deleted by the next sweep, if nothing else needs them.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.reasons import Why
+from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views.registry import Retention
 
 from .access.audit import note
@@ -125,6 +129,28 @@ class Deletion:
             t.execute(update(run).where(run.c.id == run_id).values(deleted_at=t.now))
             t.append("run", run_id, state="deleted", by=by)
             note(t, "run deleted", run_id, by=by)
+
+    def steps_of(self, run_id: str) -> set[str]:
+        """The blobs that `give_up_steps` has given up."""
+        with self._db.read() as c:
+            if not is_analysis(c.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}):
+                return set()
+            query = select(version.c.sha256, version.c.optimizer).where(version.c.run == run_id, version.c.n > 0)
+            return {blob for row in c.execute(query.where(version.c.deleted_at.is_not(None))) for blob in row if blob}
+
+
+def is_analysis(recipe: Mapping[str, Any]) -> bool:
+    """Whether a stored recipe is that of a study's analysis."""
+    return recipe.get("strategy", {}).get("name", "").startswith(ANALYSIS)
+
+
+def give_up_steps(t: Transaction, run_id: str) -> None:
+    """When an analysis ends, give up its versions and the server's states, except its result: they have hidden sums."""
+    ended = t.execute(select(run.c.state, run.c.recipe).where(run.c.id == run_id)).one()
+    if is_analysis(ended.recipe):
+        newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
+        spared = (0, newest) if ended.state == "finished" else (0,)
+        _give_up(t, run_id, version.c.run == run_id, version.c.n.not_in(spared), by="coordinator")
 
 
 _later = version.alias("later")

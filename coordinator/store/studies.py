@@ -7,13 +7,18 @@ from typing import Any
 
 from sqlalchemy import Connection, RowMapping, Select, func, insert, select, update
 
+from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.recipe import Recipe
 from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, exposed
 
+from ..core.rounds import State
 from .access.audit import note
+from .attempts import Key
+from .deletion import is_analysis
 from .sql.database import Database
 from .sql.times import utc
-from .tables import study, study_release
+from .tables import attempt, round_, run, study, study_release, version
 
 
 class Studies:
@@ -33,15 +38,18 @@ class Studies:
             note(t, "study published", name, by=by, dictionary=sha256)
 
     def release(self, name: str, sites: Collection[str], *, by: str) -> None:
-        """Freeze the list of sites for further runs; has no effect if it is the current one.
+        """Freeze the list of sites for further runs; has no effect if it is the current one and has no run yet.
 
         Raises Conflict if results of this release and earlier ones could together reveal a site's sums.
         """
         names = sorted({*sites})
         with self._db.write() as t:
-            earlier = [row.sites for row in t.execute(_releases(name))]
+            releases = t.execute(_releases(name)).all()
+            earlier = [row.sites for row in releases]
             if earlier[-1:] == [names]:
-                return
+                since = select(run.c.id).where(run.c.task == name, run.c.created_at >= releases[-1].created_at)
+                if t.scalar(since.limit(1)) is None:
+                    return
             if len(names) < FEWEST_SITES:
                 raise Conflict(f"a release needs {FEWEST_SITES} sites: with fewer, a site could learn another's sums")
             if few := exposed([*earlier, names]):
@@ -52,6 +60,26 @@ class Studies:
             n = len(earlier) + 1
             t.execute(insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=t.now))
             note(t, "study released", name, by=by, sites=", ".join(names))
+
+    def unfinished(self) -> list[tuple[Key, State, Recipe, str]]:
+        """The open attempt of each analysis, with its state, the run's recipe and the blob of its newest version."""
+        query = select(attempt, run.c.recipe, version.c.sha256).join_from(attempt, run, run.c.id == attempt.c.run)
+        query = query.join(version, (version.c.run == run.c.id) & (version.c.n == attempt.c.round - 1))
+        with self._db.read() as c:
+            rows = c.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None))).all()
+        return [
+            (Key(row.run, row.round, row.n), State(row.state), Recipe.model_validate(row.recipe), row.sha256)
+            for row in rows
+            if is_analysis(row.recipe)
+        ]
+
+    def replan(self, key: Key, recipe: Recipe, plan: RoundPlan) -> None:
+        """Replace a run's recipe and the plan of its open round."""
+        with self._db.write() as t:
+            t.execute(update(run).where(run.c.id == key.run).values(recipe=recipe.model_dump(mode="json")))
+            this = (round_.c.run == key.run, round_.c.n == key.round)
+            t.execute(update(round_).where(*this).values(plan=plan.model_dump(mode="json")))
+            note(t, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256)
 
     def get(self, name: str) -> StudyView:
         """The current version. Raises NotFound."""

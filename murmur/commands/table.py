@@ -137,9 +137,8 @@ def show_check(mapping: Path, *, as_json: bool) -> bool:
     if as_json:
         levels = {c.name: [c.level, c.said] for c in columns}
         changes = {c.name: c.changes for c in columns if c.changes}
-        print_json(
-            {"study": study.sha256, "rows": len(read), "columns": levels, "changes": changes, "notes": read.notes}
-        )
+        about = {"study": study.sha256, "rows": len(read), "columns": levels, "changes": changes, "notes": read.notes}
+        print_json(about | {"private": [c.name for c in columns if c.private]})
     else:
         for note in read.notes:
             out.print(plain(note))

@@ -82,7 +82,7 @@ def checksums(name: str) -> dict[str, float]:
             fields = json.loads(tensor.numpy().tobytes()) if is_json else {"": tensor.double().tolist()}
             for field, value in fields.items():
                 values = np.arcsinh([*numbers(value)])  # so that no large value hides the others
-                if len(values) and key != "dictionary":
+                if len(values) and key not in ("dictionary", "unique"):
                     sums[f"{run}/{key}/{field}".rstrip("/")] = float(values @ (2 + np.cos(np.arange(len(values)))))
     return sums
 

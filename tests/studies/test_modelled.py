@@ -16,7 +16,7 @@ import torch
 from murmur.commands.study.group import Family
 from murmur.commands.study.show import show_result
 from murmur.protocol.errors import MurmurError, OperatorError
-from murmur.protocol.study_results import Estimate, Summary, read_result
+from murmur.protocol.study_results import Estimate, read_result
 from murmur.simulation import simulate
 from murmur.studies import plan
 from murmur.studies.families import FAMILIES
@@ -114,17 +114,17 @@ def test_a_second_end_point_needs_its_own_time():
 
 def test_missing_times_are_counted_as_such_and_negative_ones_are_refused():
     fit = made(TIMED, [*TIMES, "1,1,1,,1", "0,1,1,,1", "0,,1,5,1"]).fit("y ~ x")
-    assert (fit.rows, fit.missing) == (60, {"x": 0, "y": 3, "t": 6})
+    assert (fit.rows, fit.missing) == (60, {"x": 0, "y": None, "t": 6})
     with pytest.raises(MurmurError, match="negative"):
         made(TIMED, [*TIMES, "1,1,1,-3,1"]).fit("y ~ x")
 
 
 def test_sites_and_people_are_counted_by_their_complete_rows():
-    rows = ["id,x,y", *(f"p{n // 2},{row}" for n, row in enumerate(TWO_BY_TWO[1:]))]
+    rows = ["id,x,y", *(f"p{n // 2},{row}" for n, row in enumerate(TWO_BY_TWO[1:] * 2))]
     dictionary = f'person = "id"\n[columns]\nid = {{ type = "text" }}\nx = {YES_NO}\ny = {YES_NO}'
     fit = made(dictionary, rows, rows, rows, ["id,x,y", "a,no,1", "b,no,0"], ["id,x,y", "a,,1", "b,,0"]).fit("y ~ x")
-    assert (fit.rows, fit.people, fit.sites, fit.empty_sites) == (62, 32, 4, 1)
-    assert "Sites without a complete row: 1 of 5." in fit.paragraph and "belong to 32 people" in fit.paragraph
+    assert (fit.rows, fit.people, fit.sites, fit.empty_sites) == (122, 62, 4, 1)
+    assert "Sites without a complete row: 1 of 5." in fit.paragraph and "belong to 62 people" in fit.paragraph
     assert fit.to_check == {"x": ["3.toml", "4.toml"]}
 
 
@@ -158,12 +158,6 @@ def test_quartiles_are_those_of_numpy_also_between_distant_values(rows: int):
     tables = [["x", *map(str, part)] for part in np.array_split(values, 3)]
     summary = made('[columns]\nx = { type = "whole", range = [0, 1000] }', *tables).stats()
     assert (summary.quartile_type, summary.columns["x"].quartiles) == (7, [*np.quantile(values, [0.25, 0.5, 0.75])])
-
-
-def test_statistics_that_an_earlier_release_started_end_after_two_sums_and_name_their_rule():
-    study = made('[columns]\nx = { type = "whole", range = [0, 100] }', ["x", *map(str, range(0, 96, 8))])
-    summary = read_result(stored(plan.statistics(study.dictionary()), 2))
-    assert isinstance(summary, Summary) and (summary.quartile_type, summary.columns["x"].quartiles) == (1, [16, 40, 64])
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ def test_the_result_is_a_table_for_people_and_one_for_programs(maps: list[str]):
 @pytest.mark.parametrize(
     ("formula", "said"),
     [
-        ("ill ~ age + ca", "only 1 sites have 10 or more complete rows"),
+        ("ill ~ age + ca", "fewer than 3 sites have 10 or more people with complete rows"),
         ("ill ~ num", "num: 1 determines the outcome"),
         ("ill ~ age + height", "'height': there is no such column"),
         ("ill ~ age * sex", "only + can be between columns"),
@@ -116,11 +116,11 @@ LEVELS = '{ categories = ["a", "b", "c"] }'
 @pytest.mark.parametrize(("usual", "rare"), [(1, 300), (1_000_000, 2_000_000)])
 def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
     """A full first step would overflow. The estimate is the ratio of the means, its variance 1 / a + 1 / b."""
-    rows = [f"no,{usual}"] * 199 + [f"yes,{rare}"]
+    rows = [f"no,{usual}"] * 398 + [f"yes,{rare}"] * 2
     done = fit_rows(f"x = {YES_NO}\ny = {COUNT}", rows, "--family", "poisson")
     assert done.code == 0, done.err
     found = json.loads(done.out)["estimates"][1]
-    error = (1 / (3 * 199 * usual) + 1 / (3 * rare)) ** 0.5
+    error = (1 / (3 * 398 * usual) + 1 / (6 * rare)) ** 0.5
     assert (found["ratio"], found["error"]) == pytest.approx((rare / usual, error), rel=1e-8)
 
 
@@ -132,7 +132,7 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
         (NUMBER, YES_NO, ["9,1", *(f"{n},{int(n > 9)}" for n in range(20))], "auto", "x separates the outcomes"),
         (LEVELS, YES_NO, ["a,0", "b,0", "b,1", "c,0", "c,1"] * 4, "auto", "x: a determines the outcome"),
         (LEVELS, COUNT, ["a,1", "b,2", "c,0"] * 4, "poisson", "x: c determines the outcome"),
-        (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "the outcome is the same in all rows"),
+        (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "y is nearly constant"),
         (LEVELS, COUNT, ["a,1", "b,2", "c,-1"] * 4, "poisson", "needs counts"),
         (LEVELS, NUMBER, ["a,1", "a,2", "a,3"] * 4, "auto", "x: b is in all rows or in none"),
         (NUMBER, NUMBER, [f"{n},{2 * n}" for n in range(20)], "auto", "y follows exactly from the terms"),
@@ -169,7 +169,7 @@ def test_no_value_of_a_single_site_is_kept(maps: list[str]):
     Path("va.data").write_text("\n".join([",".join([*cells[:7], str(marker), *cells[8:]]), *rows[1:]]))
     Path("va.toml").write_text(MAP.format(table="va.data"))
     sites = {name: StudySite(name) for name in maps}
-    columns = [site.data("train").columns(["thalach"])["thalach"] for site in sites.values()]
+    columns = [site.data("train").rows(study.part(["thalach"]))[1]["thalach"] for site in sites.values()]
     scaled, alone = (marker - 140) / 100, [float(np.nansum((column - 140) / 100)) for column in columns]
     assert any(marker in column for column in columns)
     algorithm = regression(study, "ill ~ age + thalach")

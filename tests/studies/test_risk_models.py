@@ -20,7 +20,7 @@ from murmur.simulation import simulate
 from murmur.studies.bins import NEVER
 from murmur.studies.plan import most_sums, risk_model
 from murmur.studies.predict import load_model
-from murmur.studies.site import StudySite, site_values
+from murmur.studies.site import StudySite, StudyTable
 from murmur.tables.study import load_study
 
 from ..command import murmur
@@ -104,7 +104,7 @@ def test_limits_and_held_out_rows_count_people(tmp_path: Path):
     with pytest.raises(OperatorError, match="10 or more people"):
         fitted(tmp_path, "curves", visits=50)
     with pytest.raises(OperatorError, match="id identifies people"):
-        site_values(tmp_path / "0.toml", ["id"])
+        StudyTable(tmp_path / "0.toml").rows(load_study(tmp_path / "made.toml"))
 
 
 def test_trees_in_their_first_format_still_predict(tmp_path: Path):

@@ -43,6 +43,7 @@ AUDITED = (
     "run described",
     "study published",
     "study released",
+    "analysis restarted",
 )
 AUDIT_DETAILS = (
     "account",

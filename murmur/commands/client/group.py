@@ -147,7 +147,7 @@ client.command()(ranks)
 
 @client.command("policy")
 def show_policy(directory: Site = HERE, json_: Json = False) -> None:
-    """Show this site's policy from client.toml. No coordinator can change it."""
+    """Show this site's policy, and what its studies disclose. No coordinator can change it."""
     from murmur.commands.client.site import show_policy
 
     with exit_on_error():

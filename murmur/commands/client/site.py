@@ -18,8 +18,9 @@ from murmur.clients.site.record import FILE as RECORD
 from murmur.clients.site.record import Record
 from murmur.clients.site.stop_switch import FILE as STOPPED
 from murmur.clients.site.stop_switch import Switch
+from murmur.clients.site.study_assessment import assessment
 from murmur.commands.client.check_report import show_finding
-from murmur.output import FAILED, print_json, print_table
+from murmur.output import FAILED, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
 
 UNIT = """[Unit]
@@ -54,8 +55,8 @@ WantedBy=multi-user.target
 
 
 def show_policy(directory: Path, *, as_json: bool) -> None:
-    """Each setting of the site's policy with its meaning, and whether it was set here."""
-    policy = load_settings(directory).policy
+    """Each setting of the policy with its meaning and whether it was set here, then what its studies disclose."""
+    policy = (settings := load_settings(directory)).policy
     if as_json:
         return print_json(policy.model_dump(mode="json"))
     rows = [
@@ -63,6 +64,8 @@ def show_policy(directory: Path, *, as_json: bool) -> None:
         for name, field in SitePolicy.model_fields.items()
     ]
     print_table(f"Policy of {directory / FILE}", ("setting", "value", "", "meaning"), rows)
+    for heading, text in assessment(settings):
+        out.print(f"\n[bold]{plain(heading)}[/]\n{plain(text)}", soft_wrap=True)
 
 
 def _value(value: Any) -> str:

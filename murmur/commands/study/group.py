@@ -137,7 +137,7 @@ def status(target: Target, data: Data = None, json_: Json = False) -> None:
 
 @study.command()
 def release(target: Target, site: Sites = None, data: Data = None, json_: Json = False) -> None:
-    """Freeze the list of sites for further results. Sites join or leave in groups of three or more."""
+    """Freeze the sites and their rows for further results. Sites join or leave in groups of three or more."""
     from murmur.commands.study.runs import name_of
     from murmur.commands.study.status import described
 

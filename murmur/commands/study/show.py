@@ -46,14 +46,14 @@ def _cells(result: StatisticsResult, name: str) -> list[str]:
     column = result.columns[name]
     if column.hidden:
         return ["", column.hidden, "", ""]
-    missing = f"{1 - column.known / result.rows:.0%}"
+    missing = column.missing_text(result.rows)
     if column.counts:
-        shares = {code: "hidden" if n is None else f"{n / column.known:.0%}" for code, n in column.counts.items()}
-        return [missing, ", ".join(f"{result.label(name, code)} {share}" for code, share in shares.items()), "", ""]
+        shares = (f"{result.label(name, code)} {column.count_text(n)}" for code, n in column.counts.items())
+        return [missing, ", ".join(shares), "", ""]
     most = max((n or 0 for n in column.histogram), default=0) or 1
     bars = "".join("·" if n is None else " " if n == 0 else BARS[min(7, n * 8 // most)] for n in column.histogram)
     quartiles = ", ".join(f"{value:g}" for value in column.quartiles)
-    return [missing, " ± ".join(column.moment_texts), quartiles, bars]
+    return [missing, "hidden" if column.mean is None else " ± ".join(column.moment_texts), quartiles, bars]
 
 
 def _regression(fit: RegressionResult) -> None:

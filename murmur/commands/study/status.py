@@ -28,7 +28,7 @@ def show_status(study: PublishedStudy, *, as_json: bool) -> None:
         out.print(plain(line), soft_wrap=True)
     for run in runs[:10]:
         question = run.recipe.strategy.options.get("formula", run.recipe.strategy.name.removeprefix(ANALYSIS))
-        release = study.release_of(run.recipe.cohort.clients) or "-"
+        release = study.release_of(run.recipe.cohort.clients, run.recipe.strategy.options) or "-"
         out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")
 
 

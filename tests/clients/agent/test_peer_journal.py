@@ -225,3 +225,15 @@ def test_all_analyses_of_a_study_have_the_same_sites_until_three_more_join(tmp_p
     PeerJournal(tmp_path).check_sum(*analysis("statistics", "a", "abcdef"))
     with pytest.raises(PrivacyRefusal, match="groups of 4"):
         PeerJournal(tmp_path, 4).check_sum(*analysis("statistics", "a", "abcdef"))
+
+
+def test_a_clone_without_one_site_needs_its_consent(tmp_path):
+    terms = SecureTerms(cohort=tuple("abcd"), threshold=3, min_clients=3, clip_value=1)
+    PeerJournal(tmp_path).remember_sum(assignment(secure=terms), "abcd")
+    clone = assignment(run="r2", seed=9, mu=0.1, secure=terms)
+    with pytest.raises(PrivacyRefusal, match="differs only by d,"):
+        PeerJournal(tmp_path).check_sum(clone, "abc")
+    PeerJournal(tmp_path, totals_agreed=["d"]).check_sum(clone, "abc")
+    PeerJournal(tmp_path).check_sum(clone, "abcd")
+    PeerJournal(tmp_path).check_sum(clone, "abcdefg")
+    PeerJournal(tmp_path).check_sum(clone.model_copy(update={"model": "f" * 64}), "abc")

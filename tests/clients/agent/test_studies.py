@@ -11,6 +11,7 @@ import pytest
 from murmur.clients.agent import studies as module
 from murmur.clients.agent.studies import SiteStudies, TableReport
 from murmur.clients.settings import parse_settings
+from murmur.clients.site.study_assessment import assessment
 from murmur.clients.site.study_reports import reports
 from murmur.protocol.errors import ContractViolated, NotAllowed
 from murmur.protocol.messages import Assignment
@@ -48,9 +49,10 @@ def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_long
     (tmp_path / "t.csv").write_text("age,sex\n611,f\n47,m\n33,f\n")
     studies.check(asked(accepted))
     table = StudyTable(tmp_path / "map.toml")
-    assert table.columns(["sex"])["sex"].tolist() == [0, 1, 0]  # a red column only stops the runs that need it
+    about = load_study(tmp_path / "study.toml")
+    assert table.rows(about.part(["sex"]))[1]["sex"].tolist() == [0, 1, 0]  # a red column only stops runs that need it
     with pytest.raises(ContractViolated, match="age: does not fit the study") as refused:
-        table.columns(["age", "sex"])
+        table.rows(about)
     assert "611" not in str(refused.value.facts["public"])
 
 
@@ -94,3 +96,22 @@ def test_a_database_is_checked_again_until_it_fits(
     monkeypatch.setattr(module, "_check", lambda path: (next(answers), TableReport()))
     monkeypatch.setattr(module, "RETRY_S", 0)
     assert [studies.look()["heart"].ready for _ in range(3)] == [False, True, True]
+
+
+def test_a_category_that_a_site_lacks_is_yellow_only_there(studies: SiteStudies, tmp_path: Path):
+    (tmp_path / "t.csv").write_text("age,sex\n61,f\n47,f\n33,f\n")
+    assert studies.report("heart").columns["sex"][0] == "yellow" and studies.look()["heart"].yellow == ()
+
+
+@pytest.mark.usefixtures("studies")
+def test_the_assessment_and_the_table_have_the_sites_own_limits(tmp_path: Path):
+    about = {"name": "a", "coordinator": "https://c", "tasks": {"heart": {"study": "map.toml"}}}
+    default = dict(assessment(parse_settings(about, tmp_path)))
+    assert "Columns: age, sex." in default["Study heart"] and "may reveal these people" in default["Study heart"]
+    settings = parse_settings(about | {"policy": {"min_people": 11, "require_padding": True}}, tmp_path)
+    strict, table = (
+        dict(assessment(settings)),
+        StudyTable(tmp_path / "map.toml", **module.table_options(settings, "heart")),
+    )
+    assert "leave out a few more" in strict["Study heart"] and "fewer than 11 people" in strict["Thresholds"]
+    assert (table.min_people, table.pads, table.totals_agreed) == (11, True, False) and table.memory

@@ -1,0 +1,81 @@
+"""Sites with a memory, and a server that keeps all it receives: a study's analyses in one process, without masks."""
+
+from __future__ import annotations
+
+import csv
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from murmur import Server, Tensors
+from murmur.protocol.study_results import read_result
+from murmur.studies import plan
+from murmur.studies.site import StudyTable
+from murmur.tables.study import load_study
+
+Row = dict[str, Any]
+
+
+class Federation:
+    """policies: arguments of `StudyTable` by site. sums: what the server received in the last run."""
+
+    def __init__(
+        self, folder: Path, dictionary: str, tables: Mapping[str, list[Row]], **policies: Mapping[str, Any]
+    ) -> None:
+        folder.mkdir(exist_ok=True)
+        (folder / "study.toml").write_text(dictionary)
+        self.folder, self.tables, self.study = folder, tables, load_study(folder / "study.toml")
+        self.sites, self.release, self.sums, self.model = dict[str, StudyTable](), 1, list[Tensors](), Tensors()
+        for name in tables:
+            self.write(name)
+            (folder / f"{name}.toml").write_text(f'study = "study.toml"\ntable = "{name}.csv"\n')
+            (folder / name).mkdir()
+            (folder / name / "secret").write_text(f"{folder.name}/{name}"[-32:])  # so that padding can be repeated
+            policy = {"memory": str(folder / name), **policies.get(name, {})}
+            self.sites[name] = StudyTable(folder / f"{name}.toml", **policy)
+
+    @property
+    def everyone(self) -> list[Row]:
+        return [row for rows in self.tables.values() for row in rows]
+
+    def write(self, site: str) -> None:
+        with (self.folder / f"{site}.csv").open("w", newline="") as file:
+            writer = csv.DictWriter(file, [*self.study.columns], extrasaction="ignore")
+            writer.writeheader()
+            writer.writerows(self.tables[site])
+
+    def stats(self) -> Any:
+        return self.run(plan.statistics(self.study))
+
+    def fit(self, formula: str, family: str = "auto") -> Any:
+        return self.run(plan.regression(self.study, formula, family))
+
+    def run(self, analysis: plan.Analysis) -> Any:
+        return self.together([analysis])[0]
+
+    def together(self, analyses: Sequence[plan.Analysis]) -> list[Any]:
+        """The results of runs whose rounds alternate."""
+        names, self.sums = tuple(self.sites), []
+        servers = [Server(model=Tensors(), round=0, clients=names, asked=names, rng=random.Random(0)) for _ in analyses]
+        runs = [(replace(one, release=self.release), server) for one, server in zip(analyses, servers, strict=True)]
+        while runs := [(analysis, server) for analysis, server in runs if analysis.ask(server)]:
+            for analysis, server in runs:
+                server.round += 1
+                self.sums.append(self._sum(analysis, server))
+                analysis.step(server, self.sums[-1])
+        self.model = servers[-1].model
+        return [read_result(server.model) for server in servers]
+
+    def _sum(self, analysis: plan.Analysis, server: Server) -> Tensors:
+        total = {name: torch.zeros(sent.shape).double() for name, sent in analysis.sends(server.model).items()}
+        for name, table in self.sites.items():
+            site: Any = SimpleNamespace(client=name, round=server.round, before=server.model, data=lambda t=table: t)
+            sent = analysis.work(site)
+            assert sent.keys() == total.keys()
+            total = {key: total[key] + sent[key] for key in total}
+        return Tensors(total)

@@ -1,0 +1,136 @@
+"""What sites remember between analyses: frozen rows, answered sets, and their own limits."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.studies import question_text
+from murmur.studies import plan
+
+from .federation import Federation, Row
+
+COLUMNS = """[columns]
+age = { range = [0, 120], label = "Age" }
+weight = { range = [0, 200] }
+height = { range = [0, 250] }
+ill = { type = "yes/no" }
+"""
+
+
+def person(rng: random.Random) -> Row:
+    numbers = {"age": rng.randint(30, 89), "weight": rng.randint(50, 99), "height": rng.randint(150, 199)}
+    return numbers | {"ill": rng.choice(("no", "yes"))}
+
+
+def made(folder: Path, head: str = "", missing: dict[str, list[int]] | None = None, **policies: Any) -> Federation:
+    """Four sites with 50 people. missing: by column, the rows without a value, numbered across sites."""
+    rng = random.Random(1)
+    rows = [person(rng) for _ in range(200)]
+    for name, numbers in (missing or {}).items():
+        for n in numbers:
+            rows[n][name] = None
+    tables = {site: rows[50 * n : 50 * n + 50] for n, site in enumerate("abcd")}
+    return Federation(folder / "study", f'name = "made"\noutcome = "ill"\n{head}\n{COLUMNS}', tables, **policies)
+
+
+def test_near_sets_are_exact_and_logged_unless_a_site_demands_padding(tmp_path: Path):
+    study = made(tmp_path, missing={"weight": [7]})
+    assert not study.fit("ill ~ age").near
+    fit = study.fit("ill ~ weight")
+    assert (fit.rows, fit.near, fit.padded, fit.missing) == (199, True, False, {"weight": None, "ill": 0})
+    assert (study.folder / "c" / "near.log").read_text().endswith(" Logistic regression of ill on weight\n")
+    (tmp_path / "other").mkdir()
+    fit = made(tmp_path / "other", missing={"weight": [7]}, b={"require_padding": True}).fit("ill ~ weight")
+    assert fit.rows <= 195 and fit.padded and not fit.near and "Sites left out a few more people" in " ".join(fit.notes)
+
+
+def test_the_same_rows_are_padded_in_the_same_way_in_every_analysis(tmp_path: Path):
+    study = made(tmp_path, 'differences = "pad"', {"weight": [7]})
+    first, summary = study.fit("ill ~ weight"), study.stats()
+    assert study.fit("ill ~ weight").estimates == first.estimates
+    assert first.rows == study.fit("age ~ weight + height").rows == summary.columns["weight"].known
+    assert (summary.rows, summary.columns["age"].known, study.fit("ill ~ age").padded) == (200, 200, False)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_sets_that_are_far_from_the_table_are_compared_with_each_other(tmp_path: Path, at_once: bool):
+    gaps = [*range(0, 200, 10)]
+    study = made(tmp_path, 'differences = "pad"', {"weight": gaps, "height": [*gaps, 7]})
+    fits = [plan.regression(study.study, formula) for formula in ("ill ~ weight", "ill ~ height")]
+    one, other = study.together(fits) if at_once else map(study.run, fits)
+    assert other.padded and one.padded == (one.rows != 180)
+
+
+def test_changed_rows_enter_with_a_release_once_there_are_enough(tmp_path: Path):
+    study, rng = made(tmp_path), random.Random(2)
+    before = study.fit("weight ~ age")
+    study.tables["a"][0]["weight"] = 150
+    study.tables["a"].reverse()
+    study.tables["b"] += [person(rng) for _ in range(3)]
+    for release in (1, 2):
+        study.release = release
+        study.write("a")
+        study.write("b")
+        fit = study.fit("weight ~ age")
+        assert fit.waiting and fit.estimates == before.estimates
+    study.tables["c"] += [person(rng) for _ in range(2)]
+    study.write("c")
+    assert study.fit("height ~ age").rows == 200
+    study.release = 3
+    fit = study.fit("weight ~ age")
+    assert (fit.rows, fit.waiting, fit.near) == (205, False, False)
+
+
+def test_a_corrected_mapping_takes_effect_at_once(tmp_path: Path):
+    study = made(tmp_path)
+    before = study.stats().columns["weight"].mean
+    for mapping in study.folder.glob("?.toml"):
+        mapping.write_text(mapping.read_text() + "[columns]\nweight = { times = 2 }\n")
+    assert study.stats().columns["weight"].mean == pytest.approx(2 * before)
+
+
+def test_a_site_that_lacks_a_column_has_to_agree(tmp_path: Path):
+    lacking = {"weight": [0, 50, *range(152, 200)]}
+    study = made(tmp_path, missing=lacking)
+    with pytest.raises(OperatorError, match="would reveal its totals"):
+        study.fit("ill ~ weight")
+    assert "a site lacks it" in study.stats().columns["weight"].hidden and study.fit("ill ~ age").rows == 200
+    (tmp_path / "other").mkdir()
+    assert made(tmp_path / "other", missing=lacking, d={"totals_agreed": True}).fit("ill ~ weight").rows == 150
+
+
+def test_the_value_of_a_hidden_column_never_reaches_the_server(tmp_path: Path):
+    sums = []
+    for weight in (51, 199):
+        (tmp_path / str(weight)).mkdir()
+        study = made(tmp_path / str(weight), missing={"weight": [*range(200)]})
+        study.tables["a"][3]["weight"] = weight
+        study.write("a")
+        study.stats()
+        sums.append([{name: tensor.tolist() for name, tensor in total.items()} for total in study.sums])
+    assert sums[0] == sums[1]
+
+
+def test_the_largest_limit_applies_and_sites_keep_their_dictionary(tmp_path: Path):
+    study = made(tmp_path, missing={"weight": [*range(0, 200, 20)]}, b={"min_people": 11})
+    fit = study.fit("ill ~ weight")
+    assert (fit.min_people, fit.near, fit.missing["weight"]) == (11, True, None)
+    analysis = plan.statistics(study.study)
+    with pytest.raises(OperatorError, match="defines age differently from the accepted dictionary"):
+        study.run(replace(analysis, dictionary=analysis.dictionary.replace("120", "121")))
+
+
+def test_a_question_in_words_names_all_columns(tmp_path: Path):
+    about = made(tmp_path).study
+    analyses = plan.statistics(about), plan.risk_model(about, "curves", "ill ~ age + weight")
+    assert [question_text(f"study.{one.kind}", vars(one)) for one in analyses] == [
+        "Counts, means, quartiles and histograms of Age (age), weight, height, ill",
+        "Additive curves that predict ill from Age (age), weight",
+    ]
+    assert question_text("study.trees", {"dictionary": "[]"}) == "An analysis of ?"

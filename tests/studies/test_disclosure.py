@@ -1,0 +1,260 @@
+"""No published number shows fewer people than the limit, alone or minus another result.
+
+Tables are drawn with rare categories, rare missing values and lopsided sites. The checks use only the tables and the
+results, and the last test shows that they notice each guard's absence.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from murmur.protocol.errors import OperatorError
+from murmur.studies import curves, plan, statistics, tree_tensors
+from murmur.studies.disclosure import differences
+from murmur.studies.disclosure.cells import Counts, SiteData
+from murmur.studies.disclosure.memory import Memory
+from murmur.studies.regression import Regression
+from murmur.studies.risk_model import RiskModel
+
+from .federation import Federation, Row
+
+DICTIONARY = """
+name = "made"
+outcome = "ill"
+person = "id"
+differences = "{differences}"
+[columns]
+id = {{ type = "text" }}
+age = {{ type = "whole", range = [0, 128] }}
+weight = {{ range = [0, 160] }}
+height = {{ range = [0, 256] }}
+grafts = {{ type = "whole", range = [0, 8] }}
+virus = {{ categories = ["none", "hbv", "hiv"] }}
+stage = {{ categories = ["I", "II", "III"] }}
+robot = {{ type = "yes/no" }}
+smoker = {{ type = "yes/no" }}
+cough = {{ type = "yes/no" }}
+ill = {{ type = "yes/no" }}
+"""
+FORMULAS = (
+    *("ill ~ age", "ill ~ age + weight", "ill ~ height", "ill ~ stage"),
+    *("age ~ virus", "age ~ grafts", "age ~ robot", "age ~ smoker + cough"),
+)
+RISK_MODELS = {"curves": {"rounds": 2}, "trees": {"rounds": 1, "together": 2, "depth": 2}}
+
+
+def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
+    """A study, and its limit. Odd seeds pad. The people of each rare group have several rows."""
+    rng, tables = random.Random(seed), dict[str, list[Row]]()
+    limit = (5, 8, 5)[seed % 3]
+    for site, size in zip("abcd", (rng.randint(150, 200), 60, 50, rng.randint(20, 30)), strict=True):
+        tables[site] = [_person(f"{site}{n}", rng) for n in range(size)]
+
+    def few(**values: Any) -> list[Row]:
+        """Fewer people than the limit get these values, at as many sites as possible."""
+        rows = [rng.choice(tables["abcd"[n % 4]]) for n in range(rng.randint(limit - 2, limit - 1))]
+        for row in rows:
+            row.update(values)
+        return rows
+
+    few(grafts=1)
+    few(weight=None)
+    few(stage="III", ill="yes")
+    for row in (row for rows in tables.values() for row in rows[:8]):
+        row.update({"stage": "III", "ill": "no"} if row["stage"] != "III" else {})
+    for row in few():
+        row["cough"] = "yes" if row["smoker"] == "no" else "no"
+    for row in tables["a"][20:50]:
+        row["robot"] = "yes"
+    for row in tables["d"]:
+        row["height"] = None
+    for row in few(virus="hiv", age=120):
+        tables[row["id"][0]] += [dict(row), dict(row)]
+    dictionary = DICTIONARY.format(differences="pad" if seed % 2 else "log")
+    return Federation(folder / str(seed), dictionary, tables, c={"min_people": limit}), limit
+
+
+def _person(name: str, rng: random.Random) -> Row:
+    smoker = rng.choice(("no", "yes"))
+    row = {"id": name, "age": rng.randint(32, 79), "weight": rng.uniform(60, 99), "height": rng.uniform(130, 190)}
+    row |= {"grafts": 0, "virus": rng.choice(("none", "none", "hbv")), "stage": rng.choice(("I", "II"))}
+    return row | {"robot": "no", "smoker": smoker, "cough": smoker, "ill": rng.choice(("no", "yes"))}
+
+
+def faults(folder: Path, seed: int) -> Iterator[str]:
+    """Run every analysis, and yield what its result discloses."""
+    study, limit = drawn(folder, seed)
+    pads, everyone = bool(seed % 2), study.everyone
+    results: list[tuple[Any, list[Row]]] = []
+
+    def too_few(rows: Iterable[Row], sites: int = 1) -> bool:
+        people = {row["id"] for row in rows}
+        return bool(people) and (len(people) < limit or len({person[0] for person in people}) < sites)
+
+    if not pads:  # the expected groups are those of the whole table
+        yield from _of_statistics(study, study.stats(), too_few)
+    for formula in FORMULAS:
+        with suppress(OperatorError):
+            fit = study.fit(formula)
+            results.append((fit, _rows_of(study, fit)))
+            yield from _of_regression(*results[-1], everyone, too_few)
+    if len(results) < 2:
+        yield "ordinary regressions are refused"
+    for (one, some), (other, others) in combinations(results, 2):
+        places = {*map(id, some)} ^ {*map(id, others)}
+        differing = [row for row in everyone if id(row) in places]
+        if too_few(differing) and (pads or not other.near):
+            yield f"{one.formula} and {other.formula} differ by too few people"
+        if {row["id"][0] for row in differing} == {"d"} and len(differing) == len(study.tables["d"]):
+            yield f"{one.formula} minus {other.formula} is a site's totals"
+    for kind, options in RISK_MODELS.items():
+        model = replace(plan.risk_model(study.study, kind, "ill ~ virus + robot + stage", hold_out=False), **options)
+        yield from _of_risk_model(study, model, limit)
+    study.tables["b"].append(_person("new", random.Random(0)))
+    study.write("b")
+    study.release = 2
+    if study.fit(FORMULAS[0]).rows != results[0][0].rows:
+        yield "one new row has entered"
+
+
+def _rows_of(study: Federation, fit: Any) -> list[Row]:
+    """The rows of a regression: those of the people in the sets that the sites have noted for it."""
+    rows: list[Row] = []
+    label = int(study.model["verdict/labels"][1])
+    for name, table in study.sites.items():
+        frozen, own = table.rows(study.study.part(["age"]), renew=False)[0], study.tables[name]
+        complete = [all(row[column] is not None for column in fit.missing) for row in own]
+        hashes: dict[str, int] = {}
+        for row, row_id, used in zip(own, frozen["row_ids"].tolist(), complete, strict=True):
+            hashes[row["id"]] = (hashes.get(row["id"], 0) + row_id * used) % 2**64
+        members = {*table.memory.answered()[label].tolist()} if table.memory and label else {*hashes.values()} - {0}
+        rows += [row for row, used in zip(own, complete, strict=True) if used and hashes[row["id"]] in members]
+    assert len(rows) == fit.rows
+    return rows
+
+
+def _of_statistics(study: Federation, summary: Any, too_few: Callable[..., bool]) -> Iterator[str]:
+    everyone = study.everyone
+    for name, column in summary.columns.items():
+        if column.hidden:
+            continue
+        about = study.study.columns[name]
+        shown = column.counts or dict(enumerate(column.histogram))
+        lines = {key: [row for row in everyone if _line(row[name], about) == key] for key in shown}
+        shown, lines[None] = shown | {None: column.known and summary.rows - column.known}, []
+        lines[None] = [row for row in everyone if row[name] is None]
+        hidden = [row for key, rows in lines.items() if shown[key] is None for row in rows]
+        for key, rows in lines.items():
+            if shown[key] is not None and (shown[key] != len(rows) or too_few(rows, 2 if key is None else 3)):
+                yield f"statistics show {name}: {key}"
+        if too_few(hidden, 2):
+            yield f"the total gives the hidden counts of {name}"
+        if hidden and column.mean is not None and len({row[name] for row in everyone}) <= 3:
+            yield f"the mean gives the hidden counts of {name}"
+        for outcome in ("no", "yes") if column.by_outcome else ():
+            visible = [key for key, row in column.by_outcome.items() if row[outcome] is not None]
+            groups = [[row for row in lines[key] if row["ill"] == outcome] for key in visible]
+            rest = [row for row in everyone if row["ill"] == outcome and row[name] not in visible]
+            if any(map(too_few, [*groups, rest])):
+                yield f"statistics show {name} by outcome"
+
+
+def _line(value: Any, column: Any) -> Any:
+    return value if value is None or column.categories else int(value / column.range[1] * 8)
+
+
+def _of_regression(fit: Any, rows: list[Row], everyone: list[Row], too_few: Callable[..., bool]) -> Iterator[str]:
+    names = [name for name in fit.missing if name != fit.outcome]
+    for name in names:
+        if fit.missing[name] and too_few((row for row in everyone if row[name] is None), 2):
+            yield f"{fit.formula} counts the missing {name}"
+    if len(values := {tuple(row[name] for name in names) for row in rows}) > 4:
+        return
+    groups = [[row for row in rows if tuple(row[name] for name in names) == value] for value in values]
+    if len(names) == 2:  # the two terms differ in the small groups together
+        groups = [[row for row in rows if row[names[0]] != row[names[1]]]]
+    if any(too_few(group, 3 if len(names) == 1 else 1) for group in groups):
+        yield f"{fit.formula} describes a small group"
+    if fit.event and any(
+        too_few(row for row in group if row["ill"] == ill) for group in groups for ill in ("no", "yes")
+    ):
+        yield f"{fit.formula} gives a small count of events"
+
+
+def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
+    result = study.run(model)
+    histograms = [total["sums"] for total in study.sums if "sums" in total and total["sums"].shape[-3:-2] == (3,)]
+    if model.kind == "curves" and any(((sums[..., 2] > 0) & (sums[..., 2] < limit)).any() for sums in histograms):
+        yield "the server receives the sums of a small category"
+    if model.kind == "curves" and dict(result.curves["robot"])["yes"]:
+        yield "a curve describes one site's patients"
+    values = study.model["curve"] if model.kind == "curves" else study.model["value"] * model.together / model.rate
+    if ((values * 64 - (values * 64).round()).abs() > 1e-6).any():
+        yield f"the digits of the {model.kind} give exact counts"
+    with suppress(OperatorError):
+        study.run(replace(model, fewest=limit - 1))
+        yield "an option lowers the limit"
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
+def test_no_result_and_no_two_results_show_few_people(tmp_path: Path, seed: int):
+    assert [*faults(tmp_path, seed)] == []
+
+
+def _only(size: int) -> Callable[..., Any]:
+    """`Counts.small` that ignores sites or people."""
+    return lambda self, sites=3: (self.people > 0) & ((self.people < self.limit) if size else (self.sites < sites))
+
+
+def _count_rows(self: SiteData, cells: Any, count: Any = SiteData.count) -> torch.Tensor:
+    return count(self, cells)[:, [1, 1, 2, 3]]
+
+
+def _judge(keep: int) -> Callable[..., Any]:
+    """`judge` that finds all widespread sets usable, or none near."""
+
+    def judge(total: torch.Tensor, sets: Counts, judge: Any = differences.judge) -> Any:
+        used, near = judge(total, sets)
+        return (used, near & False) if keep == 0 else (sets.widespread, near)
+
+    return judge
+
+
+def _without_pairs(self: Regression, data: SiteData, cells: Any = Regression.cells) -> Any:
+    return {key: masks for key, masks in cells(self, data).items() if key[0] != "pair"}
+
+
+GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and what replaces the guard
+    "limit of people": (0, Counts, "small", _only(0)),
+    "limit of sites": (0, Counts, "small", _only(1)),
+    "people, not rows": (0, SiteData, "count", _count_rows),
+    "complements": (0, Counts, "with_complements", lambda self, hidden, sites=3: hidden),
+    "refusals": (0, Counts, "require", lambda *_: None),
+    "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
+    "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
+    "terms by outcome": (0, Regression, "_crossed", lambda self, data: []),
+    "pairs of terms": (0, Regression, "cells", _without_pairs),
+    "leaf values": (0, tree_tensors, "blurred", lambda values, *_: values),
+    "curve values": (0, curves, "blurred", lambda values, *_: values),
+    "options": (0, RiskModel, "check_options", lambda *_: None),
+    "warning of near sets": (0, differences, "judge", _judge(0)),
+    "padding": (1, differences, "judge", _judge(0)),
+    "totals of a site": (0, differences, "judge", _judge(1)),
+    "frozen rows": (0, Memory, "frozen", lambda self: {}),
+}
+
+
+@pytest.mark.parametrize("guard", [pytest.param(name, marks=pytest.mark.integration) for name in GUARDS])
+def test_the_checks_notice_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
+    seed, *replacement = GUARDS[guard]
+    monkeypatch.setattr(*replacement)
+    assert next(faults(tmp_path, seed), None)
