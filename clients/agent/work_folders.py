@@ -28,7 +28,7 @@ from murmur.protocol.system.files import write_json
 
 from ..job import Result
 from ..settings import Settings
-from ..task_code import task_code
+from ..task_code import code_digest
 
 log = logging.getLogger(__name__)
 
@@ -166,14 +166,9 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
         "model": assignment.model,
         "settings": assignment.settings_sha256(),
         "task": entry.model_dump(exclude={"dataset"}) if entry else None,
-        "file": code_digest(entry.reference) if entry else None,
+        "file": (code_digest(entry.reference) or None) if entry else None,
     }
     return sha256_hex(json.dumps(what, sort_keys=True, default=str).encode())
-
-
-def code_digest(reference: str) -> str | None:
-    """SHA-256 of a task's code; None if it has no file."""
-    return task_code(reference).partition(":")[0] or None
 
 
 def _sha256(path: Path) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import func, insert, select, update
 
-from murmur.protocol.metrics import Direction, Totals, listed_sites, lower_is_better, usual_sites
+from murmur.protocol.metrics import Direction, listed_sites, lower_is_better, usual_sites
 
 from .sql.database import Transaction
 from .tables import metric, result, run, version
@@ -20,7 +20,12 @@ def add_version(t: Transaction, values: Mapping[str, Any]) -> None:
     t.execute(insert(version).values(**values, created_at=t.now, ordered_at=max(t.now, newest or 0.0)))
 
 
-def add_metrics(t: Transaction, run_id: str, measured: Mapping[int, Totals], clients: Collection[str] = ()) -> None:
+def add_metrics(
+    t: Transaction,
+    run_id: str,
+    measured: Mapping[int, Mapping[str, tuple[float, float]]],
+    clients: Collection[str] = (),
+) -> None:
     """Insert metrics: by version and name, their sum and their count, which is above 0. clients: of their round."""
     sites = [*listed_sites(clients)] or None
     rows: list[dict[str, Any]] = [

@@ -106,12 +106,13 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
 def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], device: torch.device) -> None:
     """Raise OperatorError if micro-batches leave other buffers or parameters than a whole batch does.
 
-    Torch's own layers are not compared: they keep statistics by micro-batch, as in a script that accumulates gradients.
+    Integer counters and torch's own layers are not compared: they follow the micro-batches, as in a script that
+    accumulates gradients.
     """
     if isinstance(dataset, Stream) or len(rows := spread(dataset, 2)[0]) < 2:
         return
     own = [m for m in model.module.modules() if not type(m).__module__.startswith("torch.") and not _is_norm(m)]
-    buffers = {id(b) for m in own for b in m.buffers(recurse=False)}
+    buffers = {id(b) for m in own for b in m.buffers(recurse=False) if b.is_floating_point()}
     sent = {*model.roles.travels, *model.roles.local}
     names = [n for n, t in model.changing.items() if n in sent and (t.requires_grad or id(t) in buffers)]
 
