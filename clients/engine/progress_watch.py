@@ -11,6 +11,21 @@ from ..job import Cancelled, JobProgress
 from .parallel.ranks import Ranks, Vote
 
 REPORT_EVERY_S = 1.0
+PROBES_EVERY_S = 5.0
+
+
+def probe_counter(report: Callable[[JobProgress], None]) -> Callable[[], None]:
+    """A function that counts the checks before a job's first batch. With a slow loss, they would look like a hang."""
+    probes, told_at = 0, monotonic()
+
+    def count() -> None:
+        nonlocal probes, told_at
+        probes += 1
+        if monotonic() - told_at >= PROBES_EVERY_S:
+            report(JobProgress(step=probes, steps=0, loss=0.0, examples_per_s=0.0))
+            told_at = monotonic()
+
+    return count
 
 
 class Watch:

@@ -76,6 +76,8 @@ def _cut(output: Any, target: Any, size: int) -> Cut | None:
 
 
 def _value(objective: Objective, cut: Cut, rows: Tensor) -> float:
+    if objective.on_probe:
+        objective.on_probe()
     try:
         return float(objective.loss(*cut(rows)))
     except OperatorError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -34,6 +35,7 @@ class Objective:
         self.undecided = self.criterion is not None and self._count is not None
         self.whole = self.criterion is not None and self.known is None and not self.undecided
         self.advice = ""
+        self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""

@@ -313,6 +313,14 @@ def test_gradients_are_exchanged_once_a_step_however_many_pieces_it_has(make_job
     assert held / told == 4 * 3  # 4 steps with 4 micro-batches, of which the last one is exchanged
 
 
+def test_the_checks_of_a_slow_loss_count_as_progress(task, make_job, monkeypatch):
+    monkeypatch.setattr("murmur.clients.engine.progress_watch.PROBES_EVERY_S", 0.0)
+    reports = []
+    run_job(task(), make_job(**HARD), report=reports.append)
+    probes = [p.step for p in reports if not p.steps]
+    assert len(probes) > 3 and probes == [*range(1, len(probes) + 1)]
+
+
 def test_progress_counts_up_to_the_last_batch(task, make_job):
     told = []
     run_job(task(), make_job(**HARD), report=told.append)
