@@ -19,7 +19,7 @@ from murmur.protocol.wire import from_bf16
 from .weighted_sum import CHUNK, Array, Contribution, RunningMean
 
 # Elements of a piece. A multiple of every processor's vector width, so torch computes it like a whole tensor.
-PIECE = 1 << 20
+PIECE = 1 << 18
 
 
 class Piece(NamedTuple):

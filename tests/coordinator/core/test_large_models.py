@@ -62,7 +62,7 @@ def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory
     whole = aggregate.aggregate(attempt, world.store.clients.identities(attempt.cohort), world.blobs)
     monkeypatch.undo()
     for module in (aggregate, steps, server):
-        monkeypatch.setattr(module, "PIECE", 1 << 15)
+        monkeypatch.setattr(module, "PIECE", 1 << 14)
     pieces, peak_bytes = summed()
     assert (pieces.sha256, pieces.optimizer, pieces.manifest) == (whole.sha256, whole.optimizer, whole.manifest)
     assert pieces.facts == pytest.approx(whole.facts, rel=1e-3)
