@@ -90,9 +90,10 @@ def find_access(data: Path | None = None) -> Access:
                 "MURMUR_URL is set, but MURMUR_TOKEN is not: create a token with `murmur coordinator token`"
             )
         return Access(url=url, token=token, ca=os.environ.get("MURMUR_CA", ""))
-    from murmur.coordinator.settings import Settings
+    if (folder := data) is None:
+        from murmur.coordinator.settings import Settings
 
-    folder = data or Settings.read().data
+        folder = Settings.read().data
     try:
         return _read_access(folder / "operator.json")
     except FileNotFoundError:
@@ -177,6 +178,8 @@ class Client:
             raise OperatorError(f"cannot read the certificates in {access.ca}: {error.strerror}") from None
         self.url = access.url
         reached = access.local or access.url
+        if reached.startswith("http://"):  # loading the system's certificates would take 50 ms
+            verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._access = access
         self._http = httpx.Client(
             base_url=reached,
