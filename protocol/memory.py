@@ -7,11 +7,11 @@ from typing import NamedTuple
 from .optimizers import ELEMENTWISE
 from .recipe import Recipe
 
-WORKER_BYTES = 450_000_000  # torch and a few pieces of the model
+WORKER_BYTES = 400_000_000  # torch and a few pieces of the model
 
 
 class Need(NamedTuple):
-    """The recipe's setting that needs the whole model in memory, and the bytes per parameter that were measured."""
+    """The recipe's setting that needs the whole model in memory, and its usual bytes per parameter."""
 
     setting: str
     per_parameter: int
@@ -24,11 +24,11 @@ def whole_model_need(recipe: Recipe) -> Need | None:
     """Why the worker holds a whole model, and how much it needs; None if it sums and steps piece by piece."""
     strategy = recipe.strategy
     if strategy.custom:
-        return Need(f'strategy.name = "{strategy.name}"', 32)
+        return Need(f'strategy.name = "{strategy.name}"', 48)  # measured with FedAdam as a file
     if strategy.flower:
-        return Need(f'strategy.flower = "{strategy.flower}"', 32)
+        return Need(f'strategy.flower = "{strategy.flower}"', 48)
     if strategy.server not in ELEMENTWISE:
         return Need(f'strategy.server = "{strategy.server}"', 28)
     if recipe.secure.groups:
         return Need(f"secure.groups = {recipe.secure.groups}", 16)
-    return Need(f'strategy.combine = "{strategy.combine}"', 8) if strategy.combine != "mean" else None
+    return Need(f'strategy.combine = "{strategy.combine}"', 9) if strategy.combine != "mean" else None

@@ -316,6 +316,7 @@ class RunEstimate(View):
     needed: minimum number of clients for a round. asked: clients per round, 0 for all that are online.
     online: clients that are available now. privacy: after all rounds, if the run protects whole clients.
     creators: for a run without a model, how many of the available clients can create one. Bytes are then 0.
+    worker_bytes: memory of the coordinator's aggregation worker; 0 if it is unknown.
     """
 
     rounds: int
@@ -325,6 +326,7 @@ class RunEstimate(View):
     asked: int
     online: int
     creators: int | None = None
+    worker_bytes: int = 0
     privacy: PrivacyView | None = None
 
     @property

@@ -51,7 +51,7 @@ def start_run(
 ) -> None:
     """Start a run. One site creates its first model, unless --task or --init gives one."""
     from murmur.clients.task_code import code_digest
-    from murmur.commands.run.report import beginning
+    from murmur.commands.run.report import beginning, warn_of_memory
 
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
@@ -62,6 +62,7 @@ def start_run(
         with _weights(init, data) as file:
             first = beginning(task, parse_values(option), wanted, file) if task or file else nullcontext((None, wanted))
             with first as (path, wanted), connected(data) as c:
+                warn_of_memory(wanted, path)
                 _follow(
                     c, c.start_run(wanted, path, code=code_digest(task)), watch_=watch_, timeout=timeout, json_=json_
                 )

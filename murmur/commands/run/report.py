@@ -14,6 +14,7 @@ from murmur.commands.run.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
+from murmur.protocol.memory import WORKER_BYTES, whole_model_need
 from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
@@ -63,6 +64,20 @@ def warn(detail: RunDetail, but: Sequence[str] = ()) -> list[str]:
     for warning in warnings:
         err.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
     return warnings
+
+
+def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
+    """Say how much memory the coordinator will need, if that depends on the model and may be considerable."""
+    from murmur.protocol.tensors import read_layout
+
+    if (need := whole_model_need(recipe)) is None:
+        return
+    amount = f"{size(WORKER_BYTES)} and {need.per_parameter} bytes per parameter"
+    if model is not None:
+        if (total := need.bytes(read_layout(model).float_numel)) < 1.25 * WORKER_BYTES:
+            return
+        amount = size(total)
+    err.print(plain(f"with {need.setting}, the coordinator holds the whole model: plan {amount}"), soft_wrap=True)
 
 
 def find_version(client: Client, wanted: str) -> VersionView:

@@ -12,7 +12,7 @@ from murmur.coordinator.service.run_estimate import estimate
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.messages import LONG_BLOCK
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.tensors import read_layout
+from murmur.protocol.tensors import Layout, TensorSpec, read_layout
 
 from ..harness import MODEL, World, masked_up_to
 from ..http_agents import caller
@@ -97,3 +97,10 @@ def test_the_api_estimates_and_starts_nothing(app: FastAPI) -> None:
     assert (answer["rounds"], answer["needed"], answer["online"]) == (10, 3, 0)
     assert len(vera.get("/v1/admin/runs").json()) == 1
     assert vera.post("/v1/admin/runs/estimate", json=wanted | {"model": "0" * 64}).status_code == 404
+
+
+def test_only_rules_that_need_the_whole_model_need_more_memory_for_a_larger_one():
+    billion = Layout((TensorSpec("w", "F32", (10**9,)),))
+    adam, median = ({"secure": {"on": False}, "strategy": s} for s in ({"server": "Adam"}, {"combine": "median"}))
+    assert estimate(recipe_of(**adam), billion, HERE).worker_bytes == 400_000_000
+    assert estimate(recipe_of(**median), billion, HERE).worker_bytes == 9_400_000_000
