@@ -40,11 +40,12 @@ def cases(trials: Path | None) -> Iterator[Case]:
     study, tables = heart()
     rows = {str(n): [dict(zip(study.columns, row, strict=True)) for row in table] for n, table in enumerate(tables)}
     yield study, rows, "ill", set()
-    for name, (site, outcome, others) in TRIALS.items() if trials else ():
-        assert trials
+    for name, (site, outcome, others) in TRIALS.items():
+        if not trials or not (trials / f"{name}.csv").exists():
+            continue
         sites = defaultdict[str, list[Row]](list)
         for row in csv.DictReader((trials / f"{name}.csv").read_text().splitlines()):
-            sites[row[site].replace("/", "-")].append(row)
+            sites[row[site].replace("/", "-")].append({key.replace(".", "_"): cell for key, cell in row.items()})
         sites.pop("", None)
         yield load_study(trials / f"{name}.toml"), dict(sites), outcome, others
 
