@@ -10,6 +10,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from .errors import OperatorError
+from .fit_checks import Heterogeneity, JointTest, Performance
 from .studies import MIN_PEOPLE, SiteStatus
 
 RESULT, DICTIONARY = "result", "dictionary"  # tensors of a run's last version: JSON as bytes
@@ -53,6 +54,18 @@ class _Values(BaseModel):
     model_config = ConfigDict(frozen=True)
 
 
+class Exclusion(_Values):
+    """A step of a flow chart.
+
+    Attributes:
+        condition: What the rows had to meet.
+        rows: The number of rows that met the earlier conditions, but not this one; None if it is hidden.
+    """
+
+    condition: str
+    rows: int | None
+
+
 class Result(_Values):
     """What all results have.
 
@@ -62,6 +75,11 @@ class Result(_Values):
         sites: The number of sites that contributed.
         site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
         rows: The number of rows that were used.
+        where: The condition for rows; empty for all.
+        screened: The number of rows before the condition; None without one, or if it is hidden.
+        exclusions: The rows that each part of the condition excluded.
+        incomplete: The number of rows that met the condition, but were not used; None if it is hidden.
+        derived: The categories of each variable that was computed from columns, as in `dictionary`.
         min_people: The fewest people behind any of its numbers: the largest limit of its sites.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
@@ -76,6 +94,11 @@ class Result(_Values):
     sites: int
     site_names: list[str] = []
     rows: int
+    where: str = ""
+    screened: int | None = None
+    exclusions: list[Exclusion] = []
+    incomplete: int | None = None
+    derived: dict[str, dict[str, Any]] = {}
     min_people: int = MIN_PEOPLE
     padded: bool = False
     near: bool = False
@@ -114,7 +137,7 @@ class Result(_Values):
 
     def label(self, column: str, category: str = "") -> str:
         """The label of a column or of one of its categories; without one, its name or code. No two are equal."""
-        about = self.dictionary["columns"][column]
+        about = self._about(column)
         if not category:
             return about.get("label") or column
         labels = [about.get("labels", {}).get(code) or code for code in about.get("categories", ())]
@@ -123,7 +146,10 @@ class Result(_Values):
 
     def heading(self, column: str) -> str:
         """A column's label with its unit."""
-        return ", ".join(filter(None, (self.label(column), self.dictionary["columns"][column].get("unit"))))
+        return ", ".join(filter(None, (self.label(column), self._about(column).get("unit"))))
+
+    def _about(self, column: str) -> dict[str, Any]:
+        return self.dictionary["columns"].get(column) or self.derived.get(column, {})
 
     def _equals(self, column: str, category: str) -> str:
         return f"{self.label(column)} = {self.label(column, category)}"
@@ -286,6 +312,17 @@ class Fit(Model):
         unused: The categories without usable rows, by column. They have no estimate.
         missing: The number of rows in which each column is missing; None if they are few, or all at one site.
         deviance: The deviance; in a linear regression, the sum of squared residuals.
+        method: Sentences about the model and its errors, for the methods of a paper.
+        errors: The kind of standard errors: `model`, `robust`, `clustered`, `sites` or `scaled`.
+        weights: The column or expression that weights the rows.
+        site_effects: Whether each site had its own intercept.
+        one_outcome_sites: With site effects, the number of sites whose outcome never varies, so that they add nothing.
+        site_warning: The terms whose conclusion would change with site effects; None if that was not checked.
+        tests: Wald tests of the terms that have several coefficients, and of the curvature of splines.
+        proportional_hazards: In a Cox regression without weights, a test for each estimate, and last one for all.
+        heterogeneity: With site effects, how each estimate differs between sites, if four or more can fit the model.
+        performance: How well a logistic regression or a model of risk ratios predicts its own rows.
+        validation: How well it predicts each site's rows if that site is left out of the fit, over all sites.
     """
 
     kind: str = "regression"
@@ -298,6 +335,17 @@ class Fit(Model):
     unused: dict[str, list[str]] = {}
     missing: dict[str, int | None]
     deviance: float
+    method: str = ""
+    errors: str = "model"
+    weights: str = ""
+    site_effects: bool = False
+    one_outcome_sites: int = 0
+    site_warning: list[str] | None = None
+    tests: list[JointTest] = []
+    proportional_hazards: list[JointTest] = []
+    heterogeneity: list[Heterogeneity] = []
+    performance: Performance | None = None
+    validation: Performance | None = None
 
     def note_values(self) -> Iterator[Note]:
         yield from self._basis()

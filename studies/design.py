@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import date
 from typing import Any
 
 import numpy as np
@@ -141,7 +142,9 @@ def _terms(name: str, column: Column) -> list[Term]:
 
 
 def encoded(column: Column, values: Sequence[Value]) -> Array:
-    """(N,) numbers: categories by their number in the study, NaN for what is missing."""
+    """(N,) numbers: categories by their number in the study, dates by their day, NaN for what is missing."""
+    if column.type == "date":
+        values = [None if value is None else date.fromisoformat(str(value)).toordinal() for value in values]
     if column.categories:
         places = {category: float(at) for at, category in enumerate(column.categories)}
         return np.array([np.nan if value is None else places[str(value)] for value in values], np.float64)

@@ -103,7 +103,7 @@ class StudyTable(Dataset[Any]):
         values = {column.name: column.values for column in checked if column.level != Level.RED}
         table = _people(values.pop(dictionary.person, None) or [None] * len(values[names[0]]))
         for name, own in values.items():
-            if (column := dictionary.columns[name]).categories or column.type in ("number", "whole"):
+            if (column := dictionary.columns[name]).type != "text":
                 table[_key(name, dictionary, mapping)] = encoded(column, own)
         return table
 

@@ -1,0 +1,148 @@
+"""A model's formula as in R: its outcome, and the variables and interactions that explain it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from itertools import product
+
+from murmur.protocol.errors import OperatorError
+from murmur.tables.study import Study
+
+from .expressions import Variable, arguments, number, rising, variable_of
+from .syntax import Node, read
+
+MOST_TERMS = 200  # coefficients of a model
+
+Effect = tuple[Variable, ...]  # a variable, an interaction of several, or none for the constant
+
+
+@dataclass(frozen=True, slots=True)
+class Formula:
+    """outcome: also the event of `Surv`, which gives `time` and, for late entry, `entry`.
+
+    effects: without the constant; interactions last. knots: of each variable that is a spline.
+    """
+
+    outcome: Variable
+    effects: tuple[Effect, ...]
+    constant: bool = True
+    offsets: tuple[Variable, ...] = ()
+    knots: dict[str, list[float]] = field(default_factory=dict[str, list[float]])
+    time: Variable | None = None
+    entry: Variable | None = None
+
+    @property
+    def variables(self) -> tuple[Variable, ...]:
+        """Those of the effects."""
+        return tuple(dict.fromkeys(one for effect in self.effects for one in effect))
+
+    @property
+    def everything(self) -> tuple[Variable, ...]:
+        """All variables that a complete row has, the outcome last."""
+        return tuple(filter(None, (*self.variables, *self.offsets, self.entry, self.time, self.outcome)))
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The study's columns that it needs."""
+        return tuple(dict.fromkeys(name for one in self.everything for name in one.columns))
+
+
+def parse_formula(text: str, study: Study) -> Formula:
+    """Raises OperatorError."""
+    left, tilde, right = text.partition("~")
+    if not (left.strip() and tilde and right.strip()):
+        raise OperatorError(f"{text!r} is not a formula: write it as in 'ill ~ age + sex'")
+    names = [name.strip() for name in (left, *right.split("+"))]
+    if all(name in study.columns for name in names):  # such names may have any characters
+        if len({*names}) < len(names):
+            raise OperatorError(f"{text!r} names a column twice")
+        outcome, *others = (variable_of(Node("name", name), study) for name in names)
+        return Formula(outcome, tuple((one,) for one in others))
+    if (tree := read(text)).kind != "~":
+        raise OperatorError(f"{text!r} is not a formula: write it as in 'ill ~ age + sex'")
+    expansion, response = _Expansion(study), tree.parts[0]
+    effects, times = expansion.effects(tree.parts[1]), list[Variable]()
+    if (response.kind, response.value) == ("call", "Surv"):
+        if len(response.parts) not in (2, 3) or any(part.key for part in response.parts):
+            raise OperatorError(f"{response.source}: write Surv(time, event) or Surv(entry, time, event)")
+        times, response = [number(variable_of(part, study)) for part in response.parts[-2::-1]], response.parts[-1]
+    outcome, effects = variable_of(response, study), tuple(sorted(filter(None, effects), key=len))
+    if times and len(outcome.column.categories) != 2:
+        raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
+    formula = Formula(outcome, effects, expansion.constant, tuple(expansion.offsets), expansion.knots, *times)
+    names = [one.name for one in (*formula.variables, *times, outcome)]
+    if len({*names}) < len(names):
+        raise OperatorError(f"{text!r} names a column twice")
+    return formula
+
+
+class _Expansion:
+    """Turns the right side into effects, and collects what else it says."""
+
+    def __init__(self, study: Study) -> None:
+        self._study, self._linear, self.constant = study, set[str](), True
+        self.offsets, self.knots = list[Variable](), dict[str, list[float]]()
+
+    def effects(self, node: Node, *, added: bool = True) -> list[Effect]:
+        """added: the node is a summand of the formula, not a part of an interaction or of what is removed."""
+        match node:
+            case Node("number", "0" | "1") if added:
+                self.constant = node.value == "1"
+                return []
+            case Node("-", parts=(*kept, Node("number", "1"))) if added:
+                effects, self.constant = self.effects(kept[0]) if kept else [], False
+                return effects
+            case Node("call", "offset") if added:
+                self.offsets.append(number(variable_of(arguments(node)["x"], self._study)))
+                return []
+            case Node("+", parts=(left, right)):
+                return _distinct(self.effects(left, added=added) + self.effects(right, added=added))
+            case Node("-", parts=(left, right)):
+                effects, removed = self.effects(left, added=added), [{*one} for one in self.effects(right, added=False)]
+                if any(one not in map(set, effects) for one in removed):
+                    raise OperatorError(f"{right.source} is not a term to remove: for a difference, write I(a - b)")
+                return [effect for effect in effects if {*effect} not in removed]
+            case Node("*" | ":", parts=(left, right)):
+                some, others = self.effects(left, added=False), self.effects(right, added=False)
+                return _distinct((some + others) * (node.kind == "*") + _crossed(some, others))
+            case Node("^", parts=(Node("+") as base, Node("number", "2" | "3" as power))):
+                effects = self.effects(base, added=False)
+                pairs = _crossed(effects, effects)
+                return _distinct(effects + (pairs if power == "2" else _crossed(pairs, effects)))
+            case Node("^" | "/" | "-" | "number"):
+                raise OperatorError(f"{node.source} is not a term: put arithmetic inside I(), as in I(age / 10)")
+            case Node("|"):
+                raise OperatorError(
+                    "Murmur has no mixed models: use --site-effects for sites. Errors are clustered by person if "
+                    "people have several rows. For 'or', write I(a | b)"
+                )
+            case _:
+                return [(self._variable(node),)]
+
+    def _variable(self, node: Node) -> Variable:
+        if (node.kind, node.value) == ("call", "spline"):
+            named = arguments(node)
+            one, knots = number(variable_of(named["x"], self._study)), rising(named["knots"], 3)
+            if one.column.categories or not all(map(math.isfinite, knots)):
+                raise OperatorError(f"{node.source} needs a number and finite knots")
+            conflict = self.knots.setdefault(one.name, knots) != knots or one.name in self._linear
+        else:
+            self._linear.add((one := variable_of(node, self._study)).name)
+            conflict = one.name in self.knots
+        if conflict:
+            raise OperatorError(f"a spline includes the line: write {one.name} as the same spline everywhere")
+        return one
+
+
+def _crossed(some: list[Effect], others: list[Effect]) -> list[Effect]:
+    return _distinct([tuple(dict.fromkeys(one + other)) for one, other in product(some, others)])
+
+
+def _distinct(effects: list[Effect]) -> list[Effect]:
+    first = dict[frozenset[Variable], Effect]()
+    for effect in effects:
+        first.setdefault(frozenset(effect), effect)
+    if len(first) > MOST_TERMS:
+        raise OperatorError(f"a formula can have {MOST_TERMS} terms: leave out some")
+    return [*first.values()]
