@@ -95,8 +95,14 @@ class GroupCommit:
                 yield connection
             except BaseException as error:
                 failure = error
-                connection.exec_driver_sql("ROLLBACK TO one")
-            connection.exec_driver_sql("RELEASE one")
+            try:
+                if failure is not None:
+                    connection.exec_driver_sql("ROLLBACK TO one")
+                connection.exec_driver_sql("RELEASE one")
+            except BaseException as error:  # after a disk error, SQLite may have undone the whole batch
+                batch.error = Unavailable("the database is unavailable: a write failed, and undid this one")
+                self._end(batch, commit=False)
+                raise failure or error from None
             batch.members += failure is None
             if failure is not None and not batch.members:
                 self._end(batch, commit=False)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import event
+from sqlalchemy import event, text
 
 from murmur.coordinator.core import request_batches
 from murmur.coordinator.store import Store
@@ -68,4 +68,15 @@ def test_nothing_is_acknowledged_if_the_commit_fails(store: Store):
     results = in_one_batch(store, write(store, "a"), write(store, "b"))
     assert [type(result) for result in results] == [Unavailable] * 2 and stored(store) == []
     event.remove(store.db.engine, "commit", fail)
+    assert in_one_batch(store, write(store, "c")) == stored(store) == ["c"]
+
+
+def test_nothing_is_acknowledged_that_sqlite_undid_because_of_a_later_write(store: Store):
+    def disk_full() -> None:
+        with store.db.write() as t:
+            t.execute(text("ROLLBACK"))  # as SQLite may do when a statement fails
+            raise Unavailable("the disk is full")
+
+    results = in_one_batch(store, write(store, "a"), disk_full)
+    assert [type(result) for result in results] == [Unavailable] * 2 and stored(store) == []
     assert in_one_batch(store, write(store, "c")) == stored(store) == ["c"]
