@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from scipy.stats import rankdata
 
+from murmur.protocol.export import write_rows
 from murmur.simulation import simulate
 from murmur.studies.design import Array, encoded
 from murmur.studies.plan import RISK_MODELS, most_sums, risk_model
@@ -27,7 +28,6 @@ from murmur.studies.predict import load_model
 from murmur.studies.site import StudySite
 from murmur.studies.xgboost_file import xgboost_json
 from murmur.tables.columns import Column
-from murmur.tables.export import write_rows
 from murmur.tables.study import Study, load_mapping, load_study, make_study, read_columns, study_text, values
 
 DATA = Path(__file__).parents[1] / "examples" / "hospitals" / "data"

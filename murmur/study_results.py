@@ -77,7 +77,7 @@ class SavedModel(SavedResult, Model):
 
     def _write_csv(self, path: str | Path, header: Sequence[str], rows: Iterable[Sequence[Any]], *keys: str) -> None:
         """Each row also says what was modelled, so that it can be copied alone."""
-        from murmur.tables.export import write_rows
+        from murmur.protocol.export import write_rows
 
         check_files(self.kind, csv=Path(path))
         keys = ("outcome", "event", "event_label", "events", "rows", "sites", *keys)

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
 from murmur.tables.blocks import RowBlock, open_mapped
 from murmur.tables.columns import Column, Source
-from murmur.tables.export import write_rows
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_labels, check_units, read_study
 from murmur.tables.values import Value, convert

@@ -178,7 +178,7 @@ def _print_csv(columns: dict[str, list[Value]]) -> None:
     import io
     import sys
 
-    from murmur.tables.export import write_rows
+    from murmur.protocol.export import write_rows
 
     text = io.StringIO()
     write_rows(text, [[*columns], *zip(*columns.values(), strict=True)])

@@ -12,9 +12,9 @@ from itertools import product
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import safe
 from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
 from murmur.protocol.recipe import parse_recipe
-from murmur.tables.export import safe
 from murmur.web.curves import curves
 from murmur.web.svg import INKS, Point, Series
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.tables.export import safe
+from murmur.protocol.export import safe
 
 from ..command import murmur
 
