@@ -340,8 +340,9 @@ class Client:
             **changes: Recipe settings, with `__` for the dot: `rounds=50, train__lr=0.1`. A masked run gets a new seed
                 unless you give one.
         """
-        before = self.run(run, rounds=0).run.recipe
-        values = before.model_dump(mode="json", exclude={"seed"} if before.secure.on else set())
+        before = self.run(run, rounds=0).run
+        values = before.recipe.model_dump(mode="json", exclude={"seed"} if before.recipe.secure.on else set())
+        values |= before.model_dump(include={"description", "tags"})
         recipe = parse_recipe(changed(values, changes), where=f"run {run}")
         first = next((v.sha256 for v in self.versions(run, n=0) if v.n == 0), None)
         return self._start(recipe, first)

@@ -227,12 +227,13 @@ class PublishedStudy(StudyView, Analyses):
             )
         return self._client.release_study(self.name, chosen).releases[-1]
 
-    def start(self, analysis: Analysis, *, name: str = "") -> str:
+    def start(self, analysis: Analysis, *, name: str = "", description: str = "") -> str:
         """Start an analysis without waiting. The first one freezes the list of sites.
 
         Args:
             analysis: From `murmur.studies.plan`.
             name: The model's name; by default the study's, and for other kinds than regressions also the kind.
+            description: The purpose, which sites read before they approve.
 
         Returns:
             The run's id, for `result`.
@@ -251,6 +252,7 @@ class PublishedStudy(StudyView, Analyses):
         recipe = {
             "name": name or (self.name if analysis.kind == "regression" else f"{self.name}-{analysis.kind}"),
             "task": self.name,
+            "description": description,
             "rounds": most_sums(analysis),
             "metrics": [],
             "cohort": {"min": len(sites), "clients": sites},

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+from murmur.protocol.views import AssignmentView
 from murmur.protocol.views.accounts import CredentialView, Profile, UserView
 from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
@@ -83,6 +84,14 @@ class Administration(Protocol):
 
     def describe_run(self, id: str, description: str, tags: Sequence[str], by: str) -> None:
         """Replace a run's description and tags. Raises NotFound."""
+        ...
+
+    def client_history(self, name: str) -> list[tuple[str, int, AssignmentView]]:
+        """Run, round and outcome of a client's recent work and errors, newest first."""
+        ...
+
+    def dismiss_alerts(self, by: str) -> None:
+        """Hide the alerts about past events, for all users."""
         ...
 
     def notifications(self) -> list[NotificationView]:

@@ -39,6 +39,7 @@ class Series:
     points: Sequence[Point]
     ink: str = "a"
     best: float | None = None  # x of the point with a ring
+    marks: Sequence[float] = ()  # x of the points with a cross
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -132,6 +133,12 @@ def line(
                     '<circle class="best ink-{}" cx="{}%" cy="{}" r="7" fill="none" stroke="{}" stroke-width="2"/>'
                 ).format(s.ink, _n(LEFT + WIDTH * at_x(top.x) / 100), _n(TOP + at_y(top.y)), INKS[s.ink])
             )
+        cross = Markup('<text class="tick" x="{}%" y="{}" dy="6" text-anchor="middle" font-size="18">×</text>')
+        out += [
+            cross.format(_n(LEFT + WIDTH * x / 100), _n(TOP + y))
+            for x, y, p in placed
+            if p.x in s.marks and math.isfinite(y)
+        ]
         shown = {p.x for p in thin(points, MAX_HOVER)} if hover else ()
         spots += _hover(s, [at for at in placed if at[2].x in shown], depth, alone=alone)
     return Markup("").join([*out, *spots, Markup("</svg>")])

@@ -35,7 +35,7 @@ from murmur.protocol.errors import (
     TooLate,
     Unavailable,
 )
-from murmur.protocol.messages import COMPARE, CREATE, AgentInfo, Assignment, Poll
+from murmur.protocol.messages import AgentInfo, Assignment, Poll
 from murmur.protocol.system.folders import require_writable
 
 from .. import logs
@@ -102,8 +102,8 @@ class Agent:
         self._link.before_sending = self._site.before_sending
         files = installed(settings.algorithms)
         self._link.algorithms = ",".join(stated(name, digest(file)) for name, file in files.items())
-        allowed = {COMPARE: settings.policy.compare_metrics, CREATE: settings.policy.create_models}
-        self._link.allows = tuple(word for word, on in allowed.items() if on)
+        self._site.link = self._link
+        self._site.use_policy(settings.policy)
         make = make_trainer or self._make_trainer
         self._trainers: Mapping[str, Keeps] = {name: make(name, entry) for name, entry in settings.tasks.items()}
         self._info = agent_info(settings)
@@ -128,6 +128,8 @@ class Agent:
             threading.Thread(target=self._watch_site, name="switch", daemon=True).start()
             self._site.reporter.send(self._link)  # before the first poll, so that no round asks a site that can't work
             threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
+            steward = self._site.steward.run
+            threading.Thread(target=steward, args=(self._link, self._stopped), name="steward", daemon=True).start()
             self._info = self._info.model_copy(update={"defaults": app_defaults(self.settings.tasks, self._stopped)})
             while not self._stopped.is_set():
                 self._stopped.wait(self._ask())

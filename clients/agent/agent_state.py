@@ -8,25 +8,28 @@ from typing import Protocol
 import httpx
 
 from murmur.protocol.availability import ROUTE
-from murmur.protocol.messages import Progress
+from murmur.protocol.messages import COMPARE, CREATE, Progress
 
 from ..identity import Identity
 from ..job import Job, JobProgress, Result
 from ..local_state import LocalState
-from ..settings import Settings
+from ..settings import Settings, SitePolicy
 from ..site.message_kinds import describe
 from ..site.privacy_ledger import FILE as LEDGER
 from ..site.privacy_ledger import SiteLedger
 from ..site.record import FILE as RECORD
 from ..site.record import Record
+from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
 from .availability import Reporter
+from .coordinator_api import Link
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
 from .turns import Turns
 from .work_folders import WorkStore
 
+AT_START = ("resume", "min_people", "require_padding", "totals_agreed")  # of the policy; trainers and stores keep these
 LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
 
 
@@ -63,6 +66,17 @@ class AgentState:
         self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns)
         self.front = Progress(phase="waiting")
         self.trained: Trains | None = None
+        self.steward = Steward(settings, self.record)
+        self.link: Link | None = None  # set by the agent
+
+    def use_policy(self, policy: SitePolicy) -> None:
+        """Apply a policy to further assignments, except for the settings in `AT_START`."""
+        policy = policy.model_copy(update={name: getattr(self.settings.policy, name) for name in AT_START})
+        self.settings = self.settings.model_copy(update={"policy": policy})
+        self.memory.require(policy.min_clients, policy.totals_agreed)
+        if self.link:
+            allowed = {COMPARE: policy.compare_metrics, CREATE: policy.create_models}
+            self.link.allows = tuple(word for word, on in allowed.items() if on)
 
     def before_sending(self, request: httpx.Request) -> None:
         """Record a message before it is sent. A stopped site only sends that it was stopped."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
+from pathlib import Path
 from urllib.parse import quote
 
 from murmur.protocol.algorithms import ALGORITHMS_HEADER
-from murmur.protocol.errors import Unavailable
+from murmur.protocol.errors import PeerError, Unavailable
 from murmur.protocol.messages import (
     CLONED_HEADER,
     FEATURES,
@@ -29,6 +31,8 @@ from murmur.protocol.messages import (
     StudyDictionary,
     Work,
 )
+from murmur.protocol.system.files import whole_file
+from murmur.protocol.views.run_request import RunRequest
 
 from .requests import assignment_path, message_json, parse_answer
 from .transfers import Transfers
@@ -65,6 +69,21 @@ class Link(Transfers):
                 return list(response.iter_lines())
 
         return self.persist(once, tries=5)
+
+    def run_request(self, run: str) -> RunRequest:
+        """Raises NotFound if the run can't select this client, or the coordinator is of an earlier release."""
+        return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request", RunRequest, tries=1)
+
+    def pull(self, version: str, to: Path) -> str:
+        """Download a model that this client contributed to; returns its SHA-256."""
+        digest = hashlib.sha256()
+        with self.open("GET", f"/v1/models/{quote(version, safe='')}") as response, whole_file(to) as file:
+            for chunk in response.iter_raw():
+                digest.update(chunk)
+                file.write(chunk)
+            if digest.hexdigest() not in response.headers.get("ETag", ""):
+                raise PeerError("the download does not have the model's SHA-256: try again")
+        return digest.hexdigest()
 
     def enrol(self, enrol: Enrol) -> Enrolled:
         """Use the invitation, signed with the new key. Gives up after 5 attempts, because a person is waiting."""

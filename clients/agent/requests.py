@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import email.utils
 import logging
+import math
 import random
 import secrets
 import threading
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.encoding import parse_json
@@ -27,6 +28,7 @@ from murmur.protocol.errors import (
     BadRequest,
     InternalError,
     MurmurError,
+    NotApproved,
     NotAuthenticated,
     PeerError,
     ProtocolMismatch,
@@ -51,9 +53,10 @@ FAULTS = 5  # consecutive 500 responses before a request fails, because the coor
 ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
+CONNECTED_S = 15.0  # an attempt that has not failed by then has a connection
 READ_S = 60.0  # long polls are answered within 25 s unless longer ones were requested
 
-M = TypeVar("M", bound=Message)
+M = TypeVar("M", bound=BaseModel)
 T = TypeVar("T")
 Body = bytes | Callable[[], Iterator[bytes]]
 
@@ -94,6 +97,7 @@ class Channel:
         self._instance = secrets.token_hex(8)  # identifies this process of the client
         self._token = ""
         self._token_lock = threading.Lock()
+        self._trouble: tuple[MurmurError | None, float] = None, 0.0  # and until when it counts
         self._down = False
         self._connections = Connections()
         self._http = httpx.Client(
@@ -102,6 +106,12 @@ class Channel:
             timeout=_timeout(READ_S),
             headers={HEADER: str(PROTOCOL_VERSION), "Accept-Encoding": "identity", "User-Agent": "murmur-agent"},
         )
+
+    @property
+    def trouble(self) -> MurmurError | None:
+        """Why the coordinator is not reachable, or does not accept this client; None if it does."""
+        error, until = self._trouble
+        return error if self._monotonic() < until else None
 
     def signed(self, path: str, body: bytes, kind: type[M], *, tries: int | None = None) -> M:
         """Send a signed POST request. tries: maximum number of attempts; None for no limit."""
@@ -181,6 +191,7 @@ class Channel:
         fields = {"url": str(self._http.base_url), "why": error.detail, "again_in_s": round(delay, 1)}
         log.log(logging.DEBUG if self._down else logging.WARNING, "coordinator not available", extra=fields)
         self._down = True
+        self._trouble = error, self._monotonic() + delay + CONNECTED_S
         self._sleep(delay)
         if self._stopped.is_set():
             raise Unavailable("this agent is stopping")
@@ -213,7 +224,11 @@ class Channel:
     def _renewed(self, old: str) -> str:
         with self._token_lock:
             if self._token == old:  # another thread may have renewed it meanwhile
-                self._token = self._post_signed("/v1/token", b"{}", Token).token
+                try:
+                    self._token = self._post_signed("/v1/token", b"{}", Token).token
+                except (NotApproved, NotAuthenticated) as error:
+                    self._trouble = error, math.inf
+                    raise
             return self._token
 
     def _with_token(
@@ -270,6 +285,7 @@ class Channel:
                 "the coordinator's release of murmur"
             )
         if response.is_success:
+            self._trouble = None, 0.0
             return
         error = _problem(response)
         if isinstance(error, NotAuthenticated) and (hint := self._clock_hint(response)):

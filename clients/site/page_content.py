@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from murmur.protocol.errors import MurmurError, NotFound, OperatorError
+from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.messages import Assignment
 from murmur.protocol.tensors import read_layout
 from murmur.web.text import labels
@@ -20,6 +20,7 @@ from .message_kinds import COUNTED, KINDS
 from .policy_text import in_words
 from .privacy_ledger import Charge, spent
 from .record import Consent, Counted, Requests, SentMessage
+from .run_requests import request_in_words
 from .stop_switch import SiteStop
 
 STATES = Spoken(
@@ -59,6 +60,7 @@ class Board:
 
     now: datetime
     stopped: SiteStop | None
+    trouble: tuple[str, str] | None
     runs: list[Requests]
     waiting: list[tuple[Consent, Assignment]]
     consents: dict[str, Consent]
@@ -80,7 +82,22 @@ class Boards:
     def version(self) -> tuple[object, ...]:
         """Changes when there is something new to show."""
         stop = self.site.switch.stopped()
-        return self.site.record.version(), stop, tuple(self._epsilons.values())
+        notices = self.trouble(), self.site.steward.error
+        return self.site.record.version(), stop, notices, tuple(self._epsilons.values())
+
+    def trouble(self) -> tuple[str, str] | None:
+        """A label and an explanation if the agent has no working connection to the coordinator."""
+        if (error := self.site.link and self.site.link.trouble) is None:
+            return None
+        if isinstance(error, NotApproved):
+            return _("Not approved yet"), _("Tell the coordinator's admin the fingerprint of this site's key.")
+        label = (
+            _("Refused by the coordinator") if isinstance(error, NotAuthenticated) else _("Coordinator not reachable")
+        )
+        return label, _("The agent keeps trying. Last error: {why}", why=error.detail)
+
+    def request(self, a: Assignment) -> list[tuple[str, str]]:
+        return request_in_words(a, self.site.settings.directory, self.site.record)
 
     def first(self) -> Board:
         record = self.site.record
@@ -94,6 +111,7 @@ class Boards:
             masked=masked,
             now=now(),
             stopped=self.site.switch.stopped(),
+            trouble=self.trouble(),
             runs=runs,
             waiting=[(c, about[c.run]) for c in consents if c.state == "waiting" and c.run in about],
             consents={c.run: c for c in consents},
@@ -145,6 +163,7 @@ class Boards:
             "asked": asked[::-1][:ROWS],
             "since": asked[0].at,
             "facts": facts(about),
+            "delivered": any(one.state == "delivered" for one in asked),
             "model": self._model(about),
             "sent": self.site.record.sent(run, limit=ROWS),
             "totals": self.site.record.totals(run),
@@ -241,12 +260,15 @@ def facts(a: Assignment) -> list[tuple[str, str]]:
         )
     else:
         updates = _("readable: the coordinator sees this site's update")
-    return [
-        (_("Task"), ", ".join([a.task, *(f"{name} = {value}" for name, value in a.task_options.items())])),
+    trained = [
         (_("Training in a round"), training),
-        *_algorithm(a),
         (_("Weight of its update"), weight),
         (_("Metrics it reports"), ", ".join(a.reported)),
+    ]
+    return [
+        (_("Task"), ", ".join([a.task, *(f"{name} = {value}" for name, value in a.task_options.items())])),
+        *(() if a.custom and a.custom.is_statistic else trained),
+        *_algorithm(a),
         (_("Updates"), updates),
         (_("Differential privacy"), _("none") if a.dp.mode == "off" else labels.privacy_mode(a.dp)),
     ]
@@ -274,7 +296,7 @@ def said_of(message: SentMessage) -> str:
     named = {key: said[key] for key in ("request", "name", "version") if key in said}
     if said.get("weight") is not None:
         named["weight"] = f"{said['weight']:g}"
-    parts = [told(said["detail"]) or said["code"]] if "code" in said else list[str]()
+    parts = [told(said["detail"]) or said["code"]] if message.kind == "failure" else list[str]()
     parts += [f"{_(key)} {value}" for key, value in named.items()]
     for name, total in sorted((said.get("metrics") or {}).items()):
         parts.append(f"{name} {total['sum']:.4g} / {total['count']:g}")

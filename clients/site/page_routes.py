@@ -7,28 +7,34 @@ import hashlib
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import quote
 
 from anyio import from_thread
 from starlette.applications import Starlette
+from starlette.background import BackgroundTask
 from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import FormData
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 
-from murmur.protocol.errors import MurmurError, NotAuthenticated, NotFound
+from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound, Unavailable
 from murmur.web.pages.rendering import environment, static_app
 from murmur.web.security import SESSION_S, OnlyHosts, SecurityHeaders, SessionCookie, check_form
 from murmur.web.text.language import _, speaking
 from murmur.web.text.language_button import address, choose, language_of
 
 from ..agent.agent_state import AgentState
+from ..settings import load_settings
 from . import page_content
 from .page_content import Boards
 from .page_links import is_link
+from .policy_form import policy_digest, policy_fields, save_policy
 from .receipt import make_receipt
 
 LOOK_S = 0.5  # between two checks for changes on an open page
@@ -36,7 +42,7 @@ PING_S = 15.0
 MAPPING_FIELDS = 50_000  # about ten for each of a study's columns
 HERE = "the site's page"  # recorded as the origin of a stop
 PARTS = ("site_head", "site_notice", "site_figures", "site_runs", "site_sent", "site_budgets")
-RUN_PARTS = ("run_meta", "run_facts", "run_asked", "run_sent")
+RUN_PARTS = ("run_meta", "run_request", "run_facts", "run_asked", "run_sent")
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -52,7 +58,7 @@ class _Site:
         self._boards = Boards(site)
         self._env = environment()
         names: dict[str, Any] = self._env.globals  # Jinja's type annotation only lists its own entries
-        names["board"] = page_content
+        names["board"], names["request_of"] = page_content, self._boards.request
         self._cookie = SessionCookie(secure=False, name=f"murmur-site-{port}")  # cookies are shared between ports
         self._sessions: dict[str, float] = {}
         self._used: set[str] = set()
@@ -60,7 +66,9 @@ class _Site:
             Route("/login", self._answer(self.login, signed_in=False)),
             Route("/", self._answer(self.first)),
             Route("/sent", self._answer(self.sent)),
-            Route("/policy", self._answer(self.policy)),
+            Route("/policy", self._answer(self.policy), methods=["GET", "POST"]),
+            Route("/studies/{study}/accept/{sha256}", self._answer(self.accept), methods=["POST"]),
+            Route("/runs/{run}/result", self._answer(self.result)),
             Route("/studies", self._answer(self.studies)),
             Route("/studies/{study}", self._answer(self.mapping), methods=["GET", "POST"]),
             Route("/receipt", self._answer(self.receipt)),
@@ -140,6 +148,7 @@ class _Site:
     def first(self, request: Request) -> Response:
         return self._html(
             request, "site.html", b=self._boards.first(), site=self._site, policy=self._boards.policy(),
+            offers=self._offers(), checks=self._site.studies.look(),
             months=self._boards.months(), live="/live?page=site", at=0,
         )  # fmt: skip
 
@@ -159,13 +168,58 @@ class _Site:
         )
 
     def policy(self, request: Request) -> Response:
-        return self._html(request, "site_policy.html", said=self._boards.policy(), settings=self._site.settings)
+        given, problem = dict[str, str](), None
+        if request.method == "POST":
+            given = {name: str(value) for name, value in from_thread.run(_form, request).items()}
+            try:
+                save_policy(self._site, given)
+                return RedirectResponse("/policy?saved", 303)
+            except BadRequest as error:
+                problem = error
+        saved = load_settings(self._site.settings.directory).policy
+        return self._html(
+            request, "site_policy.html", problem.status if problem else 200, said=self._boards.policy(),
+            settings=self._site.settings, fields=policy_fields(saved), digest=policy_digest(saved), given=given,
+            saved="saved" in request.query_params, problem=problem,
+            pending=[name for name, value in saved if value != getattr(self._site.settings.policy, name)],
+        )  # fmt: skip
+
+    def result(self, request: Request) -> Response:
+        """The result of a finished run that this site contributed to: a study's as a page, a model as a file."""
+        run, site = request.path_params["run"], self._site
+        about = self._boards.run(run)["about"]
+        if site.link is None:
+            raise Unavailable(_("Coordinator not reachable"))
+        folder = TemporaryDirectory(dir=site.settings.workdir)
+        with ExitStack() as stack:
+            stack.callback(folder.cleanup)
+            site.link.pull(run, path := Path(folder.name) / "result.safetensors")
+            if about.task in site.settings.studies and "file" not in request.query_params:
+                from murmur.web.pages.studies import result_page
+
+                return self._html(request, "site_result.html", run=run, **result_page(path))
+            return FileResponse(path, filename=f"{run}.safetensors", background=BackgroundTask(stack.pop_all().close))
+
+    def _offers(self) -> dict[str, Any]:
+        from .study_reports import offer
+
+        return {name: offer(name, path, self._site.link) for name, path in self._site.settings.studies.items()}
+
+    def accept(self, request: Request) -> Response:
+        from .study_reports import accept
+
+        name = request.path_params["study"]
+        offered = self._offers().get(name)
+        if offered is None or offered.study.sha256 != request.path_params["sha256"]:
+            raise Conflict(_("This dictionary is not on offer now. Open the studies again."))
+        accept(self._site.settings.studies[name], offered.study)
+        return RedirectResponse("/studies", 303)
 
     def studies(self, request: Request) -> Response:
         from .study_reports import reports
 
         found = reports(self._site.settings.studies, self._site.studies)
-        return self._html(request, "site_studies.html", reports=found)
+        return self._html(request, "site_studies.html", reports=found, offers=self._offers())
 
     def mapping(self, request: Request) -> Response:
         from .mapping_form import mapping_form, save_mapping

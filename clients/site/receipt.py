@@ -18,13 +18,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, parse_json, unb64
 from murmur.protocol.errors import BadRequest, OperatorError
 from murmur.protocol.reasons import Why
+from murmur.protocol.studies import question_in_words
 from murmur.protocol.system.toml import decode
+from murmur.protocol.views.run_request import RunRequest
 
 from ..identity import Identity
 from ..settings import Settings
 from .message_kinds import KINDS
 from .privacy_ledger import SiteLedger
 from .record import Record
+from .run_requests import stored_request
 
 FORMAT = "murmur-receipt-1"
 LIMIT_BYTES = 1 << 30
@@ -33,6 +36,7 @@ LIMIT_BYTES = 1 << 30
 def make_receipt(settings: Settings, identity: Identity, record: Record, ledger: SiteLedger, month: str = "") -> bytes:
     """The receipt of a month (UTC, as in 2026-11), or of everything; raises OperatorError for an invalid month."""
     since, until = _bounds(month)
+    asked = record.assignments(since=since, until=until)
     body: dict[str, Any] = {
         "format": FORMAT,
         "client": settings.name,
@@ -41,10 +45,12 @@ def make_receipt(settings: Settings, identity: Identity, record: Record, ledger:
         "month": month or None,
         "made_at": datetime.now(UTC).isoformat(timespec="seconds"),
         "kinds": {kind: words for kind, (_, words) in KINDS.items()},
-        "asked": [
-            {**asdict(a), "about": a.about.model_dump(mode="json")}
-            for a in record.assignments(since=since, until=until)
-        ],
+        "asked": [{**asdict(a), "about": a.about.model_dump(mode="json")} for a in asked],
+        "requests": {
+            run: (stored_request(settings.directory, run) or RunRequest()).model_dump(mode="json")
+            | {"question": question_in_words(custom)}
+            for run, custom in {a.about.run: a.about.custom for a in asked}.items()
+        },
         "consents": [asdict(c) for c in record.consents() if since <= c.asked_at < until],
         "sent": [asdict(message) for message in reversed(record.sent(since=since, until=until))],
         "counted": [asdict(c) for c in record.counted(since=since, until=until)],

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 
 from murmur.protocol.errors import BadRequest, Unavailable
+from murmur.protocol.reasons import Why
 from murmur.protocol.system.delivery import Notice
 from murmur.protocol.views import EventView
 from murmur.protocol.views.notifications import TOPICS, NotificationView, Topic
@@ -16,7 +17,6 @@ from murmur.web.text import labels
 from murmur.web.text.language import _, speaking
 
 from ..store import Store
-from ..store.notifications import Notifications
 from ..store.sql.times import ONLINE_S
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class Notifier:
             try:
                 if self._leads():
                     if time.monotonic() - working_since > ONLINE_S:  # after an outage here, agents need time to return
-                        Notifications(self._store.db).log_absences()
+                        self._store.notifications.log_absences()
                     self.deliver(time.monotonic())
             except Exception as error:  # the database is unavailable; later messages must still be sent
                 log.warning("notifications stalled, retrying", extra={"why": str(error)})
@@ -56,14 +56,14 @@ class Notifier:
 
     def deliver(self, now: float) -> None:
         """Send the new events of each subscription, unless it has failed within the last minute."""
-        for one in Notifications(self._store.db).all():
+        for one in self._store.notifications.all():
             try:
                 if self._retry_at.get(one.id, now) <= now:
                     self._deliver(one)
             except Unavailable as error:
                 log.warning("notification failed, retrying", extra={"why": error.detail})
                 self._retry_at[one.id] = now + RETRY_S
-                Notifications(self._store.db).record(one.id, error=error.detail)
+                self._store.notifications.record(one.id, error=error.detail)
 
     def _deliver(self, one: NotificationView) -> None:
         after = one.after
@@ -76,9 +76,9 @@ class Notifier:
                         one.settings.destination.send(self._notice(alike, one.settings.dashboard))
                 except BadRequest as refusal:  # repeating it would block all later messages
                     error = refusal.detail
-                Notifications(self._store.db).record(one.id, after=alike[-1].id, error=error)
+                self._store.notifications.record(one.id, after=alike[-1].id, error=error)
             after = events[-1].id
-            Notifications(self._store.db).record(one.id, after=after)
+            self._store.notifications.record(one.id, after=after)
 
     def _notice(self, events: Sequence[EventView], dashboard: str) -> Notice:
         """One message for events with the same topic and run."""
@@ -100,4 +100,6 @@ class Notifier:
 
 
 def _topic(event: EventView) -> Topic | None:
+    if (event.kind, event.data.get("state"), event.why.code) == ("client", "waiting", Why.AWAITS_APPROVAL):
+        return "approval"
     return TOPIC_OF.get((event.kind, event.data.get("state")))

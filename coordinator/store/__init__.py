@@ -15,6 +15,7 @@ from .events import Events
 from .heartbeats import HeartbeatStore
 from .leases import Lease
 from .manifests import Manifests
+from .notifications import Notifications
 from .privacy import Ledger
 from .records import Records
 from .registry import Registry
@@ -50,6 +51,7 @@ class Store:
         self.run_sites = RunSites(self.db)
         self.reopening = Reopening(self.db)
         self.manifests = Manifests(self.db)
+        self.notifications = Notifications(self.db)
         self.registry = Registry(self.db)
         self.records = Records(self.db)
         self.tallies = Tallies(self.db)

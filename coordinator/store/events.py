@@ -24,6 +24,11 @@ class Events:
         with self._db.write() as t:
             t.append("sink", sink=name, state=state, reason=why)
 
+    def dismiss_alerts(self, *, by: str) -> None:
+        """Mark the earlier events as seen."""
+        with self._db.write() as t:
+            t.append("audit", action="alerts dismissed", by=by)
+
     def since(self, after: int, run: str | None = None, limit: int = 500) -> list[EventView]:
         """Events with an id above `after`, oldest first."""
         query = select(event).where(event.c.id > after).order_by(event.c.id).limit(limit)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import secrets
-
 from sqlalchemy import delete, func, insert, select, update
 
+from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import NotFound
 from murmur.protocol.views.notifications import NotificationView, Subscription
 
@@ -24,9 +23,11 @@ class Notifications:
             return [NotificationView.model_validate({**row}) for row in rows]
 
     def add(self, wanted: Subscription, *, by: str) -> None:
-        """Subscribe to the events from now on."""
+        """Subscribe to the events from now on. Replaces a subscription that differs at most in its secrets."""
+        id = sha256_hex(wanted.model_dump_json(exclude={"destination": {"password", "secret"}}).encode())[:16]
         with self._db.write() as t:
-            row = {"id": secrets.token_hex(8), "settings": wanted.model_dump(mode="json"), "error": ""}
+            t.execute(delete(notification).where(notification.c.id == id))
+            row = {"id": id, "settings": wanted.model_dump(mode="json"), "error": ""}
             t.execute(insert(notification).values(**row, after=t.scalar(select(func.max(event.c.id))) or 0))
             note(t, "notification added", wanted.destination.target[:200], by=by)
 
@@ -43,13 +44,15 @@ class Notifications:
             t.execute(update(notification).where(notification.c.id == id).values(**values))
 
     def log_absences(self) -> None:
-        """Log an event for each approved client that has gone offline, once per absence."""
+        """Log each approved client that has gone offline, once per absence, unless its staff stopped it."""
         unlogged = func.coalesce(client.c.offline_at, 0) < client.c.expected_at
         gone = (client.c.state == "active", client.c.expected_at < self._db.clock(), unlogged)
         with self._db.read() as c:
             if c.scalar(select(client.c.id).where(*gone).limit(1)) is None:
                 return
         with self._db.write() as t:
-            names = t.execute(update(client).where(*gone).values(offline_at=t.now).returning(client.c.id)).scalars()
+            cause = client.c.availability[("site", "code")].as_string()
+            names = t.execute(select(client.c.id).where(*gone, cause.is_distinct_from("stopped"))).scalars().all()
+            t.execute(update(client).where(*gone).values(offline_at=t.now))
             for name in sorted(names):
                 t.append("client", client=name, state="offline")

@@ -50,7 +50,7 @@ class Registry:
         return self._views(query if model is None else query.where(alias.c.model == model))
 
     def models(self, search: str, most: int) -> tuple[list[tuple[str, int, str]], int]:
-        """Names of models with the number of their runs and the newest run, and how many models there are.
+        """Names of models with the number of their runs and the newest run, preferably finished; and their number.
 
         search: text in the name. Models with aliases come first, then those with the newest runs.
         """
@@ -63,10 +63,9 @@ class Registry:
         with self._db.read() as c:
             total = c.scalar(select(func.count()).select_from(query.subquery())) or 0
             rows = c.execute(query.order_by(named.desc(), newest.desc(), run.c.name).limit(most)).all()
-            last = {
-                row.name: c.scalar(select(run.c.id).where(run.c.name == row.name, run.c.created_at == row.at).limit(1))
-                for row in rows
-            }
+            first = select(run.c.id).where(run.c.deleted_at.is_(None)).order_by(run.c.created_at.desc()).limit(1)
+            of_name = {row.name: first.where(run.c.name == row.name) for row in rows}
+            last = {name: c.scalar(q.where(run.c.state == "finished")) or c.scalar(q) for name, q in of_name.items()}
         return [(row.name, row.runs, last[row.name] or "") for row in rows], total
 
     def history(self, model: str) -> list[AliasView]:

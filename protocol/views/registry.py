@@ -63,10 +63,12 @@ class BestVersion(VersionRef):
 
     metric: str
     value: float
+    sites: tuple[str, ...] = ()
+    examples: float = 0
 
 
 class ModelView(View):
-    """A model: the runs with its name, the newest of them, and the best version of all."""
+    """A model: the runs with its name, the newest finished one or else the newest, and the best version."""
 
     name: str
     runs: int

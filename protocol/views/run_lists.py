@@ -38,7 +38,8 @@ Sort = Annotated[str, AfterValidator(_sort)]
 class RunQuery(BaseModel):
     """Which runs, in which order, and where the page begins.
 
-    search: text in the name or the id. name: exactly this one. state: one state, or `going` or `over` for several.
+    search: text in the name, id, description or tags. name: exactly this one.
+    state: one state, or `going` or `over` for several.
     dp: only runs with differential privacy.
     sort: created, name, task, state, `metric.NAME` or `best.NAME`; a minus sign reverses the order.
     after, before: a cursor of `RunPage`.

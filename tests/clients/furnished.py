@@ -55,7 +55,7 @@ def furnish(site: AgentState) -> AgentState:
     post(site, f"{about}/failure", {"fence": 3, "code": "<b>x</b>", "detail": "y"})
     post(site, f"{about}/progress", {})
     post(site, "/v1/enrol", {"name": "alpha", "public_key": "k", "info": {}})
-    post(site, "/v1/poll", {"info": {"version": "1", "tasks": ["digits"], "gpus": ["H100"]}})
+    post(site, "/v1/poll", {"info": {"version": "1", "tasks": ["digits"], "gpus": ["H100"], "code": {"digits": MODEL}}})
     for other in ("/v1/token", "/v1/transfer", "/v1/news"):
         post(site, other, {})
     for path in ("/v1/blobs/0", "/v1/me"):

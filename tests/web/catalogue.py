@@ -14,13 +14,15 @@ from babel.messages.extract import extract_python
 from babel.messages.pofile import read_po, write_po
 from jinja2.ext import babel_extract
 
+from murmur.clients.settings import SitePolicy
 from murmur.clients.site import message_kinds as outgoing
 from murmur.clients.site import page_content
 from murmur.clients.site import page_routes as site_app
+from murmur.clients.site.policy_form import policy_fields
 from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
-from murmur.protocol.studies import OBSTACLES
+from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
 from murmur.protocol.views.notifications import TOPICS
 from murmur.web.pages import compare, models, recipe_form
@@ -32,7 +34,8 @@ from murmur.web.text.language import COUNT, ENGLISH, LANGUAGES, LOCALE
 
 WEB = Path(__file__).parents[2] / "web"
 SITE = [
-    WEB.parent / "clients" / f"{name}.py" for name in ("site/policy_text", "site/page_routes", "site/page_content")
+    WEB.parent / "clients" / f"{name}.py"
+    for name in ("site/policy_text", "site/policy_form", "site/run_requests", "site/page_routes", "site/page_content")
 ]  # the site's own page
 MADE = datetime(2026, 1, 1, tzinfo=UTC)  # constant, because a header that changes would be in every diff
 Message = str | tuple[str, str]  # with its plural
@@ -77,13 +80,14 @@ def _tables() -> Iterator[str]:
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
-    yield from (*OBSTACLES.values(), *NOTES.values(), *RISK_TITLES.values())
+    yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())
     for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
         yield from (section.title, section.help)
         for field in section.fields:
             yield from (field.title, field.help)
     yield from (word for both in outgoing.KINDS.values() for word in both)
+    yield from (field.label for field in policy_fields(SitePolicy()))
     yield from (*page_content.SAID, site_app.HERE)
     yield from (models.ALIAS_SENTENCE, "admin", "researcher", "viewer")
 

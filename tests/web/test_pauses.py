@@ -92,7 +92,7 @@ def test_a_round_says_what_it_waits_for(admin: TestClient, federation: Federatio
     said = text_of(admin.get(RUN).text)
     assert f"Waiting for clients: {why}" in said
     assert f"The clients of this round are not chosen yet: {why}." in said
-    assert f"Round 19 waits: {why}" in said and "left" not in said.split("Clients of")[0]
+    assert f"Round 19 waits: {why}" in said and "left" not in said.split("Participation by round")[0]
     assert f"Choosing clients: {why}" in text_of(admin.get("/").text)
 
 

@@ -27,7 +27,7 @@ def plot(
     lines: list[dict[str, Any]] = []
     for s in series:
         points = [(p.x, p.y) for p in svg.thin(list(s.points)) if math.isfinite(p.y) and (p.y > 0 or not log)]
-        lines.append({"name": s.name, "ink": s.ink, "best": s.best, "points": points})
+        lines.append({"name": s.name, "ink": s.ink, "best": s.best, "marks": s.marks, "points": points})
     if not any(line["points"] for line in lines):
         return picture
     told = {"label": label, "x": x_label or x_unit, "range": x_range, "height": height, "log": log, "lines": lines}

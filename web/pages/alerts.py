@@ -33,6 +33,7 @@ class Alert:
     at: datetime | None = None
     incident: object = None
     more: tuple[str, ...] = ()
+    past: bool = False  # it can be dismissed
 
 
 def alerts(
@@ -50,7 +51,16 @@ def alerts(
     by_id = {r.id: r for r in runs}
     sentences = [told(text) for text in notices]
     found = [Alert(said=said[:1].upper() + said[1:], tone="warn") for said in sentences] + found
-    return _joined([*found, *_happened(events, by_id)])[:MOST]
+    if offline:
+        text = _("Offline: {clients}", clients=refusals.names([c.title for c in offline.values()]))
+        found.append(
+            Alert(
+                said=text, tone="warn", more=tuple(f"{c.title}: {c.contact}" for c in offline.values() if c.contact)[:3]
+            )
+        )
+    dismissed = max((e.id for e in events if e.data.get("action") == "alerts dismissed"), default=0)
+    past = _happened([e for e in events if e.id > dismissed], by_id)
+    return _joined([*found, *(replace(alert, past=True) for alert in past)])[:MOST]
 
 
 def _joined(found: Iterable[Alert]) -> list[Alert]:

@@ -9,6 +9,7 @@ from typing import Literal
 
 from markupsafe import Markup
 
+from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
 from murmur.protocol.views import RoundView, RunDetail, VersionView
 
@@ -35,6 +36,7 @@ class VersionPoint:
     seconds: float
     bytes: int
     clients: frozenset[str] = frozenset()
+    examples: float = 0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -95,7 +97,8 @@ def _compared(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterab
                 value=m.value,
                 seconds=taken[m.version],
                 bytes=moved[m.version],
-                clients=measured_by.get(m.version, frozenset()),
+                clients=measured_by.get(m.version - (m.name in OF_TRAINING), frozenset()),
+                examples=m.count,
             )
             points.setdefault(m.name, []).append(made)
     return Compared(

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
@@ -27,10 +27,12 @@ from murmur.protocol.views import (
 from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
 from murmur.protocol.views.registry import AliasView, ModelView
 from murmur.protocol.views.run_lists import RunPage, RunQuery
+from murmur.protocol.views.task_files import differing_tasks
 
 from ..console import Console
 from ..run import participation, summary
 from ..run.world import WorldFigures, world
+from ..text import labels
 from . import run_table
 from .alerts import Alert, alerts
 from .run_table import Choice, RunColumn
@@ -135,7 +137,7 @@ class Run:
         return {self.run.id: self.run.rounds}
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
+@dataclass(frozen=True, kw_only=True)
 class Clients:
     """asked: text in a name, a task, and the page, as in the address."""
 
@@ -143,6 +145,11 @@ class Clients:
     clients: list[ClientView]
     invitations: list[InvitationView]
     asked: dict[str, str]
+    studies: list[str]
+
+    @cached_property
+    def differing(self) -> dict[str, list[str]]:
+        return differing_tasks(self.clients)
 
     @property
     def pending(self) -> list[ClientView]:
@@ -163,7 +170,11 @@ class Clients:
     def found(self) -> list[ClientView]:
         """The clients that fit, those online first."""
         name, task = self.asked.get("name", "").strip().lower(), self.asked.get("task", "")
-        fit = (c for c in self.clients if name in c.id and (not task or task in c.info.get("tasks", ())))
+        fit = (
+            c
+            for c in self.clients
+            if name in f"{c.id} {c.display_name.lower()}" and (not task or task in c.info.get("tasks", ()))
+        )
         rank = {"active": 0, "revoked": 1}
         return sorted((c for c in fit if c.state in rank), key=lambda c: (rank[c.state], not c.online, c.id))
 
@@ -220,7 +231,8 @@ def overview(console: Console, _: str) -> Overview:
     running = [console.run(r.id, rounds=summary.PACE_ROUNDS) for r in going_on.runs]
     states = console.run_states()
     clients = console.clients()
-    versions = console.versions(most=PAGE_ROWS)
+    finished = [run for run in console.run_page(RunQuery(state="finished", limit=1)).runs if run.version]
+    versions = console.versions(finished[0].id, most=1) if finished else console.model_versions(PAGE_ROWS, 0)[0]
     events = [e for e in console.recent_events(None, LOG_READ) if e.kind not in ("progress", "secure")]
     named = console.some_runs(list({e.run: None for e in events if e.run}))
     return Overview(
@@ -242,8 +254,9 @@ def overview(console: Console, _: str) -> Overview:
 
 
 def _log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> list[EventView]:
-    """The newest events, except those of hidden kinds, which are very frequent."""
-    return [e for e in console.recent_events(run, LOG_READ) if e.kind not in hidden][-LOG_LINES:]
+    """The newest events and earlier milestones, except those of hidden kinds, which are very frequent."""
+    events = [e for e in console.recent_events(run, LOG_READ) if e.kind not in hidden]
+    return [e for e in events[:-LOG_LINES] if not labels.is_step(e)][-LOG_LINES:] + events[-LOG_LINES:]
 
 
 def runs(console: Console, address: str) -> Runs:
@@ -263,17 +276,24 @@ def run(console: Console, id: str, *, log_scale: bool = False) -> Run:
 def clients(console: Console, address: str) -> Clients:
     """The clients, with the filter of the page's query string."""
     asked = {name: value for name, value in parse_qsl(address[:400]) if name in ("name", "task", "page")}
-    return Clients(now=console.now(), clients=console.clients(), invitations=console.invitations(), asked=asked)
+    studies, invitations = [study.name for study in console.studies()], console.invitations()
+    return Clients(now=console.now(), clients=console.clients(), invitations=invitations, asked=asked, studies=studies)
 
 
 def models(console: Console, run: str, page: int = 1, search: str = "") -> Models:
     """Versions of a run, or of all if `run` is empty, with `PAGE_ROWS` per page. search: in names of models."""
     one = console.run(run, rounds=0).run if run else None
     models, count = console.models(one.name if one else search, MODELS_SHOWN)
+    skip = (page - 1) * PAGE_ROWS
+    versions, total = (
+        (console.versions(run, most=PAGE_ROWS, skip=skip), console.count_versions(run))
+        if run
+        else console.model_versions(PAGE_ROWS, skip)
+    )
     return Models(
         now=console.now(),
-        versions=console.versions(run or None, most=PAGE_ROWS, skip=(page - 1) * PAGE_ROWS),
-        total=console.count_versions(run or None),
+        versions=versions,
+        total=total,
         run=one,
         aliases=console.aliases(one.name if one else None),
         models=models,

@@ -109,6 +109,8 @@ class FormSection:
 BASIC = (
     "name",
     "task",
+    "description",
+    "tags",
     "rounds",
     "cohort.min",
     "train.epochs",
@@ -117,6 +119,7 @@ BASIC = (
     "train.optimizer",
     "strategy.name",
     "secure.on",
+    "cohort.clients",
 )
 PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their defaults
     "Quick test": {"rounds": "3", "train.steps": "5"},
@@ -135,7 +138,7 @@ PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their 
 
 @cache
 def arranged() -> tuple[FormSection, ...]:
-    """The form's sections: the ten basic settings first, then all others."""
+    """The form's sections: the basic settings first, then all others."""
     basic = {f.key: f for s in sections() for f in s.fields if f.key in BASIC}
     first = FormSection(key="basic", title="Basic settings", help="", fields=tuple(basic[key] for key in BASIC))
     others = (replace(s, fields=tuple(f for f in s.fields if f.key not in basic)) for s in sections())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import threading
 from collections.abc import Sequence
 from functools import cache
@@ -15,11 +16,13 @@ from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
+from murmur import __version__
+
 from .. import svg
 from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
-from ..run.participation import people
+from ..run.participation import left_out, people
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
@@ -91,6 +94,7 @@ def environment() -> Environment:
     filters: dict[str, Any] = env.filters
     names.update(_=marked, many=many, spoken=spoken, languages=LANGUAGES)
     names.update(
+        version=__version__,
         asset=asset,
         labels=labels,
         summary=summary,
@@ -102,6 +106,7 @@ def environment() -> Environment:
         table=run_table,
         timeline=timeline,
         people=people,
+        left_out=left_out,
         fairness=fairness,
     )
     filters.update(
@@ -118,6 +123,7 @@ def environment() -> Environment:
         told=told,
         metric=labels.metric,
         coded=coded,
+        yes_no=lambda text: re.sub(r"\b(true|false)(?=[:：])", lambda m: _("Yes") if m[0] == "true" else _("No"), text),
     )
     return env
 

@@ -18,10 +18,14 @@ from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Re
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
+from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe_sections import Name
+from murmur.protocol.studies import site_statuses
+from murmur.protocol.views.accounts import Profile
 from murmur.protocol.views.roles import Account, Right
 from murmur.protocol.views.run_lists import RunQuery
+from murmur.protocol.views.task_files import differing_tasks
 
 from ..console import Console
 from ..rights import authorize
@@ -29,7 +33,7 @@ from ..security import SESSION_S, SessionCookie, check_form, with_retry
 from ..text.language import _, speaking, spoken
 from ..text.language_button import address, choose, language_of
 from ..text.reasons import told
-from . import content, models, run_table, studies
+from . import content, models, recipe_form, run_table, studies
 from .audit import AuditPage
 from .live import Live
 from .notifications import NotificationsPage
@@ -46,6 +50,8 @@ MOST_ID = (1 << 63) - 1  # the range of SQL integers
 Cursor = Annotated[str, Query(max_length=400)]
 Search = Annotated[str, Query(max_length=64)]
 PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
+Text = Annotated[str, Form(max_length=2000)]
+Line = Annotated[str, Form(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
 CLIENT_NAME: TypeAdapter[str] = TypeAdapter(Name)
 
 
@@ -62,6 +68,7 @@ class Pages:
 
     def __init__(self, console: Console, *, secure_cookies: bool, session_s: float = SESSION_S) -> None:
         self.console = console
+        self.manual = ""  # its address
         self.renderer = Renderer(console)
         self.live = Live(console, self.renderer.fragments)
         self.listing = Listing(console, self._html, self._live_page)
@@ -102,6 +109,10 @@ class Pages:
         add("/clients/{id}/suspend", self.suspend, admin, "POST")
         add("/clients/{id}/reinstate", self.reinstate, admin, "POST")
         add("/clients/{id}/revoke", self.revoke, admin, "POST")
+        add("/clients/{id}/describe", self.describe_client, admin, "POST")
+        add("/runs/{id}/describe", self.describe_run, steerer, "POST")
+        add("/runs/{id}/model", self.newest_model, viewer)
+        add("/alerts/dismiss", self.dismiss_alerts, admin, "POST")
         add("/invitations", self.invite, admin, "POST")
         add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
         for path, endpoint, method in models.routes(self.console, self._html):
@@ -197,6 +208,7 @@ class Pages:
             self.renderer.page(
                 template,
                 account=account,
+                manual=self.manual,
                 path=request.url.path,
                 again=address(request) if request.method == "GET" else "",
                 now=self.console.now(),
@@ -284,10 +296,25 @@ class Pages:
         return self._live_page(request, "clients", "clients.html", board, at, **values)
 
     def client(self, request: Request, id: str) -> Response:
-        client = next((c for c in self.console.clients() if c.id == id), None)
+        clients = self.console.clients()
+        client = next((c for c in clients if c.id == id), None)
         if client is None:
             raise NotFound(_("There is no client {client}.", client=id))
-        return self._html(request, "client.html", client=client)
+        tables = [(study.name, site) for study in self.console.studies() for site in site_statuses([client], study)]
+        return self._html(
+            request,
+            "client.html",
+            client=client,
+            tables=[(name, site, site.why(words=_)) for name, site in tables if name in client.info.get("studies", ())],
+            history=self.console.client_history(id),
+            differing=differing_tasks(clients),
+        )
+
+    def newest_model(self, id: str) -> Response:
+        """The file of a run's newest version at the time of the request."""
+        for v in self.console.versions(id, most=1):
+            return FileResponse(self.console.version_file(v.sha256), filename=f"{v.run_name}-v{v.n}.safetensors")
+        raise NotFound(_("No versions yet."))
 
     def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
         at = self._at()
@@ -346,18 +373,47 @@ class Pages:
         self.console.revoke(id, request.state.account.name)
         return RedirectResponse("/clients", 303)
 
-    def invite(self, request: Request, name: Annotated[str, Form(max_length=64)]) -> Response:
+    def describe_client(self, request: Request, id: str, profile: Annotated[Profile, Form()]) -> Response:
+        self.console.describe_client(id, profile, request.state.account.name)
+        return RedirectResponse(f"/clients/{quote(id, safe='')}", 303)
+
+    def describe_run(self, request: Request, id: str, description: Text = "", tags: Text = "") -> Response:
+        words = {"description": description.strip(), "tags": tags.replace(",", " ").split()}
+        recipe, mistakes = recipe_form.checked({"name": "run", "task": "task", **words})
+        if recipe is None:
+            raise BadRequest("; ".join(map(str, mistakes)))
+        self.console.describe_run(id, recipe.description, recipe.tags, request.state.account.name)
+        return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
+
+    def dismiss_alerts(self, request: Request) -> Response:
+        self.console.dismiss_alerts(request.state.account.name)
+        return RedirectResponse("/", 303)
+
+    def invite(
+        self,
+        request: Request,
+        name: Annotated[str, Form(max_length=64)],
+        task: Annotated[str, Form(max_length=64)] = "",
+        display_name: Line = "",
+        contact: Line = "",
+    ) -> Response:
         """The clients page with the new join string, which is not stored and can't be shown again."""
-        invited, problem = None, ""
+        invited, problem, by = None, "", request.state.account.name
+        message: dict[str, str] = {}
+        study = any(study.name == task for study in self.console.studies())
         try:
-            invited = self.console.invite(CLIENT_NAME.validate_python(name), request.state.account.name)
+            options = ("--study" if study else "--task", CLIENT_NAME.validate_python(task)) if task else ()
+            invited = self.console.invite(CLIENT_NAME.validate_python(name), by)
+            if display_name or contact:
+                self.console.describe_client(name, Profile(display_name=display_name, contact=contact), by)
+            message = {"command": enroll_command(invited.join, name, *options), "next": "map" if study else "check"}
         except ValidationError:
             problem = _(
                 "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."
             )
         except Conflict as error:
             problem = told(error.detail)
-        return self._live_now(request, "clients", "clients.html", invited=invited, problem=problem)
+        return self._live_now(request, "clients", "clients.html", invited=invited, problem=problem, **message)
 
     def withdraw_invitation(self, request: Request, name: str) -> Response:
         self.console.withdraw_invitation(name, request.state.account.name)

@@ -22,13 +22,15 @@ from ..console import Console
 from ..text.language import _
 from . import recipe_form
 
+SITES, MOST_BOXES = "cohort.clients", 100  # with more clients, their names are typed
 MOST_MODELS = 60  # in the list of initial models; others are selected by hash
 
 
 async def fields_of(request: Request) -> dict[str, str]:
-    """The form data, with one value per field."""
-    async with request.form(max_files=0, max_fields=300) as form:
-        return {name: value for name, value in form.items() if isinstance(value, str)}
+    """The form data, with one value per field; the chosen sites are joined by commas."""
+    async with request.form(max_files=0, max_fields=300 + MOST_BOXES) as form:
+        fields = {name: value for name, value in form.items() if isinstance(value, str)}
+        return fields | ({SITES: ", ".join(map(str, form.getlist(SITES)))} if SITES in fields else {})
 
 
 Fields = Annotated[dict[str, str], Depends(fields_of)]
@@ -62,7 +64,7 @@ class Starting:
         model = ""
         if source:
             run = self._console.run(source, rounds=0).run
-            values = run.recipe.model_dump(mode="json")
+            values = run.recipe.model_dump(mode="json") | run.model_dump(include={"description", "tags"})
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
             first = [v.sha256 for v in self._console.versions(source, n=0) if not v.deleted]
@@ -133,7 +135,8 @@ class Starting:
                 draft.wrong = _by_field(error)
 
     def _page(self, request: Request, draft: Draft, status: int = 200) -> Response:
-        models = self._models()
+        models, clients = self._models(), [c for c in self._console.clients() if c.state == "active"]
+        chosen = draft.fields.get(SITES, "").replace(",", " ").split()
         return self._html(
             request,
             "start.html",
@@ -144,6 +147,9 @@ class Starting:
             models=models,
             other=draft.model if draft.model not in {v.sha256 for v in models} else "",
             tasks=self._tasks(),
+            chosen=chosen,
+            boxes=clients if len(clients) <= MOST_BOXES and {*chosen} <= {c.id for c in clients} else [],
+            flower=any(c.info.get("defaults") for c in clients),
             open=[s.key for s in recipe_form.arranged() if _is_open(s, draft)],
         )
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
 from markupsafe import Markup
 
+from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.views import AssignmentView, Best, RoundView, RunDetail
 
 from .. import svg
@@ -55,6 +56,7 @@ class Chart:
     picture: Markup
     ink: str
     best: Best | None
+    marked: str = ""  # the clients that the marked points lack
 
 
 def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
@@ -203,8 +205,11 @@ def progress_strip(detail: RunDetail) -> Markup:
     return svg.strip(cells, label=_("{n} of {of} rounds done", n=run.round, of=run.rounds))
 
 
-def charts(detail: RunDetail, *, log: bool = False) -> list[Chart]:
-    """A chart for each metric with values; accuracy and loss first. log: with logarithmic y axes."""
+def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[str]] = {}) -> list[Chart]:
+    """A chart for each metric with values; accuracy and loss first.
+
+    log: with logarithmic y axes. partial: by round, the clients that it lacks.
+    """
     by_name: dict[str, list[svg.Point]] = {}
     for m in detail.metrics:
         note = _(
@@ -228,8 +233,9 @@ def charts(detail: RunDetail, *, log: bool = False) -> list[Chart]:
         )
         # Fill at least a quarter of the axis, so that a long run's first rounds are visible.
         end = min(detail.run.rounds, max(4 * newest.x, 8))
+        marks = {p.x: absent for p in points if (absent := partial.get(int(p.x) + (name not in OF_TRAINING)))}
         picture = plot(
-            [svg.Series(name=name, points=points, ink=ink, best=best.version if best else None)],
+            [svg.Series(name=name, points=points, ink=ink, best=best.version if best else None, marks=tuple(marks))],
             label=label,
             x_range=(points[0].x, max(end, newest.x)),
             x_label=_("version"),
@@ -237,7 +243,16 @@ def charts(detail: RunDetail, *, log: bool = False) -> list[Chart]:
         )
         change = newest.y - points[-2].y if len(points) > 1 else None
         found.append(
-            Chart(name=name, newest=newest.y, change=change, version=int(newest.x), picture=picture, ink=ink, best=best)
+            Chart(
+                name=name,
+                newest=newest.y,
+                change=change,
+                version=int(newest.x),
+                picture=picture,
+                ink=ink,
+                best=best,
+                marked=refusals.names(sorted(set[str]().union(*marks.values()))),
+            )
         )
     return found
 

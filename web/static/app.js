@@ -17,7 +17,27 @@ function span(at, sign) {
   return `${Math.floor(seconds / size)} ${words[unit]}`;
 }
 
+// The server writes times in UTC, for browsers without scripts.
+const locale = document.documentElement.lang === "en" ? "en-GB" : document.documentElement.lang;
+const formats = {
+  date: new Intl.DateTimeFormat(locale, { dateStyle: "medium", timeStyle: "short" }),
+  exact: new Intl.DateTimeFormat(locale, { dateStyle: "medium", timeStyle: "medium" }),
+  clock: new Intl.DateTimeFormat(locale, { timeStyle: "medium" }),
+};
+const zone = formats.date.resolvedOptions().timeZone;
+for (const name of document.querySelectorAll("[data-zone]")) name.textContent = zone;
+
+function showLocalTimes(root) {
+  for (const time of root.querySelectorAll("time[datetime]")) {
+    const at = new Date(time.dateTime);
+    if (time.dataset.local) time.textContent = formats[time.dataset.local].format(at);
+    time.title = `${formats.date.format(at)} ${zone}`;
+  }
+}
+showLocalTimes(document);
+
 function tellTimes(root = document) {
+  if (document.body.classList.contains("disconnected")) return; // the page can't know how things stand
   for (const time of root.querySelectorAll("time[data-span]")) time.textContent = span(time.dateTime, time.dataset.span);
   for (const time of root.querySelectorAll("time[data-ago]")) {
     const said = ago(time.dateTime);
@@ -41,6 +61,7 @@ function replace(part, html) {
   part.innerHTML = html;
   for (const input of part.querySelectorAll("input")) input.checked = selected.includes(input.value);
   for (const details of part.querySelectorAll("details[data-keep]")) details.open = unfolded.includes(details.dataset.keep);
+  showLocalTimes(part);
   tellTimes(part);
   part.dispatchEvent(new Event("replaced", { bubbles: true }));
   if (focused) part.querySelector(focused)?.focus({ preventScroll: true });
@@ -51,6 +72,7 @@ const pulse = document.querySelector("[data-pulse]");
 let source, seen = main?.dataset.at;
 
 function say(word, state) {
+  document.body.classList.toggle("disconnected", state === "off");
   pulse.hidden = false;
   pulse.dataset.pulse = state;
   if (pulse.textContent !== word) pulse.textContent = word;

@@ -57,9 +57,14 @@ function draw(box) {
       draw: [
         (chart) => {
           told.lines.forEach((line, i) => {
-            const best = line.points.find(([x]) => x === line.best);
-            if (!best || best[0] < chart.scales.x.min || best[0] > chart.scales.x.max) return;
             const { ctx } = chart;
+            const visible = line.points.filter(([x]) => x >= chart.scales.x.min && x <= chart.scales.x.max);
+            ctx.save();
+            Object.assign(ctx, { fillStyle: colour("--ink"), font: `${18 * devicePixelRatio}px sans-serif`, textAlign: "center", textBaseline: "middle" });
+            for (const [x, y] of visible) if (line.marks.includes(x)) ctx.fillText("×", chart.valToPos(x, "x", true), chart.valToPos(y, "y", true));
+            ctx.restore();
+            const best = visible.find(([x]) => x === line.best);
+            if (!best) return;
             ctx.save();
             ctx.strokeStyle = colour(inks[line.ink]);
             ctx.lineWidth = 2 * devicePixelRatio;

@@ -250,6 +250,11 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
     return (f"{e.kind}: {facts}" if facts else e.kind), tone
 
 
+def is_step(e: EventView) -> bool:
+    """Whether an event is a routine step within a round, rather than a milestone or a problem."""
+    return e.kind in ("phase", "client", "secure") and "round" in e.data and event(e)[1] not in ("warn", "bad")
+
+
 def in_round(n: int | str, *, final: bool) -> str:
     """A round's name inside a sentence; round N + 1 is the final evaluation."""
     if str(n) == "0":

@@ -30,6 +30,7 @@ from ..attempts import AT_FAULT, same_attempt
 from ..results import directions_of
 from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
+from ..tables import metric as points
 
 _HELD = run.c.held_by.is_not(None)
 _STATES: dict[str, tuple[ColumnElement[bool], ...]] = {
@@ -100,7 +101,11 @@ def best_of(c: Connection, newest: RunView) -> BestVersion | None:
     with c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR)) as rows:  # without NaN
         alike = (r for r in rows if not usual or r.sites in (None, usual))
         row = next((r for r in alike if lower_is_better(metric, directions_of(r.recipe)) == lower), None)
-    return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best) if row else None
+    if row is None:
+        return None
+    point = (points.c.run == row.run, points.c.version == row.best_version, points.c.name == metric)
+    basis: dict[str, Any] = {"sites": row.sites or (), "examples": c.scalar(select(points.c.count).where(*point)) or 0}
+    return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best, **basis)
 
 
 def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[RunView]:
@@ -146,8 +151,8 @@ def _order(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
 
 def _fits(query: RunQuery) -> list[ColumnElement[bool]]:
     found = list(_STATES[query.state])
-    if said := query.search.strip():
-        found.append(or_(run.c.name.icontains(said, autoescape=True), run.c.id.icontains(said, autoescape=True)))
+    if text := query.search.strip():
+        found.append(or_(*(c.icontains(text, autoescape=True) for c in run.c["name", "id", "description", "tags"])))
     if query.name:
         found.append(run.c.name == query.name)
     if query.dp:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 from typing import Annotated
-from urllib.parse import quote
 
 import typer
 
@@ -24,19 +22,7 @@ def pull(
     """Download a finished or promoted model that this organization contributed to."""
     from murmur.clients.settings import load_settings
     from murmur.commands.client.study import recorded_link
-    from murmur.protocol.errors import PeerError
-    from murmur.protocol.system.files import whole_file
 
-    path, digest = f"/v1/models/{quote(version, safe='')}", hashlib.sha256()
-    with (
-        exit_on_error(),
-        recorded_link(load_settings(directory)) as link,
-        link.open("GET", path) as response,
-        whole_file(to) as file,
-    ):
-        for chunk in response.iter_raw():
-            digest.update(chunk)
-            file.write(chunk)
-        if digest.hexdigest() not in response.headers.get("ETag", ""):
-            raise PeerError("the download does not have the model's SHA-256: try again")
-    out.print(f"saved [bold]{plain(to)}[/], SHA-256 {digest.hexdigest()[:12]}", soft_wrap=True)
+    with exit_on_error(), recorded_link(load_settings(directory)) as link:
+        sha256 = link.pull(version, to)
+    out.print(f"saved [bold]{plain(to)}[/], SHA-256 {sha256[:12]}", soft_wrap=True)

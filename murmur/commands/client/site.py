@@ -16,6 +16,7 @@ from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
 from murmur.clients.site.record import FILE as RECORD
 from murmur.clients.site.record import Record
+from murmur.clients.site.run_requests import request_in_words
 from murmur.clients.site.stop_switch import FILE as STOPPED
 from murmur.clients.site.stop_switch import Switch
 from murmur.clients.site.study_assessment import assessment
@@ -106,21 +107,24 @@ def local(settings: Settings) -> list[CheckResult]:
     if stopped := Switch(settings.directory).stopped():
         said = f"since {stopped.at}, by {stopped.by}" if stopped.at else f"stopped by the file {STOPPED}"
         found.append(yellow("stopped", said, shlex.join(("murmur", "client", "resume", *here))))
-    for run in waiting(settings):
-        found.append(
-            yellow("consent", f"run {run} waits for approval", shlex.join(("murmur", "client", "approve", run, *here)))
-        )
+    for run, request in waiting(settings).items():
+        text = "\n".join((f"run {run} waits for approval", *(f"{label}: {answer}" for label, answer in request)))
+        found.append(yellow("consent", text, shlex.join(("murmur", "client", "approve", run, *here))))
     if not settings.tasks:
         todo = shlex.join(("murmur", "client", "task", "add", "NAME=file.py:Class", *here))
         return [*found, red("tasks", "none installed, so no run can use this site", todo)]
     return [*found, green("tasks", ", ".join(f"{name} ({e.reference})" for name, e in sorted(settings.tasks.items())))]
 
 
-def waiting(settings: Settings) -> list[str]:
-    """Runs that wait for this site's approval."""
+def waiting(settings: Settings) -> dict[str, list[tuple[str, str]]]:
+    """Runs that wait for this site's approval, with their requests in words."""
     record = Record(settings.directory / RECORD)
     try:
-        return [c.run for c in record.consents() if c.state == "waiting"]
+        asked = {c.run: record.assignments(c.run)[-1:] for c in record.consents() if c.state == "waiting"}
+        return {
+            run: [row for a in last for row in request_in_words(a.about, settings.directory, record)]
+            for run, last in asked.items()
+        }
     finally:
         record.close()
 

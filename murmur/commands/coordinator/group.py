@@ -181,6 +181,7 @@ def invitations(
 @coordinator.command("clients")
 def list_clients(data: Data = None, json_: Json = False) -> None:
     """List clients with their key fingerprints, and why they are not working."""
+    from murmur.protocol.views.task_files import differing_tasks
     from murmur.web.text.waits import wait_lines
 
     with exit_on_error(), connected(data) as c:
@@ -191,6 +192,8 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
         (v.id, "suspended" if v.suspended_by else v.state, "online" if v.online else "away", v.seen_at, v.fingerprint)
         for v in found
     )
+    for name, tasks in differing_tasks(found).items():
+        err.print(f"[yellow]{name}[/]: its code of the task {', '.join(tasks)} is not that of most clients")
     print_table("Clients", ("client", "state", "", "seen", "fingerprint"), rows)
     for line in wait_lines([wait for v in found for wait in v.waits]):
         out.print(plain(line), soft_wrap=True)

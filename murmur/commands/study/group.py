@@ -104,6 +104,7 @@ Watch = Annotated[bool, typer.Option("--watch", help="wait for the result and pr
 Sites = Annotated[
     list[str] | None, typer.Option("--site", help="site to include; repeatable \\[default: all that are ready]")
 ]
+Description = Annotated[str, typer.Option(help="purpose, which sites read before they approve")]
 Plot = Annotated[Path | None, typer.Option(help="file for a forest plot (.svg)")]
 Csv = Annotated[Path | None, typer.Option(help="file for the results (.csv)")]
 Save = Annotated[Path | None, typer.Option(help="file for the model: .safetensors, or .json for xgboost and shap")]
@@ -156,6 +157,7 @@ def stats(
     timeout: Timeout = None,
     data: Data = None,
     json_: Json = False,
+    description: Description = "",
 ) -> None:
     """Describe the columns of a study from masked sums over its sites."""
     from murmur.commands.study.runs import answer
@@ -169,7 +171,9 @@ def stats(
         return statistics(about, study.unfit_columns())
 
     with exit_on_error():
-        if summary := answer(target, plan, maps or (), watch=watch, timeout_s=timeout, data=data, as_json=json_):
+        if summary := answer(
+            target, plan, maps or (), description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_
+        ):
             show_result(summary, as_json=json_)
 
 
@@ -197,6 +201,7 @@ def fit(
     save: Save = None,
     data: Data = None,
     json_: Json = False,
+    description: Description = "",
 ) -> None:
     """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
     from murmur.commands.study.runs import answer, write_files
@@ -221,7 +226,17 @@ def fit(
     watch = watch or bool(csv or plot or save)
     with exit_on_error():
         check_files(kinds[0] if kinds else "regression", csv=csv, plot=plot, save=save)
-        model = answer(target, plan, maps or (), name=name, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        model = answer(
+            target,
+            plan,
+            maps or (),
+            name=name,
+            description=description,
+            watch=watch,
+            timeout_s=timeout,
+            data=data,
+            as_json=json_,
+        )
         if model:
             write_files(model, csv=csv, plot=plot, save=save)
             show_result(model, as_json=json_)

@@ -229,7 +229,9 @@ def test_its_pages_are_translated_and_accessible(furnished, language):
     for path in PAGES:
         html = furnished.get(path, headers={"accept-language": language}).text
         assert flaws(html, language) == [], path
-        assert language == "en" or english_in(html, SAME) == [], path
+        assert language == "en" or english_in(html, f"{SAME}|beta|gamma|{'|'.join(SitePolicy.model_fields)}") == [], (
+            path
+        )
 
 
 def test_its_language_is_chosen_by_a_button_and_kept(furnished, stranger):
@@ -267,7 +269,7 @@ def test_the_site_is_stopped_and_resumed_on_its_page(somebody, site):
     assert somebody.post("/stop", headers=OWN).status_code == 303
     assert (
         site.switch.stopped().by == "the site's page"
-        and "It requests, accepts and sends nothing" in somebody.get("/").text
+        and "It takes no work until you resume it" in somebody.get("/").text
     )
     assert somebody.post("/resume", headers=OWN).status_code == 303 and site.switch.stopped() is None
 

@@ -39,6 +39,7 @@ NEEDS = {
         "POST /v1/admin/uploads/{sha256}/complete",
     },
     Right.STEER: {
+        "POST /runs/{id}/describe",
         *(f"POST /runs/{{id}}/{action}" for action in ("stop", "pause", "resume")),
         *(f"POST /v1/admin/runs/{{run}}/{action}" for action in ("stop", "pause", "resume")),
     },
@@ -55,6 +56,8 @@ NEEDS = {
         "POST /clients/{id}/revoke",
         "POST /clients/{id}/suspend",
         "POST /clients/{id}/reinstate",
+        "POST /clients/{id}/describe",
+        "POST /alerts/dismiss",
         "POST /invitations",
         "POST /invitations/{name}/withdraw",
         "POST /runs/{id}/prune",

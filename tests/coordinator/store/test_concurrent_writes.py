@@ -26,9 +26,13 @@ from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, Heartbeat
 from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import Made
 from murmur.protocol.availability import Availability, Wait
+from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.system.delivery import Webhook
 from murmur.protocol.views import PrivacyView
+from murmur.protocol.views.accounts import Profile
+from murmur.protocol.views.notifications import Subscription
 from murmur.protocol.views.registry import Retention
 
 from ..harness import World
@@ -41,6 +45,8 @@ EPSILON = PrivacyView(value=1.0, delta=1e-5, unit="client", accountant="pld")
 SIMULATED = Made(sha256="2" * 64, bytes=1, optimizer=None, contributors=["v"])
 DAY_S = 86_400.0
 TOKEN = "token" * 4
+HOOK = Subscription(topics=("failed",), destination=Webhook(url="https://chat.example"), dashboard="")
+HOOK_ID = sha256_hex(HOOK.model_dump_json(exclude={"destination": {"secret"}}).encode())[:16]
 
 
 def prepare(store: Store) -> None:
@@ -59,6 +65,7 @@ def prepare(store: Store) -> None:
     for run, recipe in (("ready", PLAIN), ("working", PLAIN), ("keys", MASKED), ("open", PLAIN), ("paused", PLAIN)):
         store.runs.start(run, recipe, sha256="0" * 64, size=1, by="ada")
     store.runs.pause("paused", "paused by ada", by="ada")
+    store.notifications.add(HOOK, by="ada")
     store.runs.start("ended", PLAIN, sha256="0" * 64, size=1, by="ada")
     store.runs.stop("ended", by="ada")
     with store.db.write() as t:
@@ -144,6 +151,13 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "runs.start": lambda s: s.runs.start("later", PLAIN, sha256="0" * 64, size=1, by="ada"),
     "runs.stop ready": lambda s: s.runs.stop("ready", by="ada"),
     "runs.stop working": lambda s: s.runs.stop("working", by="ada"),
+    "runs.describe": lambda s: s.runs.describe("working", "why", ["tag"], by="ada"),
+    "clients.describe": lambda s: s.clients.describe("new", Profile(contact="Dr. Roux"), by="ada"),
+    "events.dismiss_alerts": lambda s: s.events.dismiss_alerts(by="ada"),
+    "notifications.log_absences": lambda s: s.notifications.log_absences(),
+    "notifications.add": lambda s: s.notifications.add(HOOK, by="ada"),
+    "notifications.record": lambda s: s.notifications.record(HOOK_ID, after=3),
+    "notifications.remove": lambda s: s.notifications.remove(HOOK_ID, by="ada"),
     "runs.pause": lambda s: s.runs.pause("working", "disk full"),
     "runs.resume": lambda s: s.runs.resume("paused", by="ada"),
     "reopening.reopen": lambda s: s.reopening.reopen("ended", PLAIN, by="ada"),

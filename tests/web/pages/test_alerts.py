@@ -60,7 +60,7 @@ def test_a_client_that_goes_offline_during_a_round_is_named(quiet: Federation, c
     quiet.poll("a")
     console.revoke("c", "ada")
     quiet.add_client("elsewhere", online=False)
-    assert texts(quiet) == ["b is offline in the middle of round 3"]
+    assert texts(quiet) == ["b is offline in the middle of round 3", "Offline: b, cleveland, elsewhere and 3 more"]
     assert current(quiet)[0].at == START - timedelta(seconds=3)
 
 

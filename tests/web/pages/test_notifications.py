@@ -8,9 +8,10 @@ from aiosmtpd.smtp import AuthResult
 
 from murmur.coordinator.sinks import Follower
 from murmur.coordinator.sinks.notifier import RETRY_S, Notifier
-from murmur.coordinator.store.notifications import Notifications
+from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.errors import Unavailable
 from murmur.protocol.system.delivery import Email, Notice
+from murmur.protocol.views.accounts import Profile
 from murmur.protocol.views.notifications import TOPICS
 
 from ...mailbox import smtp_server, webhook_server
@@ -48,7 +49,7 @@ def test_new_events_are_mailed_once_and_old_ones_never(federation, box):
 def test_sites_that_go_offline_together_are_one_message_for_each_absence(federation, box):
     def absences_after(seconds):
         federation.now += seconds
-        Notifications(federation.store.db).log_absences()
+        federation.store.notifications.log_absences()
         Notifier(federation.store).deliver(0)
         subjects, box.mails = [mail["Subject"].removeprefix("[Murmur] Site offline: ") for mail in box.mails], []
         return subjects
@@ -58,6 +59,18 @@ def test_sites_that_go_offline_together_are_one_message_for_each_absence(federat
     assert [absences_after(s) for s in (59, 2, 1000)] == [[], ["cleveland, va"], []]
     federation.poll("va")
     assert absences_after(61) == ["va"]
+
+
+def test_a_wait_for_a_sites_approval_is_mailed_with_its_contact_and_a_planned_stop_is_not(federation, console, box):
+    console.describe_client("va", Profile(contact="Dr. Roux"), "ada")
+    federation.store.sites.report("va", Availability(decisions={"heart-disease": "waiting"}))
+    federation.store.sites.report("cleveland", Availability(site=Wait(code="stopped")))
+    federation.now += 1000
+    federation.store.notifications.log_absences()
+    Notifier(federation.store).deliver(0)
+    approval, offline = box.mails
+    assert approval["Subject"] == "[Murmur] Approval needed: heart-disease" and "(Dr. Roux)" in approval.get_content()
+    assert offline["Subject"] == "[Murmur] Site offline: hungarian, switzerland, va"
 
 
 def test_a_message_is_repeated_until_the_server_is_back(federation, box, admin):

@@ -199,9 +199,9 @@ def test_a_preset_is_a_valid_recipe(name: str) -> None:
     assert found is not None and wrong == []
 
 
-def test_the_form_begins_with_ten_settings_and_tasks_that_sites_offer(admin: TestClient) -> None:
+def test_the_form_begins_with_basic_settings_and_tasks_that_sites_offer(admin: TestClient) -> None:
     first, *others = recipe_form.arranged()
-    assert len(first.fields) == 10
+    assert len(first.fields) == 13
     assert sorted(f.key for s in (first, *others) for f in s.fields) == sorted(keys())
     page = admin.get("/runs/new?rounds=3&secure.on=false").text
     assert "heart-disease (3 clients online)" in page and page.count("<details") > 5
