@@ -14,7 +14,7 @@ from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums
 from murmur.studies.design import Array, Design, parse
 from murmur.studies.disclosure.analysis import Analysis, Census
-from murmur.studies.disclosure.cells import MISSING_SITES, Counts, SiteData
+from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.estimable import check_terms, spread, unused_categories
 from murmur.studies.families import family_named
 from murmur.studies.likelihood import Likelihood
@@ -91,7 +91,7 @@ class Regression(Analysis):
         server.model |= Tensors(
             weights=torch.zeros(terms, dtype=torch.float64),
             complete_rows=complete.rows,
-            missing_rows=missing.rows.masked_fill(missing.small(MISSING_SITES), -1),
+            missing_rows=missing.rows.masked_fill(missing.small(), -1),
         )
 
     def declare(self, model: Tensors) -> dict[str, Sent]:

@@ -15,7 +15,7 @@ from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
 from murmur.studies.design import Array, scaled
 from murmur.studies.disclosure.analysis import Analysis, Census
-from murmur.studies.disclosure.cells import MISSING_SITES, Counts, SiteData
+from murmur.studies.disclosure.cells import Counts, SiteData
 
 # N = rows, K = columns, C = cells of a column, O = categories of the outcome, Q = quartiles
 
@@ -71,10 +71,7 @@ class Statistics(Analysis):
             if f"known {name}" not in census.used:
                 continue
             counts, own = census.cells[name], census.rows[f"known {name}"]
-            hidden = counts.with_complements(
-                torch.cat([counts[:-1].small(), counts[-1:].small(MISSING_SITES)]), MISSING_SITES
-            )
-            hidden = counts.with_complements(hidden) if hidden[:-1].any() else hidden
+            hidden = counts.with_complements(counts.small())
             shown = counts.rows.masked_fill(hidden, HIDDEN)
             lines_KC[at, : len(shown) - 1], lines_KC[at, -1], known[at] = shown[:-1], shown[-1], own.rows
             if column.categories:

@@ -18,7 +18,7 @@ from murmur.studies.design import Array
 # N = rows, C = cells
 
 MOST = 2.0**40  # rows at a site
-MISSING_SITES = 2  # missing values are often one site's habit, so only a count of a single site is hidden
+CELL_SITES = 2  # a group that only one site has would describe that site
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,20 +92,20 @@ class Counts:
         """Whether enough sites have enough people for a sum of values."""
         return (self.total[..., 3] >= FEWEST_SITES) & (self.people >= self.limit)
 
-    def small(self, sites: int = FEWEST_SITES) -> Tensor:
+    def small(self, sites: int = CELL_SITES) -> Tensor:
         """The cells with too few people, or at fewer sites than this. An empty cell shows nobody."""
         return (self.people > 0) & ((self.people < self.limit) | (self.sites < sites))
 
-    def require(self, group: str, remedy: str, sites: int = FEWEST_SITES) -> None:
+    def require(self, group: str, remedy: str, sites: int = CELL_SITES) -> None:
         """Raise OperatorError, without a count, if a cell is small."""
         if self.small(sites).any():
             raise self.refusal(group, remedy, sites)
 
-    def refusal(self, group: str, remedy: str, sites: int = FEWEST_SITES) -> OperatorError:
-        where = f", or they are at fewer than {sites} sites" if sites > 1 else ""
+    def refusal(self, group: str, remedy: str, sites: int = CELL_SITES) -> OperatorError:
+        where = ", or only one site has them" if sites > 1 else ""
         return OperatorError(f"{group} has fewer than {self.limit} people{where}: {remedy}")
 
-    def with_complements(self, hidden: Tensor, sites: int = FEWEST_SITES) -> Tensor:
+    def with_complements(self, hidden: Tensor, sites: int = CELL_SITES) -> Tensor:
         """(C,): the hidden lines of a table, and as many more as it takes for its totals to reveal no small group.
 
         The counts are (C,), or (C, columns) if each column has a published total. The last line is hidden last.

@@ -154,7 +154,7 @@ def _of_statistics(study: Federation, summary: Any, too_few: Callable[..., bool]
         lines[None] = [row for row in everyone if row[name] is None]
         hidden = [row for key, rows in lines.items() if shown[key] is None for row in rows]
         for key, rows in lines.items():
-            if shown[key] is not None and (shown[key] != len(rows) or too_few(rows, 2 if key is None else 3)):
+            if shown[key] is not None and (shown[key] != len(rows) or too_few(rows, 2)):
                 yield f"statistics show {name}: {key}"
         if too_few(hidden, 2):
             yield f"the total gives the hidden counts of {name}"
@@ -182,7 +182,7 @@ def _of_regression(fit: Any, rows: list[Row], everyone: list[Row], too_few: Call
     groups = [[row for row in rows if tuple(row[name] for name in names) == value] for value in values]
     if len(names) == 2:  # the two terms differ in the small groups together
         groups = [[row for row in rows if row[names[0]] != row[names[1]]]]
-    if any(too_few(group, 3 if len(names) == 1 else 1) for group in groups):
+    if any(too_few(group, 2 if len(names) == 1 else 1) for group in groups):
         yield f"{fit.formula} describes a small group"
     if fit.event and any(
         too_few(row for row in group if row["ill"] == ill) for group in groups for ill in ("no", "yes")
@@ -212,7 +212,7 @@ def test_no_result_and_no_two_results_show_few_people(tmp_path: Path, seed: int)
 
 def _only(size: int) -> Callable[..., Any]:
     """`Counts.small` that ignores sites or people."""
-    return lambda self, sites=3: (self.people > 0) & ((self.people < self.limit) if size else (self.sites < sites))
+    return lambda self, sites=2: (self.people > 0) & ((self.people < self.limit) if size else (self.sites < sites))
 
 
 def _count_rows(self: SiteData, cells: Any, count: Any = SiteData.count) -> torch.Tensor:
@@ -237,7 +237,7 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "limit of people": (0, Counts, "small", _only(0)),
     "limit of sites": (0, Counts, "small", _only(1)),
     "people, not rows": (0, SiteData, "count", _count_rows),
-    "complements": (0, Counts, "with_complements", lambda self, hidden, sites=3: hidden),
+    "complements": (0, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
     "refusals": (0, Counts, "require", lambda *_: None),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
