@@ -6,7 +6,7 @@ import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from pydantic import PrivateAttr
 
@@ -23,6 +23,22 @@ if TYPE_CHECKING:
     from murmur.tables.study import Study
 
 R = TypeVar("R", bound=StudyResult)
+
+
+class Plan(NamedTuple):
+    """An analysis as plain values, so that a process without torch can start it."""
+
+    kind: str
+    columns: list[str]
+    rounds: int
+    options: dict[str, Any]
+
+    @classmethod
+    def of(cls, analysis: Analysis) -> Plan:
+        from murmur.aggregation.algorithm.declared import options_of
+        from murmur.studies.plan import most_sums
+
+        return cls(analysis.kind, [*analysis.about.columns], most_sums(analysis), options_of(analysis))
 
 
 class Analyses(ABC):
@@ -227,7 +243,7 @@ class PublishedStudy(StudyView, Analyses):
             )
         return self._client.release_study(self.name, chosen).releases[-1]
 
-    def start(self, analysis: Analysis, *, name: str = "", description: str = "") -> str:
+    def start(self, analysis: Analysis | Plan, *, name: str = "", description: str = "") -> str:
         """Start an analysis without waiting. The first one freezes the list of sites.
 
         Args:
@@ -241,22 +257,21 @@ class PublishedStudy(StudyView, Analyses):
         Raises:
             OperatorError: A site is not ready, or lacks a column that the analysis needs.
         """
-        from murmur.aggregation.algorithm.declared import options_of
         from murmur.protocol.tensors import Layout, write_file
-        from murmur.studies.plan import most_sums
 
-        release = self._current_release({*analysis.about.columns, self.dictionary().person})
-        sites, options = release.sites, options_of(analysis) | {"release": release.n}
+        plan = analysis if isinstance(analysis, Plan) else Plan.of(analysis)
+        release = self._current_release({*plan.columns, self.dictionary().person})
+        sites, options = release.sites, plan.options | {"release": release.n}
         if release.n == 1:
             del options["release"]  # the default, which coordinators of earlier releases don't know
         recipe = {
-            "name": name or (self.name if analysis.kind == "regression" else f"{self.name}-{analysis.kind}"),
+            "name": name or (self.name if plan.kind == "regression" else f"{self.name}-{plan.kind}"),
             "task": self.name,
             "description": description,
-            "rounds": most_sums(analysis),
+            "rounds": plan.rounds,
             "metrics": [],
             "cohort": {"min": len(sites), "clients": sites},
-            "strategy": {"name": ANALYSIS + analysis.kind, "options": options},
+            "strategy": {"name": ANALYSIS + plan.kind, "options": options},
         }
         with tempfile.TemporaryDirectory() as folder:
             model = Path(folder) / "model.safetensors"
