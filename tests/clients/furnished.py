@@ -8,7 +8,7 @@ from hashlib import sha256
 import httpx
 
 from murmur.clients.agent.agent_state import AgentState
-from murmur.clients.settings import SitePolicy
+from murmur.clients.settings import SitePolicy, write_settings
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.record import terms_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
@@ -29,6 +29,7 @@ PAGES = ("/", "/sent", "/policy", "/runs/masked", "/runs/plain", "/runs/delivere
 def furnish(site: AgentState) -> AgentState:
     """Requests of six runs, one of which waits for consent, with a message of each kind and a charge of epsilon."""
     record = site.record
+    write_settings(site.settings)
     for state, why in ENDS.items():
         a = _asked(state, MASKED if state != "failed" else A, attempt=2 if state == "late" else 1)
         record.asked(a)

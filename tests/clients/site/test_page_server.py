@@ -37,6 +37,8 @@ from ..scripted import A
 PORT, KEY = 8470, "k" * 64
 KEY_OF_BETA = "0123 4567 89ab cdef 0123 4567 89ab cdef"
 URL = f"http://127.0.0.1:{PORT}"
+# keys and values of client.toml, which the policy form quotes
+POLICY_WORDS = "|".join((*SitePolicy.model_fields, "mon-fri|Europe/Paris|model|random|place|differences|pad"))
 OWN = {"sec-fetch-site": "same-origin"}
 
 
@@ -229,9 +231,7 @@ def test_its_pages_are_translated_and_accessible(furnished, language):
     for path in PAGES:
         html = furnished.get(path, headers={"accept-language": language}).text
         assert flaws(html, language) == [], path
-        assert language == "en" or english_in(html, f"{SAME}|beta|gamma|{'|'.join(SitePolicy.model_fields)}") == [], (
-            path
-        )
+        assert language == "en" or english_in(html, f"{SAME}|beta|gamma|{POLICY_WORDS}") == [], path
 
 
 def test_its_language_is_chosen_by_a_button_and_kept(furnished, stranger):
