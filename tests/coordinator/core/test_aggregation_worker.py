@@ -29,7 +29,7 @@ def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
     options = options_of(plan.statistics(load_study(example_folder() / "data" / "study.toml")))
     recipe = recipe_of(name="study.statistics", options=options)
     expected = aggregation_worker.begin_apart(recipe, *given)
-    monkeypatch.setattr(aggregation_worker, "begin_apart", Mock(return_value="apart"))
+    monkeypatch.setattr(aggregation_worker, "_apart", Mock(return_value="apart"))
 
     with closing(aggregation_worker.AggregationWorker(blobs)) as worker:
         assert worker.begin(recipe, *given) == expected
