@@ -7,6 +7,8 @@ import resource
 import tempfile
 import time
 from collections import Counter
+from contextlib import ExitStack
+from itertools import cycle
 from pathlib import Path
 
 from .process import Coordinator, allow_files, at_rest
@@ -26,13 +28,18 @@ def measure(scale: Scale) -> list[Figure]:
     with tempfile.TemporaryDirectory(dir=scale.folder) as folder:
         coordinator = Coordinator(Path(folder), scale.postgres)
         agents = enrol(coordinator.url, count)
-        with coordinator:
-            return run(_measure(coordinator, agents))
+        with coordinator, ExitStack() as stack:
+            others = [coordinator.another(Path(folder, str(n))) for n in range(1, scale.coordinators)]
+            for other in others:
+                stack.callback(other.stop)
+                other.start()
+            return run(_measure([coordinator, *others], agents))
 
 
-async def _measure(coordinator: Coordinator, agents: list[Agent]) -> list[Figure]:
+async def _measure(coordinators: list[Coordinator], agents: list[Agent]) -> list[Figure]:
+    coordinator, ports = coordinators[0], cycle(one.port for one in coordinators)
     updates = {agent.name: update_of(MODEL_BYTES, float(i)) for i, agent in enumerate(agents)}
-    await each(agents, lambda agent: agent.connect(coordinator.port))
+    await each(agents, lambda agent: agent.connect(next(ports)))
     errors: Counter[str] = Counter()
     delivered = 0
 
@@ -49,13 +56,13 @@ async def _measure(coordinator: Coordinator, agents: list[Agent]) -> list[Figure
     parts = [asyncio.ensure_future(take_part(agent)) for agent in agents]
     await at_rest(coordinator, SETTLE_S)
     note(f"round: {len(agents)} polls are parked")
-    swarm, cpu = resource.getrusage(resource.RUSAGE_SELF), coordinator.cpu_s()
+    swarm, cpu = resource.getrusage(resource.RUSAGE_SELF), sum(one.cpu_s() for one in coordinators)
     began = time.monotonic()
     until = began + LIMIT_S
     name = await asyncio.to_thread(start_run, coordinator, MODEL_BYTES, clients=len(agents))
     committed = await asyncio.to_thread(wait_for_version, coordinator, name, 1, until=until)
     took = time.monotonic() - began
-    used, now = coordinator.cpu_s() - cpu, resource.getrusage(resource.RUSAGE_SELF)
+    used, now = sum(one.cpu_s() for one in coordinators) - cpu, resource.getrusage(resource.RUSAGE_SELF)
     memory = coordinator.memory()
     for part in parts:
         part.cancel()

@@ -39,7 +39,7 @@ class Coordinator:
         if postgres:
             self._on_server(f"CREATE DATABASE {self._database}")
             self.url = make_url(postgres).set(database=self._database).render_as_string(hide_password=False)
-        self.port = _free_port()
+        self.port, self._blobs = free_port(), self.data / "blobs"
         self._log = folder / "coordinator.log"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -52,6 +52,12 @@ class Coordinator:
         if self._postgres:
             self._on_server(f"DROP DATABASE {self._database} WITH (FORCE)")
 
+    def another(self, folder: Path) -> Coordinator:
+        """A further coordinator on this one's PostgreSQL database and blobs; `start` and `stop` it."""
+        other = Coordinator(folder)
+        other.url, other._postgres, other._blobs = self.url, self._postgres, self._blobs
+        return other
+
     @property
     def pid(self) -> int:
         assert self._process is not None
@@ -62,7 +68,7 @@ class Coordinator:
         ready.unlink(missing_ok=True)
         command = [sys.executable, "-m", "murmur", "coordinator", "serve", "--insecure-http"]
         command += ["--data", str(self.data), "--port", str(self.port)]
-        command += ["--database", self.url] if self._postgres else []
+        command += ["--database", self.url, "--blobs", str(self._blobs)] if self._postgres else []
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log)
         until = time.monotonic() + START_S
@@ -160,7 +166,7 @@ async def at_rest(coordinator: Coordinator, most_s: float) -> None:
             return
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]

@@ -29,6 +29,9 @@ class Scale:
     quick: bool
     agents: int  # in parts with many agents
     postgres: str = ""  # PostgreSQL server to use instead of SQLite
+    coordinators: int = 1  # on that server
+    millions: int = 50  # parameters of the large model
+    limit_mb: int = 0  # of the worker's memory with that model; 0: none
 
 
 def layout_of(size: int) -> Layout:

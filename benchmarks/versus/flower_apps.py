@@ -1,0 +1,52 @@
+"""The workload as a Flower app. Only messages that train import torch."""
+
+# pyright: basic, reportArgumentType=false, reportMissingImports=false
+
+import os
+import time
+from pathlib import Path
+
+import numpy as np
+from flwr.client import NumPyClient
+from flwr.client.mod import secaggplus_mod
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import LegacyContext, ServerConfig
+from flwr.server.strategy import FedAvg
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.serverapp import ServerApp
+
+FOLDER, MASKED = Path(os.environ["BENCH_FOLDER"]), os.environ["BENCH_MASKED"] == "1"
+CLIENTS, ROUNDS = int(os.environ["BENCH_CLIENTS"]), int(os.environ["BENCH_ROUNDS"])
+
+
+class Site(NumPyClient):
+    def __init__(self, site):
+        self.site = site
+
+    def fit(self, parameters, config):
+        from .work import ROWS, trained
+
+        return trained(parameters, self.site), ROWS, {}
+
+
+client = ClientApp(lambda context: Site(context.node_config["site"]).to_client(), mods=[secaggplus_mod] * MASKED)
+server = ServerApp()
+
+
+def mark(round, arrays, config):
+    ended_at = time.time()
+    if round == ROUNDS:
+        np.savez(FOLDER / "last.npz", *arrays)
+    if round:
+        with (FOLDER / "marks").open("a") as file:
+            print(ended_at, file=file)
+
+
+@server.main()
+def main(grid, context):
+    first = ndarrays_to_parameters(list(np.load(FOLDER / "first.npz").values()))
+    everybody = {"min_fit_clients": CLIENTS, "min_available_clients": CLIENTS}
+    strategy = FedAvg(**everybody, fraction_evaluate=0.0, initial_parameters=first, evaluate_fn=mark)
+    fit = SecAggPlusWorkflow(CLIENTS, CLIENTS - 1, max_weight=64.0) if MASKED else None
+    DefaultWorkflow(fit)(grid, LegacyContext(context, ServerConfig(num_rounds=ROUNDS), strategy))
