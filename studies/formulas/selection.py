@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 
 from murmur import Server
 from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
-from murmur.studies.disclosure.cells import MISSING_SITES, SiteData
+from murmur.studies.disclosure.cells import SiteData
 from murmur.tables.study import Study
 
 from .expressions import Array, Variable, condition, variable_of
@@ -36,7 +36,7 @@ class Filtered(Analysis):
         if not self.where:
             return
         counts = census.cells[EXCLUDED]
-        hidden = counts.with_complements(counts.small(MISSING_SITES), MISSING_SITES)
+        hidden = counts.with_complements(counts.small())
         *rows, incomplete = (None if hide else int(n) for n, hide in zip(counts.rows, hidden, strict=True))
         people = counts.people[hidden]
         few = hidden.any() and max(people.max(), people.sum() - counts.repeated) < counts.limit
@@ -58,6 +58,11 @@ class Filtered(Analysis):
 def conditions(where: str, study: Study) -> list[Variable]:
     """The conditions that & joins, in their order. Raises OperatorError."""
     return [condition(variable_of(node, study)) for node in _joined(read(where))] if where else []
+
+
+def all_of(filters: Sequence[str]) -> str:
+    """Several filters as one."""
+    return " & ".join(f"({one})" if len(filters) > 1 and read(one).kind == "|" else one for one in filters)
 
 
 def where_columns(where: str, study: Study) -> list[str]:
