@@ -1,5 +1,6 @@
 """What a data steward needs: requests in words, notifications, the connection's state, dictionaries, the policy."""
 
+import hashlib
 import html
 import re
 
@@ -41,6 +42,10 @@ def site(tmp_path, party, answers):
         value, headers = answers.get(request.url.path, NotFound("no route")), {"Murmur-Protocol": str(PROTOCOL_VERSION)}
         if isinstance(value, httpx.TransportError):
             raise value
+        if isinstance(value, bytes):
+            return httpx.Response(
+                200, stream=httpx.ByteStream(value), headers=headers | {"ETag": hashlib.sha256(value).hexdigest()}
+            )
         status, body = (value.status, value.problem()) if isinstance(value, MurmurError) else (200, value)
         return httpx.Response(status, stream=httpx.Response(status, json=body).stream, headers=headers)
 
@@ -122,6 +127,13 @@ def test_the_page_shows_whether_the_coordinator_accepts_the_site(site, browser, 
     answers["/v1/token"] = token
     site.link.run_request("masked")
     assert "alpha Takes part" in words(browser.get("/"))
+
+
+def test_a_finished_model_is_downloaded_and_leaves_no_file(site, browser, answers):
+    assert browser.get("/runs/masked/result").status_code == 404
+    answers["/v1/models/masked"] = b"weights"
+    assert browser.get("/runs/masked/result").content == b"weights"
+    assert not list(site.settings.workdir.rglob("result.*"))
 
 
 def test_the_policy_form_changes_the_file_and_the_running_agent(site, browser, tmp_path):
