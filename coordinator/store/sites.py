@@ -62,14 +62,17 @@ class Sites:
 
     def report(self, name: str, now: Availability) -> bool:
         """Store what a client reports; returns whether it has changed."""
-        with self._db.read() as c:
-            row = c.execute(_SITES.where(client.c.id == name)).first()
+        mine = _SITES.where(client.c.id == name)
+        with self._db.read() as c:  # most reports are repetitions, and need no write
+            row = c.execute(mine).first()
         if row is None:  # revoked meanwhile
             return False
-        before = _availability(row)
-        if now == before and (now == AVAILABLE or 0 <= self._db.clock() - row.reported_at < 2 * REPEAT_S):
+        if now == _availability(row) and (now == AVAILABLE or 0 <= self._db.clock() - row.reported_at < 2 * REPEAT_S):
             return False
         with self._db.write() as t:
+            if (row := t.execute(mine).first()) is None:
+                return False
+            before = _availability(row)
             values = None if now == AVAILABLE else now.model_dump(mode="json")
             t.execute(update(client).where(client.c.id == name).values(availability=values, reported_at=t.now))
             _log_changes(t, name, before, now)

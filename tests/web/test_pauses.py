@@ -43,13 +43,16 @@ def test_a_viewer_has_no_buttons_and_may_not_use_their_addresses(
     assert console.run("heart-disease").run.state == "running"
 
 
-def test_a_run_that_is_over_has_no_buttons_and_cannot_be_paused(admin: TestClient) -> None:
+def test_a_run_that_is_finished_can_only_get_more_rounds(admin: TestClient) -> None:
     found = forms(admin.get("/runs/heart-pilot").text)
-    assert not [address for address in found if address.endswith(("/pause", "/resume", "/stop"))]
+    assert not [address for address in found if address.endswith(("/pause", "/stop"))]
+    assert "/runs/heart-pilot/resume" in found
     for action in ("pause", "resume"):
         answer = admin.post(f"/runs/heart-pilot/{action}")
         assert answer.status_code == 409 and "run is finished" in text_of(answer.text)
         assert admin.post(f"/runs/none/{action}").status_code == 404
+    assert admin.post("/runs/heart-pilot/resume", data={"rounds": "99"}).status_code == 303
+    assert "/runs/heart-pilot/stop" in forms(admin.get("/runs/heart-pilot").text)
 
 
 def test_a_paused_run_can_be_stopped(admin: TestClient, console: Service) -> None:
