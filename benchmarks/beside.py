@@ -33,7 +33,7 @@ def main() -> None:
         for part in options.only:
             other, this = (measure(path, ["--only", part, *passed_on]) for path in paths)
             for name, (value, unit) in this.items():
-                before = other[name][0]
+                before = other.get(name, (None,))[0]
                 ratio = f"{before / value:.1f}" if before and value else ""
                 print(
                     f"| `{name}` | {format_value(before, unit)} | {format_value(value, unit)} | {ratio} |", flush=True
@@ -56,7 +56,10 @@ def importable(checkout: Path, folder: Path) -> Path:
 def measure(path: Path, arguments: list[str]) -> dict[str, tuple[float | None, str]]:
     command = [sys.executable, "-m", "benchmarks.coordinator", "--json", *arguments]
     environment = os.environ | {"PYTHONPATH": str(path)}
-    done = subprocess.run(command, cwd=path, env=environment, stdout=subprocess.PIPE, check=True)
+    done = subprocess.run(command, cwd=path, env=environment, stdout=subprocess.PIPE)
+    if done.returncode:  # the other parts are still of interest
+        print(f"| {' '.join(arguments)} failed in {path.name} | | | |")
+        return {}
     result = json.loads(done.stdout)
     return {row["name"]: (row["value"], row["unit"]) for row in result["aims"] + result["figures"]}
 
