@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import PrivateAttr
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.study_results import RISK_TITLES, Estimate, Fit, Model, Result, RiskFit, Summary, read_result
+from murmur.protocol.study_results import Estimate, Fit, Model, Result, RiskFit, Summary, SurvivalCurves, read_result
 from murmur.protocol.system.files import whole_file
 
 if TYPE_CHECKING:
@@ -43,6 +43,24 @@ class SavedResult(Result):
             path.write_text(xgboost_json(self._tensors), encoding="utf-8")
         else:
             write_tensors(path, self._tensors)
+
+    def frame(self) -> Any:
+        """Return the statistics, the points of the curves, the estimates or the importances as a `pandas.DataFrame`.
+
+        Raises:
+            OperatorError: pandas is not installed.
+        """
+        from murmur.web.charts.notebook import data_frame
+        from murmur.web.paper.sections import section
+
+        return data_frame(section(self).records, "to_dict()")
+
+    def _repr_html_(self) -> str:
+        from murmur.web.charts.notebook import titled
+        from murmur.web.paper.report import result_html
+        from murmur.web.paper.sections import section
+
+        return titled(section(self).title, result_html(self))
 
 
 class SavedModel(SavedResult, Model):
@@ -89,13 +107,34 @@ class SavedModel(SavedResult, Model):
 class StatisticsResult(SavedResult, Summary):
     """The statistics of a study's columns; see `Summary` for its attributes."""
 
-    def _repr_html_(self) -> str:
-        rows = [
-            (name, column.known, column.mean, column.deviation, column.hidden or column.quartiles or column.counts)
-            for name, column in self.columns.items()
-        ]
-        header = ("column", "known", "mean", "deviation", "quartiles or counts")
-        return _table(self, f"{self.rows} rows from {self.sites} sites", header, rows)
+    def to_csv(self, path: str | Path) -> None:
+        """Write the table as a paper prints it, with its notes. `frame` has the numbers with all digits."""
+        from murmur.web.paper.report import table_csv
+        from murmur.web.paper.sections import Table, section
+
+        check_files(self.kind, csv=Path(path))
+        shown = section(self)
+        table = next(part for part in shown.parts if isinstance(part, Table))
+        Path(path).write_bytes(table_csv(table, shown).encode())
+
+
+class SurvivalResult(SavedResult, SurvivalCurves):
+    """Kaplan-Meier curves; see `SurvivalCurves` for its attributes."""
+
+    def to_csv(self, path: str | Path) -> None:
+        """Write a row for each group and each time of the grid."""
+        from murmur.web.paper.report import records_csv
+        from murmur.web.paper.sections import section
+
+        check_files(self.kind, csv=Path(path))
+        Path(path).write_bytes(records_csv(section(self)).encode())
+
+    def plot(self, path: str | Path) -> None:
+        """Write the curves with their intervals and the numbers at risk to an `.svg` file."""
+        from murmur.web.paper.figures import survival_plot
+
+        check_files(self.kind, plot=Path(path))
+        Path(path).write_text(survival_plot(self), encoding="utf-8")
 
 
 class RegressionResult(SavedModel, Fit):
@@ -134,11 +173,8 @@ class RiskModelResult(SavedModel, RiskFit):
             path, ("column", "value", "log_odds"), [("", "constant", float(self._tensors["base"])), *points]
         )
 
-    def _repr_html_(self) -> str:
-        return _table(self, RISK_TITLES[self.kind], ("column", "importance"), [*self.importance.items()])
 
-
-StudyResult = StatisticsResult | RegressionResult | RiskModelResult
+StudyResult = StatisticsResult | SurvivalResult | RegressionResult | RiskModelResult
 
 
 def load_result(path: str | Path) -> StudyResult:
@@ -161,8 +197,8 @@ def load_result(path: str | Path) -> StudyResult:
 def result_of(tensors: dict[str, Tensor]) -> StudyResult:
     """The result in a version's tensors. Raises OperatorError if there is none."""
     values = read_result(tensors)
-    kind = {Summary: StatisticsResult, Fit: RegressionResult, RiskFit: RiskModelResult}[type(values)]
-    result = kind(**{name: getattr(values, name) for name in values.model_fields_set})
+    kinds = {Summary: StatisticsResult, SurvivalCurves: SurvivalResult, Fit: RegressionResult, RiskFit: RiskModelResult}
+    result = kinds[type(values)](**{name: getattr(values, name) for name in values.model_fields_set})
     result._tensors = tensors  # pyright: ignore[reportPrivateUsage]  # pydantic takes no private attributes as arguments
     return result
 
@@ -178,20 +214,14 @@ def download(client: Client, sha256: str) -> dict[str, Tensor]:
 
 def check_files(kind: str, *, csv: Path | None = None, plot: Path | None = None, save: Path | None = None) -> None:
     """Raise OperatorError if a file can't be written for this kind of result."""
-    if csv and kind not in ("regression", "curves"):
-        raise OperatorError("--csv is for regressions and curves")
-    if plot and kind != "regression":
-        raise OperatorError("--plot is for regressions; the study's page shows the other results")
+    if csv and kind in ("trees", "network"):
+        raise OperatorError("--csv is for statistics, survival curves, regressions and curves")
+    if plot and kind not in ("regression", "survival"):
+        raise OperatorError("--plot is for regressions and survival curves; the study's page shows the other results")
     if plot and plot.suffix.lower() != ".svg":
-        raise OperatorError(f"the forest plot is an SVG file, which Word and browsers open: use {plot.stem}.svg")
+        raise OperatorError(f"the plot is an SVG file, which Word and browsers open: use {plot.stem}.svg")
     if save and save.suffix not in (".safetensors", ".json" if kind in ("trees", "curves") else None):
         raise OperatorError("--save writes .safetensors for murmur predict, or trees and curves as xgboost's .json")
     for path in (csv, plot, save):
         if path and not path.parent.is_dir():
             raise OperatorError(f"there is no folder {path.parent}")
-
-
-def _table(result: Result, title: str, header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    from murmur.web.charts.notebook import table
-
-    return table(" ".join([f"{title}.", *result.notes]), header, rows)

@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from .errors import OperatorError
 from .fit_checks import Heterogeneity, JointTest, Performance
 from .studies import MIN_PEOPLE, SiteStatus
+from .survival import Curve, LogRank
 
 RESULT, DICTIONARY = "result", "dictionary"  # tensors of a run's last version: JSON as bytes
 FEW_ROWS = 10  # per term of a regression
@@ -31,6 +32,10 @@ NOTES = {
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
     "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
     "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
+    "grid": "The curves and numbers at risk come from counts on a grid of times, rounded to multiples of {limit}. At "
+    "these times, the curves are within {error} percentage points of the exact Kaplan-Meier estimate.",
+    "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, p = {p}.",
+    "no_log_rank": "There is no log-rank test, because fewer than three sites can compare the groups.",
     "untested": "The model was not tested, because too few held-out people have one of the outcomes.",
     "merged": "In training, small groups of categories or missing values joined a larger group: {columns}.",
     "hidden": "Counts of fewer than {limit} people or of too few sites are hidden, and so is what would reveal them.",
@@ -46,6 +51,7 @@ WARNINGS = ("near", "waiting", "unfit", "to_check")  # notes that need someone's
 HIDDEN_COLUMNS = {  # why a column has no statistics
     "few": "fewer than three sites have ten or more values",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",
+    "groups": "too few people or sites have it in one of the groups",
 }
 Note = tuple[str, dict[str, Any]]  # a key of NOTES, and its values
 
@@ -70,7 +76,7 @@ class Result(_Values):
     """What all results have.
 
     Attributes:
-        kind: `statistics`, `regression`, `curves`, `trees` or `network`.
+        kind: `statistics`, `table` (with groups or a filter), `survival`, `regression`, `curves`, `trees` or `network`.
         study: SHA-256 of the study's dictionary.
         sites: The number of sites that contributed.
         site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
@@ -129,7 +135,7 @@ class Result(_Values):
         checks: dict[str, dict[str, list[str]]] = {}
         used = self.dictionary["columns"]
         for site in sites:
-            unfit = [name for name in site.red if name not in used and self.kind != "regression"]
+            unfit = [name for name in site.red if name not in used and self.kind not in ("regression", "survival")]
             for key, columns in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
                 for name in columns:
                     checks.setdefault(key, {}).setdefault(name, []).append(site.site)
@@ -193,16 +199,30 @@ class ColumnSummary(_Values):
         return [_rounded(number, 2 - _exponent(deviation)) for number in (self.mean or 0.0, deviation)]
 
 
+class Group(_Values):
+    """The statistics of one group's rows, by column. They have no histograms."""
+
+    code: str
+    label: str
+    rows: int
+    columns: dict[str, ColumnSummary]
+
+
 class Summary(Result):
     """The statistics of a study's columns.
 
     Attributes:
         columns: The statistics by column.
         quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
+        by: The column or expression that divides the rows into `groups`; otherwise empty.
+        differences: Each column's standardized difference between the groups; None if it needs a hidden number.
     """
 
     columns: dict[str, ColumnSummary]
     quartile_type: int
+    by: str = ""
+    groups: list[Group] = []
+    differences: dict[str, float | None] = {}
 
     def labelled_by_outcome(self, column: str) -> dict[str, dict[str, int | None]]:
         """A column's `by_outcome` with labels instead of codes."""
@@ -212,6 +232,7 @@ class Summary(Result):
         }
 
     def note_values(self) -> Iterator[Note]:
+        yield "rows", {"rows": self.rows, "sites": self.sites}
         if any(column.quartiles for column in self.columns.values()):
             yield "quartiles", {"type": self.quartile_type}
         yield "hidden", {"limit": self.min_people}
@@ -364,6 +385,58 @@ class Fit(Model):
         yield from super().note_values()
 
 
+class SurvivalCurves(Model):
+    """Kaplan-Meier curves.
+
+    Attributes:
+        formula: The formula.
+        time: The column or expression with the time, in the `unit`.
+        by: The column or expression that divides the rows into groups; empty for one curve.
+        times: The times to report, if they were chosen.
+        curves: One for each group that has rows.
+        log_rank: The test, if there are groups and three or more sites can compare them.
+    """
+
+    formula: str
+    time: str
+    unit: str
+    by: str
+    times: list[float]
+    curves: list[Curve]
+    log_rank: LogRank | None
+
+    @property
+    def grid(self) -> list[float]:
+        """The times of the longest curve, until the last one to report."""
+        times = {point.time for curve in self.curves for point in curve.points}
+        return sorted(time for time in times if time <= max(self.times, default=math.inf))
+
+    @property
+    def ticks(self) -> list[float]:
+        """Up to eight times of the grid at equal distances, from 0."""
+        grid = self.grid
+        for step in (time for time in grid if time > grid[-1] / 8):
+            if {*(ticks := [float(f"{n * step:.12g}") for n in range(int(grid[-1] / step + 1e-9) + 1)])} <= {*grid}:
+                return ticks
+        return grid
+
+    @property
+    def error(self) -> float:
+        """The largest possible distance of a curve from the exact estimate, at the times of `grid`."""
+        end = self.grid[-1]
+        points = [point for curve in self.curves for point in curve.points if point.time <= end]
+        return max(abs(point.survival - bound) for point in points for bound in point.bounds)
+
+    def note_values(self) -> Iterator[Note]:
+        yield from self._basis()
+        if test := self.log_rank:
+            yield "log_rank", {"chi2": f"{test.chi2:.2f}", "df": test.df, "p": f"{test.p:.2g}"}
+        elif len(self.curves) > 1:
+            yield "no_log_rank", {}
+        yield "grid", {"limit": self.min_people, "error": f"{math.ceil(self.error * 1000) / 10:g}"}
+        yield from super().note_values()
+
+
 class RiskFit(Model):
     """Fitted curves, trees or a network. `rows` counts the training rows.
 
@@ -403,13 +476,14 @@ RiskKind = Literal["curves", "trees", "network"]
 RISK_TITLES = {"curves": "Additive curves", "trees": "Boosted trees", "network": "Neural network"}
 
 
-def read_result(version: Mapping[str, Any]) -> Summary | Fit | RiskFit:
+def read_result(version: Mapping[str, Any]) -> Summary | SurvivalCurves | Fit | RiskFit:
     """The result in a version's tensors, of NumPy or torch. Raises OperatorError if there is none."""
     if not {RESULT, DICTIONARY} <= version.keys():
         raise OperatorError("this is not the result of a study, or its run has not finished")
     try:
         stored, dictionary = (json.loads(bytes(version[name].tolist())) for name in (RESULT, DICTIONARY))
-        kind = {"statistics": Summary, "regression": Fit, **dict.fromkeys(RISK_TITLES, RiskFit)}[stored["kind"]]
+        kinds = {"statistics": Summary, "table": Summary, "survival": SurvivalCurves, "regression": Fit}
+        kind = {**kinds, **dict.fromkeys(RISK_TITLES, RiskFit)}[stored["kind"]]
         return kind.model_validate({**_implied(stored, dictionary), **stored, "dictionary": dictionary})
     except (ValidationError, LookupError, ValueError):
         raise OperatorError("this release of Murmur can't read the result: upgrade it") from None
@@ -417,7 +491,7 @@ def read_result(version: Mapping[str, Any]) -> Summary | Fit | RiskFit:
 
 def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:
     """What results of earlier releases computed without saying so. Their event was always the second category."""
-    if stored["kind"] == "statistics":
+    if stored["kind"] in ("statistics", "table"):
         return {"quartile_type": 1}
     if "outcome" in stored:
         return {}

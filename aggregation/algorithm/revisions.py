@@ -29,6 +29,8 @@ REVISIONS = {
     "study.network": 2,
     "study.regression": 2,
     "study.statistics": 2,
+    "study.survival": 1,
+    "study.table": 1,
     "study.trees": 2,
 }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import reduce
@@ -46,7 +46,7 @@ class Variable:
     """A column of the study, or values that are computed from some.
 
     column: its type, categories and range. columns: the study's that it needs. bounded: whether all values are in the
-    range; that of log(x) is only typical if x can be 0. conditions: those that a number is computed from.
+    range; that of log(x) is only typical if x can be 0. inner: the steps of computing a number.
     reference: the category to compare with; by default the first.
     """
 
@@ -55,7 +55,7 @@ class Variable:
     columns: tuple[str, ...]
     compute: Callable[[Columns], Any] = field(compare=False, repr=False)
     bounded: bool = True
-    conditions: tuple[Variable, ...] = ()
+    inner: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     reference: str = ""
 
     @property
@@ -79,6 +79,11 @@ def variable_of(node: Node, study: Study) -> Variable:
     if not (compiled := _compile(node, study)).columns:
         raise OperatorError(f"{node.source} names no column of {study.name}")
     return compiled
+
+
+def derived_columns(variables: Iterable[Variable]) -> dict[str, dict[str, Any]]:
+    """For `Result.derived`."""
+    return {one.name: one.column.model_dump(mode="json", exclude_defaults=True) for one in variables if one.derived}
 
 
 def condition(one: Variable) -> Variable:
@@ -177,8 +182,11 @@ def _combined(node: Node, sign: str, operands: Sequence[Variable]) -> Variable:
     finite = samples[np.isfinite(samples)]
     span = (float(finite.min()), float(finite.max())) if len(finite) and finite.min() < finite.max() else None
     derived = _derived(node, Column(range=span), function, operands, keep_missing=sign != "ifelse")
-    nested = [inner for one in operands for inner in ([one] if one.column.categories else one.conditions)]
-    return replace(derived, bounded=derived.bounded and len(finite) == samples.size, conditions=tuple(nested))
+    inner = [step for one in operands if one.columns for step in (one, *one.inner)]
+    if sign in ("pmin", "pmax", "abs"):  # beside the plain number, these single out the rows beyond their bend
+        sides = [*operands, _constant("0", 0.0, Column())][:2]
+        inner.append(_derived(replace(node, source=" < ".join(one.name for one in sides)), CONDITION, np.less, sides))
+    return replace(derived, bounded=derived.bounded and len(finite) == samples.size, inner=tuple(inner))
 
 
 def _choose(test: Array, yes: Array, no: Array) -> Array:

@@ -41,6 +41,8 @@ OPTIONS: dict[str, list[dict[str, Any]]] = {  # one run for each; by default one
         {"family": "poisson", "formula": "visits ~ age + ward"},
         {"family": "cox", "formula": "ill ~ age + crp"},
     ],
+    "study.survival": [{"formula": "Surv(days, ill) ~ ward", "event": "yes", "where": "age > 30"}],
+    "study.table": [{"by": "ward", "columns": '["crp", "ill"]', "where": "age > 30"}],
     "study.curves": [{"rounds": 2}],
     "study.network": [{"rounds": 2, "hidden": 4}],
     "study.trees": [{"rounds": 1, "together": 2, "depth": 2}],

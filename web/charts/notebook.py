@@ -33,12 +33,21 @@ def shown(title: str, said: str, metrics: Mapping[str, Sequence[tuple[float, flo
 
 def frame(metrics: Mapping[str, Sequence[tuple[float, float]]]) -> Any:
     """The same pairs as a pandas.DataFrame, with a row for each version. Raises OperatorError without pandas."""
-    try:
-        pandas = import_module("pandas")
-    except ImportError:
-        raise OperatorError("frame() needs pandas: pip install pandas; values() does not") from None
     columns = {name: dict(pairs) for name, pairs in metrics.items()}
-    return pandas.DataFrame(columns).sort_index().rename_axis("version")
+    return data_frame(columns, "values()").sort_index().rename_axis("version")
+
+
+def data_frame(data: object, instead: str) -> Any:
+    """A pandas.DataFrame. Without pandas, raises an OperatorError that names the method to use `instead`."""
+    try:
+        return import_module("pandas").DataFrame(data)
+    except ImportError:
+        raise OperatorError(f"frame() needs pandas: pip install pandas; {instead} does not") from None
+
+
+def titled(title: str, content: Markup) -> str:
+    """A part of a page with a title and the pages' styles."""
+    return str(Markup('{}<div class="murmur"><p><b>{}</b></p>{}</div>').format(_style(), title, content))
 
 
 def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
@@ -82,5 +91,6 @@ def _style() -> Markup:
         ".murmur .charts{display:grid;grid-template-columns:repeat(auto-fit,minmax(320px,1fr));gap:1.2em}"
         ".murmur figure{margin:0}.murmur span,.murmur caption{color:var(--ink-3)}.murmur figcaption b{color:var(--pen)}"
         ".murmur td,.murmur th{text-align:left;padding:.2em 1em .2em 0}.murmur caption{text-align:left}"
+        ".murmur .result{margin:1em 0}.murmur .num{text-align:right}.murmur .warn{color:var(--warn)}"
     )
     return Markup("<style>{}</style>").format(Markup(own + (STATIC / "pictures.css").read_text()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from murmur.output import out, plain, print_json, print_table
 from murmur.protocol.study_results import RISK_TITLES, WARNINGS
-from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult
+from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
 
 BARS = "▁▂▃▄▅▆▇█"
 
@@ -13,7 +13,9 @@ def show_result(result: StudyResult, *, as_json: bool = False) -> None:
     """Print a result of any kind, with its notes."""
     if as_json:
         return print_json(result.to_dict())
-    if isinstance(result, StatisticsResult):
+    if isinstance(result, SurvivalResult) or result.kind == "table":
+        _tables(result)
+    elif isinstance(result, StatisticsResult):
         _statistics(result)
     elif isinstance(result, RegressionResult):
         _regression(result)
@@ -24,6 +26,14 @@ def show_result(result: StudyResult, *, as_json: bool = False) -> None:
             out.print(plain(note), soft_wrap=True, style="yellow" if key in WARNINGS else None)
     if isinstance(result, RegressionResult):
         out.print(f"\nFor a paper: {plain(result.paragraph)}", soft_wrap=True)
+
+
+def _tables(result: StudyResult) -> None:
+    from murmur.web.paper.sections import Table, section
+
+    title = f"{plain((shown := section(result)).title)}: {result.rows} rows from {result.sites} sites"
+    for table in (part for part in shown.parts if isinstance(part, Table)):
+        print_table(title, [*map(plain, table.rows[0])], table.rows[1:])
 
 
 def _statistics(result: StatisticsResult) -> None:

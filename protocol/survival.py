@@ -1,0 +1,52 @@
+"""The parts of a result with Kaplan-Meier curves."""
+
+from __future__ import annotations
+
+from pydantic import BaseModel
+
+
+class Point(BaseModel, frozen=True):
+    """A curve at one time of the grid.
+
+    Attributes:
+        at_risk: The people with this time or a later one, from rounded counts.
+        survival: The share without the event, with its 95 % confidence interval from `low` to `high`.
+        bounds: The Kaplan-Meier estimate from exact counts and times lies between these two values.
+    """
+
+    time: float
+    at_risk: int
+    survival: float
+    low: float
+    high: float
+    bounds: tuple[float, float]
+
+
+class Curve(BaseModel, frozen=True):
+    """One group's curve. `rows` and `events` are exact. Its `points` end where few people are at risk."""
+
+    code: str
+    label: str
+    rows: int
+    events: int
+    points: list[Point]
+
+    def at(self, time: float) -> Point | None:
+        """Return the point at a time of the grid; None after the curve's end."""
+        return next((point for point in self.points if point.time == time), None)
+
+    @property
+    def median(self) -> tuple[float, float | None] | None:
+        """The times between which the median lies, the second None if it may be after the end. None if not reached."""
+        if self.points[-1].bounds[0] > 0.5:
+            return None
+        before = max((point.time for point in self.points if point.bounds[0] > 0.5), default=0.0)
+        return before, next((point.time for point in self.points if point.bounds[1] <= 0.5), None)
+
+
+class LogRank(BaseModel, frozen=True):
+    """The log-rank test, stratified by site. It uses exact times, which stay at the sites."""
+
+    chi2: float
+    df: int
+    p: float

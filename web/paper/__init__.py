@@ -1,0 +1,1 @@
+"""Results of studies as tables, figures and a report."""
