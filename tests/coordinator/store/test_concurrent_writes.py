@@ -70,7 +70,9 @@ def prepare(store: Store) -> None:
     store.runs.stop("ended", by="ada")
     with store.db.write() as t:
         for n in range(1, 5):
-            add_version(t, {"run": "ended", "n": n, "sha256": "7" * 64, "bytes": 1, "contributors": []})
+            add_version(
+                t, {"run": "ended", "n": n, "sha256": "7" * 64, "bytes": 1, "contributors": [], "optimizer": "8" * 64}
+            )
     store.deletion.set_rule(Retention(days=0), by="ada")
     store.rounds.choose(READY, {"a": 0}, State.COLLECTING, 0)
     store.rounds.move(READY, State.COLLECTING, State.AGGREGATING)
@@ -133,6 +135,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "deletion.set_rule": lambda s: s.deletion.set_rule(Retention(every=1), by="ada"),
     "deletion.remove_rule": lambda s: s.deletion.remove_rule(None, by="ada"),
     "deletion.apply_rules": lambda s: s.deletion.apply_rules(),
+    "deletion.expire_states": lambda s: s.deletion.expire_states(0.0),
     "tallies.add_ended": lambda s: s.tallies.add_ended(),
     "events.sink": lambda s: s.events.sink("0-csv", "away"),
     "ledger.report": lambda s: s.ledger.report("ready", EPSILON),
