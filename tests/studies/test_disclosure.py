@@ -7,7 +7,7 @@ results, and the last test shows that they notice each guard's absence.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
@@ -19,9 +19,11 @@ import torch
 
 from murmur.protocol.errors import OperatorError
 from murmur.studies import curves, plan, statistics, tree_tensors
+from murmur.studies.bins import BINS
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
+from murmur.studies.network import Network
 from murmur.studies.regression import Regression
 from murmur.studies.risk_model import RiskModel
 
@@ -49,7 +51,11 @@ FORMULAS = (
     *("ill ~ age", "ill ~ age + weight", "ill ~ height", "ill ~ stage"),
     *("age ~ virus", "age ~ grafts", "age ~ robot", "age ~ smoker + cough"),
 )
-RISK_MODELS = {"curves": {"rounds": 2}, "trees": {"rounds": 1, "together": 2, "depth": 2}}
+RISK_MODELS = {
+    "curves": {"rounds": 2},
+    "trees": {"rounds": 1, "together": 2, "depth": 2},
+    "network": {"rounds": 1, "ridge": 0.0},  # without decay, only the rows change a weight
+}
 
 
 def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
@@ -73,6 +79,7 @@ def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
         row.update({"stage": "III", "ill": "no"} if row["stage"] != "III" else {})
     for row in few():
         row["cough"] = "yes" if row["smoker"] == "no" else "no"
+    few(smoker=None, cough=None)
     for row in tables["a"][20:50]:
         row["robot"] = "yes"
     for row in tables["d"]:
@@ -100,8 +107,9 @@ def faults(folder: Path, seed: int) -> Iterator[str]:
         people = {row["id"] for row in rows}
         return bool(people) and (len(people) < limit or len({person[0] for person in people}) < sites)
 
-    if not pads:  # the expected groups are those of the whole table
-        yield from _of_statistics(study, study.stats(), too_few)
+    summary = study.stats()
+    sets = _sets_of_statistics(study)
+    yield from _of_statistics(study, summary, sets, too_few)
     for formula in FORMULAS:
         with suppress(OperatorError):
             fit = study.fit(formula)
@@ -109,13 +117,14 @@ def faults(folder: Path, seed: int) -> Iterator[str]:
             yield from _of_regression(*results[-1], everyone, too_few)
     if len(results) < 2:
         yield "ordinary regressions are refused"
-    for (one, some), (other, others) in combinations(results, 2):
-        places = {*map(id, some)} ^ {*map(id, others)}
-        differing = [row for row in everyone if id(row) in places]
-        if too_few(differing) and (pads or not other.near):
-            yield f"{one.formula} and {other.formula} differ by too few people"
+    published = [(name, summary, rows) for name, rows in sets.items() if rows]
+    published += [(fit.formula, fit, rows) for fit, rows in results]
+    for (one, _, some), (other, later, others) in combinations(published, 2):
+        differing = _differing(some, others)
+        if too_few(differing) and (pads or not later.near):
+            yield f"{one} and {other} differ by too few people"
         if {row["id"][0] for row in differing} == {"d"} and len(differing) == len(study.tables["d"]):
-            yield f"{one.formula} minus {other.formula} is a site's totals"
+            yield f"{one} minus {other} is a site's totals"
     for kind, options in RISK_MODELS.items():
         model = replace(plan.risk_model(study.study, kind, "ill ~ virus + robot + stage", hold_out=False), **options)
         yield from _of_risk_model(study, model, limit)
@@ -126,46 +135,71 @@ def faults(folder: Path, seed: int) -> Iterator[str]:
         yield "one new row has entered"
 
 
+def _differing(some: Iterable[Row], others: Iterable[Row]) -> list[Row]:
+    one, other = ({id(row): row for row in rows} for rows in (some, others))
+    return [row for key, row in (one | other).items() if (key in one) != (key in other)]
+
+
 def _rows_of(study: Federation, fit: Any) -> list[Row]:
-    """The rows of a regression: those of the people in the sets that the sites have noted for it."""
+    rows = _noted(study, 1, fit.missing)
+    assert len(rows) == fit.rows
+    return rows
+
+
+def _sets_of_statistics(study: Federation) -> dict[str, list[Row]]:
+    """The rows behind each column and each table by outcome; none if it is hidden."""
+    names, sets = plan.statistics(study.study).blank().rows, {"all rows": study.everyone}
+    for at, name in enumerate(names):
+        kind, _, column = name.partition(" ")
+        if columns := {"known": [column], "crossed": [column, "ill"]}.get(kind):
+            sets[name] = _noted(study, at, columns) if study.model["verdict/used"][at] else []
+    return sets
+
+
+def _noted(study: Federation, at: int, columns: Collection[str]) -> list[Row]:
+    """The rows with these columns, of the people whom the sites have noted for a row set of the last run."""
     rows: list[Row] = []
-    label = int(study.model["verdict/labels"][1])
+    label = int(study.model["verdict/labels"][at])
     for name, table in study.sites.items():
         frozen, own = table.rows(study.study.part(["age"]), renew=False)[0], study.tables[name]
-        complete = [all(row[column] is not None for column in fit.missing) for row in own]
+        complete = [all(row[column] is not None for column in columns) for row in own]
         hashes: dict[str, int] = {}
         for row, row_id, used in zip(own, frozen["row_ids"].tolist(), complete, strict=True):
             hashes[row["id"]] = (hashes.get(row["id"], 0) + row_id * used) % 2**64
         members = {*table.memory.answered()[label].tolist()} if table.memory and label else {*hashes.values()} - {0}
         rows += [row for row, used in zip(own, complete, strict=True) if used and hashes[row["id"]] in members]
-    assert len(rows) == fit.rows
     return rows
 
 
-def _of_statistics(study: Federation, summary: Any, too_few: Callable[..., bool]) -> Iterator[str]:
+def _of_statistics(
+    study: Federation, summary: Any, sets: Mapping[str, list[Row]], too_few: Callable[..., bool]
+) -> Iterator[str]:
     everyone = study.everyone
     for name, column in summary.columns.items():
         if column.hidden:
             continue
         about = study.study.columns[name]
         shown = column.counts or dict(enumerate(column.histogram))
-        lines = {key: [row for row in everyone if _line(row[name], about) == key] for key in shown}
-        shown, lines[None] = shown | {None: column.known and summary.rows - column.known}, []
-        lines[None] = [row for row in everyone if row[name] is None]
+        known = sets[f"known {name}"]
+        lines = {key: [row for row in known if _line(row[name], about) == key] for key in shown}
+        shown, lines[None] = shown | {None: column.known and summary.rows - column.known}, _differing(everyone, known)
         hidden = [row for key, rows in lines.items() if shown[key] is None for row in rows]
         for key, rows in lines.items():
             if shown[key] is not None and (shown[key] != len(rows) or too_few(rows, 2)):
                 yield f"statistics show {name}: {key}"
         if too_few(hidden, 2):
             yield f"the total gives the hidden counts of {name}"
-        if hidden and column.mean is not None and len({row[name] for row in everyone}) <= 3:
+        if hidden and column.mean is not None and len({row[name] for row in known}) <= 3:
             yield f"the mean gives the hidden counts of {name}"
         for outcome in ("no", "yes") if column.by_outcome else ():
             visible = [key for key, row in column.by_outcome.items() if row[outcome] is not None]
-            groups = [[row for row in lines[key] if row["ill"] == outcome] for key in visible]
-            rest = [row for row in everyone if row["ill"] == outcome and row[name] not in visible]
-            if any(map(too_few, [*groups, rest])):
+            crossed = [row for row in sets[f"crossed {name}"] if row[name] in visible]
+            groups = [[row for row in crossed if (row[name], row["ill"]) == (key, outcome)] for key in visible]
+            apart = [_differing(lines[key], (row for row in crossed if row[name] == key)) for key in visible]
+            rest = [row for row in _differing(sets["known ill"], crossed) if row["ill"] == outcome]
+            if any(map(too_few, [*groups, *apart, rest])):
                 yield f"statistics show {name} by outcome"
+            assert [column.by_outcome[key][outcome] for key in visible] == [*map(len, groups)]
 
 
 def _line(value: Any, column: Any) -> Any:
@@ -197,9 +231,17 @@ def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
         yield "the server receives the sums of a small category"
     if model.kind == "curves" and dict(result.curves["robot"])["yes"]:
         yield "a curve describes one site's patients"
-    values = study.model["curve"] if model.kind == "curves" else study.model["value"] * model.together / model.rate
-    if ((values * 64 - (values * 64).round()).abs() > 1e-6).any():
-        yield f"the digits of the {model.kind} give exact counts"
+    if model.kind == "network":
+        (change,) = (total["0.weight"] for total in study.sums if "0.weight" in total)
+        categories = [code for column in model.columns.values() for code in column.categories]
+        learned = dict(zip(categories, change[:, len(model.columns) :].any(0).tolist(), strict=True))
+        assert learned["none"]
+        if learned["hiv"] or learned["yes"]:
+            yield "the network learns a small category"
+    else:
+        values = study.model["curve"] if model.kind == "curves" else study.model["value"] * model.together / model.rate
+        if ((values * 64 - (values * 64).round()).abs() > 1e-6).any():
+            yield f"the digits of the {model.kind} give exact counts"
     with suppress(OperatorError):
         study.run(replace(model, fewest=limit - 1))
         yield "an option lowers the limit"
@@ -233,6 +275,10 @@ def _without_pairs(self: Regression, data: SiteData, cells: Any = Regression.cel
     return {key: masks for key, masks in cells(self, data).items() if key[0] != "pair"}
 
 
+def _unmerged(self: Network, model: Any, data: SiteData, compute: Any = Network.compute) -> Any:
+    return compute(self, model | {"merged": torch.arange(BINS).expand_as(model["merged"])}, data)
+
+
 GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and what replaces the guard
     "limit of people": (0, Counts, "small", _only(0)),
     "limit of sites": (0, Counts, "small", _only(1)),
@@ -245,6 +291,8 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "pairs of terms": (0, Regression, "cells", _without_pairs),
     "leaf values": (0, tree_tensors, "blurred", lambda values, *_: values),
     "curve values": (0, curves, "blurred", lambda values, *_: values),
+    "categories of a network": (0, Network, "compute", _unmerged),
+    "complements with padding": (1, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
     "options": (0, RiskModel, "check_options", lambda *_: None),
     "warning of near sets": (0, differences, "judge", _judge(0)),
     "padding": (1, differences, "judge", _judge(0)),
