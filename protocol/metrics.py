@@ -13,6 +13,7 @@ Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
 Sites = tuple[str, ...]  # that measured a version, sorted; empty if they are unknown or too many
 MOST_SITES = 100  # among more, one site hardly matters, and no two rounds have the same
+_FEWEST_SITES = 3  # behind a difference of two counts
 
 # Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae, but not neg_loss.
 _LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy|perplexity|ppl|brier|wer|cer")
@@ -64,6 +65,14 @@ def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str
 def listed_sites(clients: Collection[str]) -> Sites:
     """The clients of a round as the sites of its metrics."""
     return tuple(sorted(clients)) if len(clients) <= MOST_SITES else ()
+
+
+def may_show_counts(sites: Sites, shown: Collection[Sites], *, first: bool) -> bool:
+    """Whether a masked round's numbers of examples, minus those already shown for its task, reveal no site's own.
+
+    Only a run's first metrics may add a group of sites: the counts of many groups can be solved for each site.
+    """
+    return not sites or sites in shown or (first and all(len({*sites} ^ {*other}) >= _FEWEST_SITES for other in shown))
 
 
 def usual_sites(sites: Mapping[int, Sites], cohort_size: int) -> Sites:

@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from sqlalchemy import func, insert, select, update
+from sqlalchemy import Connection, func, insert, select, update
 
-from murmur.protocol.metrics import Direction, listed_sites, lower_is_better, usual_sites
+from murmur.protocol.metrics import Direction, Sites, listed_sites, lower_is_better, usual_sites
 
 from .sql.database import Transaction
 from .tables import metric, result, run, version
@@ -25,11 +25,16 @@ def add_metrics(
     run_id: str,
     measured: Mapping[int, Mapping[str, tuple[float, float]]],
     clients: Collection[str] = (),
+    *,
+    counts: bool = True,
 ) -> None:
-    """Insert metrics: by version and name, their sum and their count, which is above 0. clients: of their round."""
+    """Insert metrics: by version and name, their sum and their count, which is above 0.
+
+    clients: of their round. counts: if False, the counts are stored as 0.
+    """
     sites = [*listed_sites(clients)] or None
     rows: list[dict[str, Any]] = [
-        {"run": run_id, "version": n, "name": name, "value": total / count, "count": count, "sites": sites}
+        {"run": run_id, "version": n, "name": name, "value": total / count, "count": count * counts, "sites": sites}
         for n, sums in sorted(measured.items())
         for name, (total, count) in sums.items()
     ]
@@ -53,6 +58,14 @@ def add_metrics(
             t.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))
         else:
             t.execute(insert(result).values(run=run_id, name=name, **values))
+
+
+def counted_sites(c: Connection, task: str) -> dict[str, Sites]:
+    """For each run of a task, the sites of its first metrics; empty if their counts are hidden."""
+    first = select(func.min(metric.c.version)).where(metric.c.run == run.c.id).correlate(run).scalar_subquery()
+    query = select(run.c.id, metric.c.sites, metric.c.count).join(metric, metric.c.run == run.c.id)
+    rows = c.execute(query.where(run.c.task == task, metric.c.version == first).order_by(metric.c.count))
+    return {run_id: tuple(sites or ()) if count else () for run_id, sites, count in rows}
 
 
 def directions_of(recipe: Mapping[str, Any]) -> Mapping[str, Direction]:

@@ -89,6 +89,7 @@ class InvitationView(View):
 class MetricPoint(View):
     """A metric of one version over all clients that reported it: the weighted mean, and the number of examples.
 
+    count: 0 if it is hidden, because its difference to another masked round's would be a site's own.
     sites: the clients of the round that measured it; empty if they are unknown or more than 100.
     """
 

@@ -13,7 +13,7 @@ import torch
 
 from murmur.coordinator.store import Store
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.metrics import lower_is_better
+from murmur.protocol.metrics import lower_is_better, may_show_counts
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_sections import Stop
 from murmur.rounds.early_stop import why_stop
@@ -125,3 +125,17 @@ def test_early_stopping_says_when_it_has_guessed_the_direction() -> None:
     assert why_stop("gap", 2, falling).endswith("3 at version 0. If lower is better, add :min to its name")
     assert why_stop("gap:max", 2, falling) == "no better gap in 2 rounds: 3 at version 0"
     assert why_stop("val_auc", 2, falling) == "no better val_auc in 2 rounds: 3 at version 0"
+
+
+@pytest.mark.parametrize(
+    ("sites", "first", "shown"),
+    [
+        ("abcd", False, True),
+        ("abc", True, False),
+        ("abce", True, False),
+        ("abcdefg", True, True),
+        ("efg", False, False),
+    ],
+)
+def test_counts_are_shown_for_known_sites_or_for_a_new_run_that_differs_by_three(sites: str, first: bool, shown: bool):
+    assert may_show_counts(tuple(sites), [tuple("abcd")], first=first) == shown

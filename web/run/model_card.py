@@ -134,7 +134,7 @@ def _metrics(of: LineageView) -> Iterator[str]:
     if of.metrics:
         yield from _table(
             ("metric", "value", "examples"),
-            [(m.name, labels.number(m.value), f"{m.count:,.0f}") for m in sorted(of.metrics, key=lambda m: m.name)],
+            sorted((m.name, labels.number(m.value), f"{m.count:,.0f}" if m.count else "hidden") for m in of.metrics),
         )
         yield (
             "Reported by the organizations themselves, each on the data it kept for testing; the mean over all "

@@ -31,6 +31,7 @@ from ..harness import (
     masked_up_to,
     plain_file,
     plain_round,
+    service,
 )
 from ..http_agents import Caller, enrolled, tick
 
@@ -70,8 +71,33 @@ def test_a_masked_run_with_a_drop_out_and_its_evaluation_can_be_checked_from_its
     assert first.contributors == ("b", "c", "d") and first.cohort == ("a", "b", "c", "d")
     assert first.server.optimizer_before is None and second.server.optimizer_before == first.server.optimizer_after
     assert (last.kind, last.version, last.base) == ("evaluate", None, second.version)
-    assert second.metrics["1"]["loss"].count == 10.0  # 1 + 2 + 3 + 4 examples of all clients
+    assert first.metrics["0"]["loss"].count == 3.0 and second.metrics == {}  # the difference would be a's examples
     assert not checked(world, run, agents[:3]).ok  # d's key is not on that list
+
+
+@SLOW_ON_POSTGRES
+def test_counts_of_examples_do_not_reveal_a_site_that_dropped_out(world: World, agents: list[Agent]):
+    def counts(*rounds: list[Agent]) -> list[float]:
+        run = world.start(**MASKED | {"rounds": 9, "seed": len(rounds)})
+        for present in rounds:
+            masked_up_to(world, agents, "advert", "share")
+            for agent in present:
+                agent.upload_masked(1.0, 1 + agents.index(agent))
+            world.tick(seconds=11 * (present != agents))
+            for absent in (agent for agent in agents if agent not in present):
+                absent.poll()  # online again
+            for stage in ("agree", "reveal"):
+                for agent in present:
+                    getattr(agent, stage)()
+                world.tick()
+        metrics = world.store.runs.detail(run).metrics
+        assert [bool(read(text).metrics) for text in world.store.manifests.texts(run)] == [m.count > 0 for m in metrics]
+        assert len({m.value for m in metrics}) == 1
+        service(world).stop_run(run, by="admin")
+        return [m.count for m in metrics]
+
+    assert counts(agents, agents[1:], agents) == [10, 0, 10]
+    assert counts(agents[:3], agents) == [0, 10]  # another run of the task
 
 
 def test_a_plain_run_reports_the_little_that_is_known(world: World, agents: list[Agent]):
