@@ -13,7 +13,15 @@ from pydantic import PrivateAttr
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.studies import ANALYSIS, FEWEST_SITES, Release, SiteStatus, StudyView, site_statuses
-from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, download, result_of
+from murmur.study_results import (
+    RegressionResult,
+    RiskModelResult,
+    StatisticsResult,
+    StudyResult,
+    SurvivalResult,
+    download,
+    result_of,
+)
 
 if TYPE_CHECKING:
     from murmur import Client
@@ -60,23 +68,94 @@ class Analyses(ABC):
         """Return the columns that a site lacks or that don't fit there. Analyses of all columns leave them out."""
         return {name for site in self.status() for name in site.red}
 
-    def stats(self, *, timeout_s: float | None = None) -> StatisticsResult:
-        """Describe all columns that have a range or categories.
+    def stats(
+        self, *, by: str = "", where: str = "", columns: Sequence[str] = (), timeout_s: float | None = None
+    ) -> StatisticsResult:
+        """Describe columns that have a range or categories, for all rows and for each group.
 
         Args:
+            by: A column with categories, or an expression such as `"cut(age, [65])"`.
+            where: A condition for rows, for example `"age >= 65"`.
+            columns: The columns to describe; by default all.
             timeout_s: How long to wait for a coordinator's run; by default without limit.
 
         Returns:
-            Counts, means, quartiles and histograms by column.
+            Counts, means and quartiles by column, and without `by` and `where` also histograms.
 
         Raises:
-            OperatorError: A site is not ready, or the run failed.
+            OperatorError: A group is too small, a site is not ready, or the run failed.
             TimeoutError: The run has not ended in time. It continues.
         """
         from murmur.studies.plan import statistics
 
-        analysis = statistics(self.dictionary(), self.unfit_columns())
+        analysis = statistics(self.dictionary(), self.unfit_columns(), by=by, where=where, columns=columns)
         return _narrowed(self.run(analysis, timeout_s=timeout_s), StatisticsResult)
+
+    def survival(
+        self,
+        formula: str,
+        *,
+        where: str = "",
+        event: str = "",
+        times: Sequence[float] = (),
+        timeout_s: float | None = None,
+    ) -> SurvivalResult:
+        """Estimate Kaplan-Meier curves, and compare them with a log-rank test that is stratified by site.
+
+        Args:
+            formula: `"Surv(days, died) ~ arm"`, or `"Surv(days, died) ~ 1"` for one curve.
+            where: A condition for rows, for example `"age >= 65"`.
+            event: The outcome's category that is the event, by code or label; by default the dictionary's.
+            times: The times to report. The plot ends at the last one.
+            timeout_s: How long to wait for a coordinator's run; by default without limit.
+
+        Returns:
+            The curves with their intervals, numbers at risk and largest error, and the test.
+
+        Raises:
+            OperatorError: The formula is invalid, a group is too small, or a site is not ready.
+            TimeoutError: The run has not ended in time. It continues.
+        """
+        from murmur.studies.plan import survival
+
+        analysis = survival(self.dictionary(), formula, where=where, event=event, times=times)
+        return _narrowed(self.run(analysis, timeout_s=timeout_s), SurvivalResult)
+
+    def report(self, to: str | Path, questions: str | Path | Sequence[StudyResult] | None = None) -> list[StudyResult]:
+        """Write a report as HTML and Word, with its tables as CSV, its figures as SVG, and `questions.toml`.
+
+        Args:
+            to: A new or empty folder.
+            questions: A `questions.toml` whose questions are asked again, or results; by default those of `results`.
+
+        Returns:
+            The results in the report.
+
+        Raises:
+            OperatorError: The folder has files, there is no result, or a question is invalid or refused.
+        """
+        from murmur.web.paper.questions import read_questions
+        from murmur.web.paper.report import report_files
+
+        if (folder := Path(to)).exists() and (folder.is_file() or any(folder.iterdir())):
+            raise OperatorError(f"{folder} is not an empty folder: name another one, or delete it")
+        results = self.results() if questions is None else [] if isinstance(questions, str | Path) else [*questions]
+        asked = read_questions(Path(questions)) if isinstance(questions, str | Path) else []
+        for number, (ask, arguments) in enumerate(asked, 1):
+            try:
+                results.append(getattr(self, ask)(**arguments))
+            except OperatorError as error:
+                raise OperatorError(f"question {number} of {questions}: {error}") from None
+        if not results:
+            raise OperatorError("there is no result to report: ask a question first, or name a file with --questions")
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, content in report_files(self.dictionary().name, results).items():
+            (folder / name).write_bytes(content)
+        return results
+
+    def results(self) -> list[StudyResult]:
+        """Return the newest result of each question in the current release. Only a coordinator stores results."""
+        return []
 
     def fit(
         self,
@@ -219,6 +298,15 @@ class PublishedStudy(StudyView, Analyses):
         """Return the runs of the study's analyses, the newest first."""
         return [run for run in self._client.runs(task=self.name) if run.recipe.strategy.name.startswith(ANALYSIS)]
 
+    def results(self) -> list[StudyResult]:
+        from murmur.web.paper.questions import latest
+
+        study = self._client.study(self.name)
+        runs = [run for run in reversed(self.runs()) if run.state == "finished"]
+        releases = [study.release_of(run.recipe.cohort.clients, run.recipe.strategy.options) for run in runs]
+        current = study.releases[-1].n if study.releases else None
+        return latest([self.result(run.id) for run, n in zip(runs, releases, strict=True) if n == current])
+
     def release(self, sites: Sequence[str] = ()) -> Release:
         """Freeze the list of sites for further results, and let the sites take in changed rows if there are enough.
 
@@ -286,7 +374,7 @@ class PublishedStudy(StudyView, Analyses):
             timeout_s: How long to wait; by default without limit.
 
         Returns:
-            The statistics, regression or risk model.
+            The statistics, survival curves, regression or risk model.
 
         Raises:
             NotFound: There is no such run.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import ExitStack
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -105,7 +106,8 @@ Sites = Annotated[
     list[str] | None, typer.Option("--site", help="site to include; repeatable \\[default: all that are ready]")
 ]
 Description = Annotated[str, typer.Option(help="purpose, which sites read before they approve")]
-Plot = Annotated[Path | None, typer.Option(help="file for a forest plot (.svg)")]
+Where = Annotated[str, typer.Option(help="condition for rows, as in 'age >= 65 & sex == \"f\"'")]
+Plot = Annotated[Path | None, typer.Option(help="file for the plot (.svg)")]
 Csv = Annotated[Path | None, typer.Option(help="file for the results (.csv)")]
 Save = Annotated[Path | None, typer.Option(help="file for the model: .safetensors, or .json for xgboost and shap")]
 
@@ -153,28 +155,76 @@ def release(target: Target, site: Sites = None, data: Data = None, json_: Json =
 def stats(
     target: Target,
     maps: Maps = None,
+    by: Annotated[str, typer.Option(help="column with the groups of a Table 1, or an expression")] = "",
+    where: Where = "",
+    columns: Annotated[str, typer.Option(help="columns to describe, with commas between them \\[default: all]")] = "",
     watch: Watch = False,
     timeout: Timeout = None,
+    csv: Csv = None,
     data: Data = None,
     json_: Json = False,
     description: Description = "",
 ) -> None:
-    """Describe the columns of a study from masked sums over its sites."""
-    from murmur.commands.study.runs import answer
+    """Describe the columns of a study from masked sums over its sites, also by group."""
+    from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
     from murmur.studies.plan import Analysis, describable, statistics
+    from murmur.study_results import check_files
 
     def plan(study: Analyses) -> Analysis:
-        about = study.dictionary()
-        if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not json_:
+        about, chosen = study.dictionary(), [name.strip() for name in columns.split(",") if columns]
+        if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not (json_ or chosen):
             out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
-        return statistics(about, study.unfit_columns())
+        return statistics(about, study.unfit_columns(), by=by, where=where, columns=chosen)
 
+    watch = watch or bool(csv)
     with exit_on_error():
+        check_files("statistics", csv=csv)
         if summary := answer(
             target, plan, maps or (), description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_
         ):
+            write_files(summary, csv=csv, plot=None, save=None)
             show_result(summary, as_json=json_)
+
+
+@study.command()
+def survival(
+    target: Target,
+    formula: Annotated[str, typer.Argument(help="for example 'Surv(days, died) ~ arm'; '~ 1' for one curve")],
+    maps: Maps = None,
+    where: Where = "",
+    event: Annotated[str, typer.Option(help="category that is the event \\[default: the dictionary's]")] = "",
+    times: Annotated[str, typer.Option(help="times to report, as in 30,90,365; the plot ends at the last")] = "",
+    watch: Watch = False,
+    timeout: Timeout = None,
+    csv: Csv = None,
+    plot: Plot = None,
+    data: Data = None,
+    json_: Json = False,
+    description: Description = "",
+) -> None:
+    """Estimate Kaplan-Meier curves with intervals and numbers at risk, and the log-rank test stratified by site."""
+    from murmur.commands.study.runs import answer, write_files
+    from murmur.commands.study.show import show_result
+    from murmur.studies.plan import Analysis, survival
+    from murmur.study_results import check_files
+
+    try:
+        chosen = [float(time) for time in times.split(",") if times]
+    except ValueError:
+        fail("--times needs numbers with commas between them, as in 30,90,365")
+
+    def plan(study: Analyses) -> Analysis:
+        return survival(study.dictionary(), formula, where=where, event=event, times=chosen)
+
+    watch = watch or bool(csv or plot)
+    with exit_on_error():
+        check_files("survival", csv=csv, plot=plot)
+        if curves := answer(
+            target, plan, maps or (), description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_
+        ):
+            write_files(curves, csv=csv, plot=plot, save=None)
+            show_result(curves, as_json=json_)
 
 
 @study.command()
@@ -259,6 +309,34 @@ def result(
         earlier = find_result(version, data)
         write_files(earlier, csv=csv, plot=plot, save=save)
         show_result(earlier, as_json=json_)
+
+
+@study.command()
+def report(
+    target: Target,
+    to: Annotated[Path, typer.Option(help="new or empty folder")],
+    maps: Maps = None,
+    questions: Annotated[
+        Path | None, typer.Option(help="questions.toml to ask \\[default: report the results of the current release]")
+    ] = None,
+    data: Data = None,
+    json_: Json = False,
+) -> None:
+    """Write a report as HTML and Word, with CSV and SVG files, and the questions that repeat it."""
+    from murmur.commands.study.runs import name_of
+    from murmur.study import LocalStudy
+    from murmur.web.paper.sections import section
+
+    with exit_on_error(), ExitStack() as stack:
+        about = LocalStudy(target, maps) if maps else stack.enter_context(connected(data)).study(name_of(target))
+        results = about.report(to, questions)
+    if json_:
+        return print_json([one.to_dict() for one in results])
+    for number, shown in enumerate(map(section, results), 1):
+        out.print(f"{number}. {plain(shown.title)}", soft_wrap=True)
+        for warning in shown.warnings:
+            out.print(plain(warning), soft_wrap=True, style="yellow")
+    out.print(f"wrote {plain(to / 'report.html')}, report.docx, questions.toml, and CSV and SVG files", soft_wrap=True)
 
 
 def _lacks(about: Study) -> dict[str, str]:

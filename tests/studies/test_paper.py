@@ -1,0 +1,188 @@
+"""Table 1 and survival curves equal those of the pooled rows, and a report repeats itself."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import random
+import zipfile
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+from scipy import stats
+from typer.testing import CliRunner
+
+from murmur.cli import app
+from murmur.protocol.errors import OperatorError
+from murmur.studies import plan
+from murmur.study_results import result_of
+from murmur.web.paper.questions import latest, question_of, read_questions
+from murmur.web.paper.report import report_files, result_html
+
+from .federation import Federation, Row
+
+DICTIONARY = """
+name = "trial"
+outcome = "died"
+[columns]
+arm = { categories = ["a", "b", "c"], labels = { a = "<i>usual</i>", b = "=new" } }
+age = { type = "whole", unit = "years", range = [0, 120] }
+stage = { categories = ["I", "II", "III"] }
+days = { type = "whole", unit = "days", range = [0, 2000] }
+died = { type = "yes/no" }
+"""
+CURVES = "Surv(days, died) ~ arm"
+
+
+def trial(folder: Path, seed: int = 0, size: int = 120) -> Federation:
+    """Nobody is in arm c. Follow-up ends at day 365."""
+    rng = random.Random(seed)
+
+    def person(site: int) -> Row:
+        arm = rng.choice("ab")
+        death, end = rng.expovariate((1 + site) / (500 if arm == "a" else 800)), min(365, rng.uniform(0, 900))
+        row = {"arm": arm, "age": rng.randint(30, 89), "stage": rng.choice(("I", "II", "III"))}
+        return row | {"days": int(min(death, end)), "died": "yes" if death < end else "no"}
+
+    return Federation(folder, DICTIONARY, {f"s{n}": [person(n) for _ in range(size)] for n in range(3)})
+
+
+def test_table_by_group_equals_the_pooled_rows(tmp_path: Path):
+    study = trial(tmp_path)
+    table = study.run(plan.statistics(study.study, by="arm", where="age >= 45", columns=["days", "stage"]))
+    kept = [row for row in study.everyone if row["age"] >= 45]
+    groups = [[row for row in kept if row["arm"] == arm] for arm in "ab"]
+    assert [*table.columns] == ["days", "stage"] and table.exclusions[0].rows == 360 - len(kept)
+    for part, rows in zip((table, *table.groups), (kept, *groups), strict=True):
+        days, own = [row["days"] for row in rows], part.columns["days"]
+        expected = [len(rows), np.mean(days), np.std(days, ddof=1), *np.quantile(days, [0.25, 0.5, 0.75])]
+        assert [part.rows, own.mean, own.deviation, *own.quartiles] == pytest.approx(expected, abs=1e-9)
+        assert part.columns["stage"].counts == {s: sum(r["stage"] == s for r in rows) for s in ("I", "II", "III")}
+    for name, of in (("days", lambda r: [r["days"]]), ("stage", lambda r: [r["stage"] == "II", r["stage"] == "III"])):
+        a, b = (np.array([*map(of, rows)], float) for rows in groups)
+        gap, pooled = a.mean(0) - b.mean(0), sum(np.atleast_2d(np.cov(x.T, ddof=name == "days")) for x in (a, b)) / 2
+        assert table.differences[name] == pytest.approx((gap @ np.linalg.solve(pooled, gap)) ** 0.5)
+
+
+def _pooled(rows: list[Row]) -> Any:
+    return stats.CensoredData.right_censored([r["days"] for r in rows], [r["died"] == "no" for r in rows])
+
+
+@pytest.mark.filterwarnings("ignore:The confidence interval is undefined")
+@pytest.mark.parametrize(("seed", "size", "error"), [(0, 30, 0.3), (1, 120, 0.04), (2, 2000, 0.01)])
+def test_curves_are_within_their_stated_error_of_kaplan_meier(tmp_path: Path, seed: int, size: int, error: float):
+    study = trial(tmp_path, seed, size)
+    result = study.run(plan.survival(study.study, CURVES))
+    assert result.error < error and [curve.code for curve in result.curves] == ["a", "b"]
+    for curve in result.curves:
+        rows = [row for row in study.everyone if row["arm"] == curve.code]
+        exact = stats.ecdf(_pooled(rows)).sf
+        ends = exact.confidence_interval(method="log-log")
+        assert (curve.rows, curve.events) == (len(rows), sum(row["died"] == "yes" for row in rows))
+        for point in curve.points:
+            assert point.bounds[0] - 1e-12 <= exact.evaluate(point.time) <= point.bounds[1] + 1e-12
+            assert abs(point.at_risk - sum(row["days"] >= point.time for row in rows)) < 5
+        assert (point := curve.at(90))
+        assert [point.low, point.high] == pytest.approx([float(end.evaluate(90)) for end in ends], abs=error / 3)
+        if curve.median and (times := exact.quantiles[exact.probabilities <= 0.5]).size:
+            assert curve.median[0] < times[0] <= (curve.median[1] or np.inf)
+
+
+def test_log_rank_test_adds_the_sites_own_comparisons(tmp_path: Path):
+    study, excess, variance = trial(tmp_path), 0.0, 0.0
+    for rows in study.tables.values():
+        for day in {row["days"] for row in rows if row["died"] == "yes"}:
+            at_risk = [row["arm"] for row in rows if row["days"] >= day]
+            dead = [row["arm"] for row in rows if (row["days"], row["died"]) == (day, "yes")]
+            n, share = len(at_risk), at_risk.count("a") / len(at_risk)
+            excess += dead.count("a") - len(dead) * share
+            variance += len(dead) * share * (1 - share) * (n - len(dead)) / max(1, n - 1)
+    test, chi2 = study.run(plan.survival(study.study, CURVES)).log_rank, excess**2 / variance
+    assert (test.chi2, test.df, test.p) == pytest.approx((chi2, 1, stats.chi2.sf(chi2, 1)), rel=1e-9)
+    assert study.run(plan.survival(study.study, "Surv(days, died) ~ 1")).log_rank is None
+
+
+@pytest.mark.parametrize(
+    ("formula", "times", "message"),
+    [
+        ("died ~ arm", [], r"write Surv\(time, event\)"),
+        ("Surv(days, died) ~ arm + stage", [], "with one group"),
+        ("Surv(days, died) ~ age", [], r"cut\(age"),
+        ("Surv(age, days, died) ~ arm", [], "late entry"),
+        (CURVES, [100], "100 is not one of them: use 98 or 105"),
+    ],
+)
+def test_wrong_survival_questions_are_refused(tmp_path: Path, formula: str, times: list[float], message: str):
+    with pytest.raises(OperatorError, match=message):
+        plan.survival(trial(tmp_path, size=1).study, formula, times=times)
+
+
+def test_report_keeps_labels_as_text_and_states_its_questions(tmp_path: Path):
+    study, results = trial(tmp_path), list[Any]()
+    asked = {"by": "arm", "where": "age >= 45", "columns": ["age", "stage"]}
+    for analysis in (
+        plan.statistics(study.study, **asked),
+        plan.survival(study.study, CURVES, times=[90, 365]),
+        plan.regression(study.study, "died ~ arm + age"),
+    ):
+        study.run(analysis)
+        results.append(result_of(study.model))
+    files = report_files("trial", results)
+    assert {"1-flow.svg", "1-table.csv", "2-curves.svg", "2-values.csv", "3-forest.svg", "3-estimates.csv"} < {*files}
+    for html in (files["report.html"].decode(), *map(result_html, results), results[0]._repr_html_()):
+        assert "<i>" not in html and ("usual&lt;/i&gt;" in html)
+    assert next(csv.reader(io.StringIO(files["2-survival.csv"].decode("utf-8-sig"))))[2] == "'=new"
+    word = zipfile.ZipFile(io.BytesIO(files["report.docx"]))
+    parts = {name: ElementTree.fromstring(word.read(name)) for name in word.namelist()}
+    text = "".join(parts["word/document.xml"].itertext())
+    assert (
+        "Table 1. Characteristics by arm" in text and f"All (n = {results[0].rows})" in text and "word/3.svg" in parts
+    )
+    (path := tmp_path / "questions.toml").write_bytes(files["questions.toml"])
+    assert [{"ask": ask, **rest} for ask, rest in read_questions(path)] == [*map(question_of, results)]
+    assert read_questions(path)[0] == ("stats", asked)
+    assert [*map(id, latest([results[0].model_copy(), *results[::-1]]))] == [id(results[at]) for at in (0, 2, 1)]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[[question", "can't be read"),
+        ("[question]\nask = 'stats'", r"begin each one with \[\[question\]\]"),
+        ("[[question]]\nask = 'stats'\n[[questoin]]", "has questoin"),
+        ("[[question]]\nask = 'release'", "needs ask = one of stats"),
+        ("[[question]]\nask = 'fit'", "needs formula"),
+        ("[[question]]\nask = 'stats'\ngroup = 'arm'", "has group: use by"),
+        ("[[question]]\nask = 'stats'\ncolumns = 'age'", "columns: Input should be a valid list"),
+    ],
+)
+def test_wrong_files_of_questions_are_refused(tmp_path: Path, text: str, message: str):
+    (path := tmp_path / "questions.toml").write_text(text)
+    with pytest.raises(OperatorError, match=message):
+        read_questions(path)
+
+
+@pytest.mark.integration
+def test_the_questions_of_a_report_repeat_it_through_masks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    study = trial(tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+    def murmur(command: str, *arguments: str) -> Any:
+        return CliRunner().invoke(app, ["study", command, "study.toml", *arguments, "s0.toml", "s1.toml", "s2.toml"])
+
+    shown = murmur("stats", "--by", "age >= 60", "--columns", "stage, days", "--csv", "table.csv")
+    assert "Median (IQR)" in shown.output and "Standardized difference" in Path("table.csv").read_text()
+    curves = json.loads(murmur("survival", CURVES, "--times", "90,365", "--plot", "km.svg", "--json").stdout)
+    assert curves["log_rank"] == pytest.approx(study.run(plan.survival(study.study, CURVES)).log_rank.model_dump())
+    Path("asked.toml").write_text(
+        f"question = [{{ask = 'survival', formula = '{CURVES}', times = [90, 365]}}, {{ask = 'stats', by = 'arm'}},]"
+    )
+    assert murmur("report", "--questions", "asked.toml", "--to", "one").exit_code == 0
+    assert murmur("report", "--questions", "one/questions.toml", "--to", "two").exit_code == 0
+    assert Path("one/report.docx").read_bytes() == Path("two/report.docx").read_bytes()
+    assert Path("one/1-curves.svg").read_text() == Path("km.svg").read_text()
+    assert "not an empty folder" in murmur("report", "--questions", "asked.toml", "--to", "one").output
