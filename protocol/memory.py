@@ -7,7 +7,7 @@ from typing import NamedTuple
 from .optimizers import ELEMENTWISE
 from .recipe import Recipe
 
-WORKER_BYTES = 400_000_000  # torch and a few pieces of the model
+WORKER_BYTES = 430_000_000  # torch and a few pieces of the model
 
 
 class Need(NamedTuple):

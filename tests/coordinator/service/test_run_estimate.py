@@ -102,5 +102,5 @@ def test_the_api_estimates_and_starts_nothing(app: FastAPI) -> None:
 def test_only_rules_that_need_the_whole_model_need_more_memory_for_a_larger_one():
     billion = Layout((TensorSpec("w", "F32", (10**9,)),))
     adam, median = ({"secure": {"on": False}, "strategy": s} for s in ({"server": "Adam"}, {"combine": "median"}))
-    assert estimate(recipe_of(**adam), billion, HERE).worker_bytes == 400_000_000
-    assert estimate(recipe_of(**median), billion, HERE).worker_bytes == 9_400_000_000
+    assert estimate(recipe_of(**adam), billion, HERE).worker_bytes == 430_000_000
+    assert estimate(recipe_of(**median), billion, HERE).worker_bytes == 9_430_000_000

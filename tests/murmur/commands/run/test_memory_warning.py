@@ -15,7 +15,7 @@ from murmur.protocol.tensors import Layout, TensorSpec
         ("mean", 10**8, ""),
         ("median", 10**3, ""),
         ("median", 10**8, "plan 1.3 GB"),
-        ("median", 0, "plan 400.0 MB and 9 bytes per parameter"),
+        ("median", 0, "plan 430.0 MB and 9 bytes per parameter"),
     ],
 )
 def test_the_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str], combine: str, parameters: int, ending: str):
