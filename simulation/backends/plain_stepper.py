@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -42,7 +41,6 @@ class PlainStepper:
         """Start the next client, without momentum and steps."""
         self._inner.optimizer.state.clear()
         self._inner.taken = self._own = 0
-        self._grads: Sequence[Tensor | None] | None = None
         self._buffers: list[Tensor | None] = [None] * len(self._parameters)
 
     @property
@@ -55,28 +53,22 @@ class PlainStepper:
             self._factors.clear()
         if scale not in self._factors:  # the engine multiplies the loss by this factor; here it is the initial gradient
             self._factors[scale] = torch.ones_like(loss.detach()) * scale
-        if not self._plain:
-            _backward(loss, self._factors[scale])
-            return
-        grads, before = _backward(loss, self._factors[scale], self._parameters), self._grads
-        if before is not None:
-            grads = [a if b is None else b if a is None else a + b for a, b in zip(before, grads, strict=True)]
-        self._grads = grads
+        # `loss.backward` without torch's checks of the arguments, which take a tenth of a small model's step
+        engine: Any = torch.autograd.Variable._execution_engine  # pyright: ignore
+        engine.run_backward((loss,), (self._factors[scale],), False, False, (), True, accumulate_grad=True)
 
     def step(self) -> None:
         """The same as `Stepper.step`."""
-        grads, self._grads = self._grads, None
-        if grads is None:
-            if self._sgd is None:
-                return self._inner.step()
+        if self._sgd is None:
+            return self._inner.step()
+        if not self._plain:
             make_dense(self._parameters)
             self._inner.local.before_step()
             if self._clip_norm:
                 nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)
-            grads = [p.grad for p in self._parameters]
-            for p in self._parameters:
-                p.grad = None
-        assert self._sgd is not None, "only SGD's gradients come by themselves"
+        grads = [p.grad for p in self._parameters]
+        for p in self._parameters:
+            p.grad = None
         self._own += 1
         live = [k for k, grad in enumerate(grads) if grad is not None]
         parameters: list[Tensor] = [self._parameters[k] for k in live]
@@ -91,12 +83,3 @@ class PlainStepper:
         for k, buffer in zip(live, buffers, strict=True):
             self._buffers[k] = buffer
         return None
-
-
-def _backward(loss: Tensor, gradient: Tensor, parameters: tuple[Tensor, ...] = ()) -> Sequence[Tensor | None]:
-    """`torch.autograd.grad` of these parameters, some of which may be unused; without parameters, `loss.backward`.
-
-    Skips torch's checks of the arguments, which take a tenth of a small model's step.
-    """
-    engine: Any = torch.autograd.Variable._execution_engine  # pyright: ignore
-    return engine.run_backward((loss,), (gradient,), False, False, parameters, True, accumulate_grad=not parameters)

@@ -14,12 +14,30 @@ from torch import nn
 from torch.utils.data import TensorDataset, default_collate
 
 from murmur.clients.engine import evaluation
+from murmur.clients.engine.model import side_effects
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipe_sections import Strategy
 from murmur.simulation import simulate
 
-from .zoo import EPOCHS, LR, ROUNDS, SIZES, ZOO, Case, Net, dice, fedavg, layers, linear, masks, prices, sites, twice
+from .zoo import (
+    EPOCHS,
+    LR,
+    ROUNDS,
+    SIZES,
+    ZOO,
+    Case,
+    Net,
+    Site,
+    dice,
+    fedavg,
+    layers,
+    linear,
+    masks,
+    prices,
+    sites,
+    twice,
+)
 
 # "auto" trains clients together if it can, "sequential" in memory, and masked rounds with the loop of real agents.
 WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
@@ -70,6 +88,26 @@ def test_test_examples_may_differ_in_shape() -> None:
     case = Case(lambda _: Net(lambda net, x: net.head(x.mean(1))), dice, members={"data": data})
     losses = [dice(task.model()(x[None]), y[None]).item() for task in sites(case) for x, y in task.data("test")]
     assert simulate(sites(case), rounds=1).versions[0]["loss"] == pytest.approx(sum(losses) / len(losses))
+
+
+def test_a_large_model_is_not_copied_for_evaluation_and_must_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(side_effects, "SMALL", 0)
+    assert_equals_script(ZOO["embedding with max_norm"])
+    with pytest.raises(OperatorError, match=r"evaluation changed 'head\.bias'.*self\.training"):
+        simulate(sites(ZOO["adaptation to test data"]), rounds=1)
+
+
+def test_a_tasks_own_evaluation_leaves_no_trace() -> None:
+    def evaluate(task: Any, context: Any) -> Any:
+        context.model.bias.add_(task.x.mean())
+        return {}
+
+    assert_equals_script(Case(members={"evaluate": evaluate, "data": Site.data}))
+
+
+def test_extra_state_follows_the_mean_with_any_server_optimizer() -> None:
+    history = simulate(sites(ZOO["extra state"]), rounds=2, strategy=Strategy(server="Adam", server_lr=0.01))
+    assert history.state_dict()["_extra_state"].item() == pytest.approx(0.9**2)
 
 
 def test_evaluation_keeps_few_outputs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.ao import quantization
 from torch.nn import functional as F
 from torch.nn.utils import parametrizations, rnn
 from torch.utils.data import TensorDataset, default_collate
@@ -78,7 +79,7 @@ def fedavg(case: Case) -> tuple[dict[str, Tensor], float]:
         model, data = task.model(), task.data("train")
         model.load_state_dict(state)
         x, y = case.batch([data[row] for row in range(len(data))])
-        return model, lambda: task.criterion(model(**x) if isinstance(x, dict) else model(x), y)
+        return model, lambda: task.criterion(model(**x) if isinstance(x, dict) else model(copy.deepcopy(x)), y)
 
     for _ in range(ROUNDS):
         trained: list[dict[str, Tensor]] = []
@@ -258,6 +259,58 @@ def subtracts(net: Any, x: Tensor) -> Tensor:
     return net.head(x - net.mean)
 
 
+def clipped_gradient(_: Any) -> nn.Module:
+    def clip(weight: Any) -> None:
+        weight.grad.clamp_(-0.01, 0.01)
+
+    model = nn.Linear(4, 2)
+    model.weight.register_post_accumulate_grad_hook(clip)
+    return model
+
+
+def quantized(_: Any) -> nn.Module:
+    observer = quantization.FakeQuantize()
+    observer(torch.linspace(-1, 1, 4))
+    return nn.Sequential(observer, nn.Linear(4, 2))
+
+
+def other_test_tokens(task: Any, split: str) -> Any:
+    return TensorDataset((task.x > 1).long() + 2 * (split == "test"), task.y)
+
+
+def adapts(net: Any, x: Tensor) -> Tensor:
+    if not net.training:
+        net.head.bias.data += x.mean()
+        net.shift = x.mean()
+        net.seen.append(len(x))
+    return net.head(x - net.shift + len(net.seen))
+
+
+class Annealed(nn.Linear):
+    temperature = torch.tensor(1.0)
+
+    def get_extra_state(self) -> Tensor:
+        return self.temperature.clone()
+
+    def set_extra_state(self, state: Tensor) -> None:
+        self.temperature = state.clone()
+
+    def forward(self, input: Tensor) -> Tensor:
+        if self.training:
+            self.temperature = 0.9 * self.temperature
+        return super().forward(input) / self.temperature
+
+
+def state_from_a_hook(_: Any) -> nn.Module:
+    net = Net(tracks_mean, mean=torch.zeros(4))
+    net.register_state_dict_post_hook(lambda module, state, *_: state.update(mean=module.mean.clone()))
+    return net
+
+
+def in_place() -> nn.Module:
+    return nn.SiLU(inplace=True)
+
+
 ZOO = {
     "linear": Case(),
     "mlp": Case(layers(linear, nn.ReLU)),
@@ -279,6 +332,24 @@ ZOO = {
     "sparse gradients": Case(layers(lambda: nn.Embedding(2, 1, sparse=True)), data=tokens, train={"clip_norm": 1e3}),
     "tied weights": Case(tied),
     "gradient hook": Case(masked_gradient),
+    "hook after accumulation": Case(clipped_gradient),
+    "quantization observer": Case(quantized),
+    "embedding with max_norm": Case(
+        layers(lambda: nn.Embedding(4, 1, max_norm=0.1)), members={"data": other_test_tokens}
+    ),
+    "adaptation to test data": Case(lambda _: Net(adapts, shift=0, seen=[])),
+    "extra state": Case(lambda _: Annealed(4, 2)),
+    "state from a hook": Case(state_from_a_hook, refusal="'mean'.*make it a buffer"),
+    "first layer in place": Case(layers(in_place)),
+    "first layer in place with micro-batches": Case(
+        layers(in_place), lambda output, target: CE(output, target).sqrt(), train={"micro_batch": 4}
+    ),
+    "first layer in place with stored batches": Case(
+        layers(in_place),
+        data=lambda x, y: [(x, y)] * len(x),
+        batch=lambda items: items[0],
+        members={"collate": staticmethod(lambda items: items[0])},
+    ),
     "reversed gradient": Case(lambda site: hooked(site, backward=True)),
     "hook of the site": Case(lambda site: hooked(site, backward=False)),
     "frozen embedding": Case(layers(lambda: nn.Embedding(2, 1, max_norm=0.1).requires_grad_(False)), data=tokens),

@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ...job import Job
-from ..data.batches import move
+from ..data.batches import copied, move
 from ..data.sources import Stream, spread
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
@@ -158,8 +158,9 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
     inputs, _ = next(task.batches(dataset, iter(spread(dataset, EXAMPLES)[:1])))
 
     def output(model: Model, seed: int) -> list[Tensor]:
+        stages = mesh.size("pipeline") if model is split else 1
         with seeded(seed, mesh.ranks.device), torch.no_grad():
-            outputs = model.outputs([inputs] * (mesh.size("pipeline") if model is split else 1), "fp32") or [None]
+            outputs = model.outputs(copied([inputs] * stages), "fp32") or [None]
         return [leaf.float() for leaf in _pytree.tree_leaves(outputs[0]) if isinstance(leaf, Tensor)]
 
     split.train(False)

@@ -20,7 +20,7 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import move
+from ..data.batches import copied, move
 from ..parallel.gather import gather
 from ..parallel.ranks import Ranks
 from ..randomness import derive_seed, seeded
@@ -52,7 +52,7 @@ def backward(
         if not several:
             return module(inputs[number])
         with seeded(derive_seed(seed, number), device):  # the same dropout in both passes
-            return module(inputs[number])
+            return module(copied(inputs[number]))
 
     first: list[Any] = []
     if several:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-import torch
 from torch import Tensor, nn
 
 from murmur.protocol.errors import BadUpdate, OperatorError
@@ -17,7 +16,7 @@ from murmur.protocol.tensors import read_layout
 
 from ...job import Job
 from ...task import Task
-from ..state import built, map_tensors, named_tensors, parts_of, read_model, write_tensors
+from ..state import assign, built, map_tensors, named_tensors, parts_of, read_model, write_tensors
 from .tensor_roles import TensorRoles, local_of
 
 LOCAL = "local/"
@@ -37,9 +36,7 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
             "the site's stored parts of the model do not match the task: use the model and `local` that the run "
             f"started with (stored: {', '.join(stored)}; the task's: {', '.join(wanted)})"
         )
-    with torch.no_grad():
-        for name, tensor in stored.items():
-            tensors[name].copy_(tensor)
+    assign(module, stored)
 
 
 def read_own(path: Path, prefix: str) -> dict[str, Tensor]:

@@ -17,13 +17,14 @@ from murmur.protocol.tensors import Layout
 from ...task import Task
 
 CHUNK = 1 << 20  # elements hashed at a time
+EXTRA = "_extra_state"  # torch's name for the result of a module's get_extra_state()
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TensorRoles:
     """Names from a model's state dict; each tensor has one role, tied ones under their first name.
 
-    travels: trained parameters, and persistent buffers of modules that train; `buffers` are these buffers.
+    travels: trained parameters, persistent buffers of modules that train, and extra state; `buffers`: the last two.
     frozen: all others that are not local. The task creates them, the same at every site: `base` is their SHA-256, "" if
     there are none.
     local: the names in `task.local`, without local parameters that are not trained, which nobody needs.
@@ -36,10 +37,14 @@ class TensorRoles:
     base: str = ""
 
     def fitting(self, version: Layout) -> TensorRoles:
-        """These roles adapted to a version's file: release 0.1.0 included frozen tensors and no digest."""
+        """These roles adapted to a version's file: release 0.1.0 included frozen tensors and no digest.
+
+        Files of earlier releases also list extra state as a parameter.
+        """
+        roles = replace(self, buffers=frozenset(n for n in self.buffers if not is_extra(n) or n in version.buffers))
         if not self.frozen or version.base or not {t.name for t in version.tensors}.issuperset(self.frozen):
-            return self
-        return replace(self, travels=self.travels + self.frozen, frozen=(), base="")
+            return roles
+        return replace(roles, travels=self.travels + self.frozen, frozen=(), base="")
 
 
 def local_of(task: Task) -> tuple[str, ...]:
@@ -72,8 +77,27 @@ def divide(module: nn.Module, tensors: Mapping[str, Tensor], local: Iterable[str
         else:
             frozen.append(name)
     base = digest({name: tensors[name] for name in frozen}) if frozen else ""
-    buffers = frozenset(name for name in travels if name in owners)
+    buffers = frozenset(name for name in travels if name in owners or is_extra(name))
     return TensorRoles(travels=tuple(travels), buffers=buffers, frozen=tuple(frozen), local=tuple(kept), base=base)
+
+
+def is_extra(name: str) -> bool:
+    return name.rpartition(".")[2] == EXTRA
+
+
+def extra_state(module: nn.Module) -> dict[str, Tensor]:
+    """The tensors that `get_extra_state` returns. They may be copies, so write them with `set_extra_state`."""
+    parts = ((p, m) for p, m in module.named_modules() if type(m).get_extra_state is not nn.Module.get_extra_state)
+    values = {f"{path}.{EXTRA}".lstrip("."): part.get_extra_state() for path, part in parts}
+    return {name: value.detach() for name, value in values.items() if isinstance(value, Tensor)}
+
+
+def set_extra_state(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """Give copies of those tensors that are extra state to their modules."""
+    for name in filter(is_extra, tensors):
+        part = module.get_submodule(name.rpartition(".")[0])
+        if type(part).set_extra_state is not nn.Module.set_extra_state:
+            part.set_extra_state(tensors[name].to(part.get_extra_state().device, copy=True))
 
 
 def still(module: nn.Module, parts: TensorRoles) -> list[nn.Module]:

@@ -19,7 +19,7 @@ from murmur.protocol.tensors import read_layout
 
 from ...job import Job
 from ...task import Task
-from ..data.batches import move
+from ..data.batches import copied, move
 from ..data.sources import samples
 from ..loaded_task import LoadedTask
 from ..parallel.gradient_exchange import hook
@@ -31,12 +31,10 @@ from ..training.optimizer_step import Precision, autocast, resolve_precision
 from .compiled import Graphs
 from .interface import not_empty
 from .local_state import read_local
-from .side_effects import UnsentTensors, attributes
-from .tensor_roles import TensorRoles, local_of, still
+from .side_effects import SMALL, UnsentTensors, attributes, renormalizes, restoring
+from .tensor_roles import TensorRoles, extra_state, local_of, set_extra_state, still
 
 log = logging.getLogger(__name__)
-
-SMALL = 20_000_000  # parameters up to which checks may keep a second copy of a model
 
 
 class WholeModel:
@@ -60,6 +58,7 @@ class WholeModel:
         # Initial local tensors and buffers that are not sent, which every job starts with.
         self._first = {n: b.clone() for n, b in self.module.named_buffers() if n not in travels}
         self._first |= {n: p.detach().clone() for n, p in self.module.named_parameters() if n in local}
+        self._first |= {n: t.clone() for n, t in extra_state(self.module).items() if n in local}
         self._wrapped: tuple[str, nn.Module] | None = None  # for this gradient exchange
         self._needs_company: bool | None = None
         self.independent_for: Task | None = None
@@ -96,7 +95,8 @@ class WholeModel:
             for name, tensor in (*self.module.named_buffers(), *self.module.named_parameters()):
                 if name in self._first and tensor.shape == self._first[name].shape:
                     tensor.copy_(self._first[name])
-        self.roles = self._built.fitting(read_layout(job.model)) if self._built.frozen else self._built
+        set_extra_state(self.module, self._first)
+        self.roles = self._built.fitting(read_layout(job.model))
         read_model(self.module, job.model, self.roles)
         if job.own is not None and self.roles.local:
             read_local(self.module, job.own, self.roles)
@@ -200,15 +200,17 @@ class WholeModel:
             loss.backward()
 
     def only_computes(self, inputs: Any) -> bool:
-        """Whether a forward pass in training mode changes nothing in the model, and returns a tensor with rows."""
-        self.train()
+        """Whether forward passes in both modes change nothing in the model, and return a tensor with rows."""
         with seeded(0, self._ranks.device), torch.no_grad():
             saved = [(p, p.clone()) for p in self.parameters]
             for p, _ in saved:  # an EMA copy only moves if it differs from the weights
                 p.add_(torch.rand_like(p), alpha=0.01)
             everything = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
-            output = self.module(move(inputs, self._ranks.device))
-            changed = everything.changed() or self.remembers
+            self.train(False)
+            self.module(move(copied(inputs), self._ranks.device))
+            self.train()
+            output = self.module(move(copied(inputs), self._ranks.device))
+            changed = everything.changed() or self.remembers or any(map(renormalizes, self.module.modules()))
             for p, value in saved:
                 p.copy_(value)
         return isinstance(output, Tensor) and output.ndim > 0 and not changed
@@ -229,13 +231,9 @@ class WholeModel:
 
     @contextmanager
     def restoring(self) -> Generator[None]:
-        """Restore the tensors of `changing` and remove gradients at the end of the block."""
-        saved = {name: t.detach().clone() for name, t in self.changing.items()}
+        """Restore the model (see `side_effects.restoring`) and remove gradients at the end of the block."""
         try:
-            yield
+            with restoring(self.module):
+                yield
         finally:
             self.module.zero_grad()
-            with torch.no_grad():
-                for name, tensor in self.changing.items():
-                    if name in saved and tensor.shape == saved[name].shape:
-                        tensor.copy_(saved[name])

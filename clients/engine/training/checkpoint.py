@@ -41,6 +41,7 @@ from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_chunk
 from ...job import Job
 from ..data.loader_state import packed, unpacked
 from ..data.sources import Stream
+from ..model.tensor_roles import extra_state, set_extra_state
 from ..parallel.ranks import Ranks
 from ..state import NAMES, map_tensors, tensor_bytes
 from .optimizer_step import Stepper
@@ -195,6 +196,8 @@ class Checkpoints:
                 if found.dtype != tensor.dtype:
                     found = found.clone().view(tensor.dtype)  # the copy is aligned, which the file's bytes may not be
                 tensor.copy_(found.view(tensor.shape))
+                if isinstance(module, nn.Module):
+                    set_extra_state(module, {name.partition(".")[2]: tensor})
         shared = json.loads(saved.shared["state"].numpy().tobytes())
         numbers, host = shared["optimizer"], set(shared["host"])
         for index, parameter in enumerate(stepper.parameters):
@@ -321,6 +324,8 @@ def _of_rank(module: Checkpointable, *, whole: bool) -> dict[str, Tensor]:
     Frozen parameters are omitted, because they come from the task's model or the version's file.
     """
     found: dict[str, Tensor] = {f"buffer.{name}": buffer for name, buffer in module.named_buffers()}
+    if isinstance(module, nn.Module):
+        found |= {f"buffer.{name}": tensor for name, tensor in extra_state(module).items()}
     if whole:
         split = not isinstance(module, nn.Module)  # parts of a weight are not marked as frozen; they are all trained
         found |= {f"parameter.{name}": p for name, p in module.named_parameters() if split or p.requires_grad}

@@ -32,7 +32,7 @@ from ..parallel.mesh import Mesh
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
-from ..state import write_tensors
+from ..state import assign, named_tensors, write_tensors
 from .gradient_hooks import FedAvg, effective_steps
 from .rank_training import Term, train_model, training_data
 
@@ -92,8 +92,7 @@ class EngineSite:
             self.state = {name: _on(device, v) for name, v in unpack(read_own(job.own, STATE))[0].items()}
         self._hook: _Hook | None = None  # during `train`
         if has_model and job.own is not None:
-            for name, value in read_own(job.own, BUFFERS).items():
-                session.module.get_buffer(name).copy_(value)
+            assign(session.module, read_own(job.own, BUFFERS))
         self.steps = self.examples = self._trainings = 0
         self.effective_steps = 0.0
         self._watch: Watch | None = None  # of a training, during `work`
@@ -249,7 +248,7 @@ class EngineSite:
             write_tensors(update, job.update)
             write_own(job, STATE, pack(self.state, f"{self.who}.work"))
             if kept:
-                now = {name: self.module.get_buffer(name) for name in sorted(kept)}
+                now = {name: tensor for name, tensor in named_tensors(self.module).items() if name in kept}
                 write_own(job, BUFFERS, {n: b for n, b in now.items() if not b.cpu().equal(buffers[n])})
             if self._has_model and self._session.model.local:
                 write_own(job, LOCAL, self._session.model.local)

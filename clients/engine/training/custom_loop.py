@@ -195,7 +195,7 @@ def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = No
         return {}
     context = _context(session, job, "test", reporter or Reporter(steps=0, report=None, stop=None, until=None))
     context.model.eval()
-    with torch.no_grad():
+    with torch.no_grad(), session.evaluating():
         given: Any = measure(context)
     if not isinstance(given, Mapping) or not all(isinstance(v, tuple) and len(v) == 2 for v in given.values()):
         raise OperatorError("the task's evaluate(context) must give a dict of pairs: {name: (sum, count)}")

@@ -19,7 +19,7 @@ from murmur.protocol.metrics import Totals
 
 from ...job import Job
 from ..compression import Shaping
-from ..data.batches import PoissonSchedule, Schedule
+from ..data.batches import PoissonSchedule, Schedule, copied
 from ..data.sources import Sets, sizes
 from ..evaluation import counted
 from ..loss import whole_batch
@@ -279,7 +279,7 @@ class RankTrainingStep(TrainingStep):
 
     def forward(self, inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
         with autocast(self.optimizer.precision, self.device):
-            output = self.wrapped(inputs)
+            output = self.wrapped(copied(inputs) if self.teacher or self.term else inputs)
             loss = self.loss(output, target)
             minimized = loss + self.teacher.loss(inputs, output) if self.teacher else loss
             if self.term is not None:

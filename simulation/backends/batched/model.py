@@ -265,7 +265,7 @@ class BatchedModel:
 
         own = seeded(derive_seed("job", self._recipe.seed, 0, m.name, 0), self._device)
         with own, saved_tensors_hooks(keep, lambda t: t), attention_by_products():
-            found = self._module(given)
+            found = self._module(given.clone())
         self._activations = sum(kept.values()) / len(given)
         return found
 
