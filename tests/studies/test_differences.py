@@ -87,6 +87,26 @@ def test_changed_rows_enter_with_a_release_once_there_are_enough(tmp_path: Path)
     assert (fit.rows, fit.waiting, fit.near) == (205, False, False)
 
 
+def test_an_erased_person_leaves_at_once_and_is_not_revealed(tmp_path: Path):
+    study = made(tmp_path, 'differences = "pad"')
+    assert study.fit("weight ~ age").rows == 200
+    study.tables["a"].pop()
+    study.write("a")
+    (study.folder / "a" / "rows.npz").unlink()
+    fit = study.fit("weight ~ age")
+    assert fit.padded and fit.rows <= 195 and not fit.waiting
+
+
+def test_a_risk_model_counts_people_and_has_no_auc_for_a_small_outcome(tmp_path: Path):
+    study = made(tmp_path)
+    curves = replace(plan.risk_model(study.study, "curves"), rounds=1)
+    fit = study.run(curves)
+    assert (fit.people + fit.tested, fit.untested) == (200, False)
+    (tmp_path / "other").mkdir()
+    fit = made(tmp_path / "other", b={"min_people": 30}).run(curves)
+    assert (fit.auc, fit.tested, fit.untested) == (None, 0, True)
+
+
 def test_a_corrected_mapping_takes_effect_at_once(tmp_path: Path):
     study = made(tmp_path)
     before = study.stats().columns["weight"].mean

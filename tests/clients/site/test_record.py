@@ -16,6 +16,8 @@ from murmur.clients.identity import Identity
 from murmur.clients.site.message_kinds import KINDS, describe
 from murmur.clients.site.receipt import make_receipt, verify_receipt
 from murmur.clients.site.record import FILE, Record, terms_of
+from murmur.clients.site.run_requests import FOLDER, request_in_words
+from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import Accepted
 from murmur.protocol.recipe_sections import Dp
@@ -229,6 +231,20 @@ def test_a_receipt_says_what_left_and_its_signature_holds(receipt, identities):
     assert found["client"] == "alpha" and found["fingerprint"] == identities["alpha"].fingerprint
     assert [m["kind"] for m in found["sent"]] == ["advert", "shares", "failure"]
     assert found["asked"][0]["about"]["run"] == "r" and [c["kind"] for c in found["counted"]] == ["download"]
+
+
+def test_the_request_and_the_receipt_have_the_question_in_words_with_requester_and_purpose(party):
+    site = party.site("alpha")
+    dictionary = json.dumps({"outcome": "ill", "columns": {"sbp": {"label": "Blood pressure"}, "ill": {}}})
+    custom = CustomAlgorithm(name="study.curves", sha256="0" * 64, options={"dictionary": dictionary})
+    asked = A.model_copy(update={"custom": custom})
+    site.record.asked(asked)
+    (folder := site.settings.directory / FOLDER).mkdir(exist_ok=True)
+    (folder / "r.json").write_text('{"requested_by": "mei", "description": "For the audit"}')
+    expected = ["mei", "For the audit", "Additive curves that predict ill from Blood pressure (sbp)"]
+    assert [text for _, text in request_in_words(asked, site.settings.directory, site.record)[:3]] == expected
+    signed = verify_receipt(make_receipt(site.settings, site.identity, site.record, site.ledger))["requests"]["r"]
+    assert [signed[key] for key in ("requested_by", "description", "question")] == expected
 
 
 def test_a_receipt_that_was_changed_anywhere_is_refused(receipt):
