@@ -30,6 +30,7 @@ TRIALS = {  # the column with the site, the outcome, and columns that are no ter
     "indo": ("site", "outcome", set[str]()),
     "opt": ("Clinic", "Birthweight", set[str]()),
     "ist": ("COUNTRY", "DIED", {"TD", "poor"}),
+    "melanoma": ("nation", "deaths", set[str]()),
     "cnsim": ("study", "DIS_DIAB", set[str]()),
 }
 OTHER_REASONS = ("sites have 10 or more", "no estimate")
