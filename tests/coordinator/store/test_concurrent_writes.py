@@ -25,6 +25,7 @@ from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
 from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import Made
+from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.messages import AnswerKind, Progress
@@ -164,11 +165,14 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "runs.pause": lambda s: s.runs.pause("working", "disk full"),
     "runs.resume": lambda s: s.runs.resume("paused", by="ada"),
     "reopening.reopen": lambda s: s.reopening.reopen("ended", PLAIN, by="ada"),
+    "run_sites.review": lambda s: s.run_sites.review("open", PLAIN.model_copy(update={"task_sha256": "a" * 12})),
+    "run_sites.add_test_only": lambda s: s.run_sites.add_test_only("open", "a"),
     "sites.report": lambda s: s.sites.report("a", Availability(site=Wait(code="stopped"))),
     "sites.suspend": lambda s: s.sites.suspend("a", True, by="ada"),
     "heartbeats.note": progress,
     "studies.publish": lambda s: s.studies.publish("heart", "5" * 64, {}, by="ada"),
     "studies.publish another": lambda s: s.studies.publish("heart", "6" * 64, {}, by="bob"),
+    "studies.replan": lambda s: s.studies.replan(OPEN, PLAIN, RoundPlan()),
     "studies.release": lambda s: s.studies.release("heart", ["a", "b", "c"], by="ada"),
     "simulations.start": lambda s: s.simulations.start("other", PLAIN, {}, SIMULATED, by="ada"),
     "simulations.resume": lambda s: s.simulations.resume("simulated", by="ada"),
