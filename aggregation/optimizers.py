@@ -10,13 +10,11 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.optimizers import near
+from murmur.protocol.optimizers import REFUSED, near, why_unusable
 from murmur.protocol.system.kernels import settle
 
 settle()
 
-# LBFGS evaluates the loss several times per step, SparseAdam needs sparse gradients.
-_REFUSED = frozenset({"Optimizer", "LBFGS", "SparseAdam"})
 # These affect only how torch computes a step. `maximize` would increase the loss.
 _NOT_OPTIONS = frozenset({"params", "lr", "foreach", "fused", "capturable", "differentiable", "maximize"})
 
@@ -25,7 +23,7 @@ def names() -> tuple[str, ...]:
     """All supported optimizers of the installed torch."""
     kinds = ((name, getattr(torch.optim, name)) for name in dir(torch.optim))
     found = (n for n, k in kinds if isinstance(k, type) and issubclass(k, torch.optim.Optimizer))
-    return tuple(sorted(n for n in found if n not in _REFUSED))
+    return tuple(sorted(n for n in found if n not in ("Optimizer", *REFUSED)))
 
 
 def build(
@@ -44,7 +42,7 @@ def build(
     Raises OperatorError for an unknown name or option, with suggestions, and for invalid values.
     """
     if name not in names():
-        raise OperatorError(f"torch.optim has no {name!r} that can be used here{near(name, names())}")
+        raise OperatorError(why_unusable(name, names()))
     kind = getattr(torch.optim, name)
     defaults = {k: p.default for k, p in inspect.signature(kind).parameters.items() if k not in _NOT_OPTIONS}
     chosen = _keywords(name, options, defaults)

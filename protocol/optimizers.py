@@ -33,15 +33,26 @@ OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
     "SGD": ("dampening", "momentum", "nesterov", "weight_decay"),
 }
 ELEMENTWISE = frozenset(OPTIMIZERS) - {"Adafactor", "Muon"}  # these can step any part of a tensor by itself
+REFUSED = {
+    "LBFGS": "it computes the loss several times per step. Use it in a task's train(context): see docs/custom-loops.md",
+    "SparseAdam": "Murmur makes gradients dense. Use Adam, or a task's train(context): see docs/custom-loops.md",
+}
 
 
 def check_optimizer(name: str, options: Iterable[str], key: str) -> None:
     """Raise OperatorError for an unknown optimizer or option, with suggestions. key: of the recipe, for the message."""
     if name not in OPTIMIZERS:
-        raise OperatorError(f"{key}: torch.optim has no {name!r} that can be used here{near(name, OPTIMIZERS)}")
+        raise OperatorError(f"{key}: {why_unusable(name, OPTIMIZERS)}")
     if unknown := sorted({*options} - {*OPTIMIZERS[name]}):
         known = near(unknown[0], sorted(OPTIMIZERS[name]))
         raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{known}")
+
+
+def why_unusable(name: str, known: Iterable[str]) -> str:
+    """The message for an optimizer that is not among the known ones, with the remedy."""
+    if name in REFUSED:
+        return f"a recipe can't use torch.optim.{name}: {REFUSED[name]}"
+    return f"torch.optim has no {name!r} that can be used here{near(name, known)}"
 
 
 def near(word: str, known: Iterable[str]) -> str:

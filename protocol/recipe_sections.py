@@ -130,7 +130,11 @@ class Strategy(Section):
         le=1 << 31,
         description="scaffold: number of clients in the run; 0: every round has all of them",
     )
-    server: str = Field(default="SGD", pattern=r"^[A-Za-z]{1,32}$", description="Any optimizer of torch.optim")
+    server: str = Field(
+        default="SGD",
+        pattern=r"^[A-Za-z]{1,32}$",
+        description="Any optimizer of torch.optim except LBFGS and SparseAdam",
+    )
     server_lr: float = Field(
         default=1.0, gt=0, le=1e3, description="Server learning rate; 1 with SGD applies the clients' mean unchanged"
     )
@@ -272,7 +276,11 @@ class Train(Section):
         default=0,
         description="Examples per micro-batch; 0: whole batches; auto: halved when memory runs out",
     )
-    optimizer: str = Field(default="SGD", pattern=r"^[A-Za-z]{1,32}$", description="Any optimizer of torch.optim")
+    optimizer: str = Field(
+        default="SGD",
+        pattern=r"^[A-Za-z]{1,32}$",
+        description="Any optimizer of torch.optim except LBFGS and SparseAdam",
+    )
     lr: float = Field(default=0.01, gt=0, le=1e3, description="Learning rate of the clients")
     optimizer_options: OptimizerOptions = Field(
         default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"

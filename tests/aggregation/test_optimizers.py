@@ -40,7 +40,7 @@ def test_whole_numbers_stay_whole_and_booleans_stay_booleans() -> None:
     [
         ("adam", {}, "did you mean Adam"),
         ("Sgd", {}, "did you mean SGD"),
-        ("LBFGS", {}, "no 'LBFGS'"),
+        ("LBFGS", {}, "several times per step.*docs/custom-loops.md"),
         ("Optimizer", {}, "no 'Optimizer'"),
         ("SGD", {"momentun": 0.9}, "did you mean momentum"),
         ("Adam", {"betas": 0.9}, "did you mean beta"),

@@ -336,7 +336,7 @@ def test_progress_counts_up_to_the_last_batch(task, make_job):
         ({"fault": "nan"}, {}, "NaN"),
         ({"n": 0}, {}, "empty"),
         ({}, {"optimizer": "Adagard"}, "did you mean Adagrad"),
-        ({}, {"optimizer": "LBFGS"}, "no 'LBFGS' that can be used here"),
+        ({}, {"optimizer": "LBFGS"}, "docs/custom-loops.md"),
         ({}, {"optimizer_options": {"momentun": 0.9}}, "no option 'momentun'; did you mean momentum"),
         ({}, {"optimizer_options": {"nesterov": True}}, "refuses these settings"),
     ],
