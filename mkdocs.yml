@@ -42,12 +42,14 @@ nav:
   - Home: [README.md, Contents: docs/README.md, Changes: CHANGELOG.md]
   - Tutorials:
       - From spreadsheets to a regression: docs/tutorials/spreadsheets.md
+      - Repeat the International Stroke Trial: docs/tutorials/stroke.md
       - From a PyTorch script to federated training: docs/tutorials/pytorch.md
       - Write a federated algorithm: docs/tutorials/algorithm.md
       - Run a federation: docs/tutorials/federation.md
   - Guides:
       - Install: docs/install.md
       - Studies: docs/studies.md
+      - Tables, curves and reports: docs/papers.md
       - Disclosure control: docs/disclosure.md
       - Tables: docs/tables.md
       - Tasks: docs/tasks.md

@@ -21,6 +21,11 @@ class Point(BaseModel, frozen=True):
     high: float
     bounds: tuple[float, float]
 
+    @property
+    def error(self) -> float:
+        """The largest possible distance of `survival` from the exact estimate."""
+        return max(abs(self.survival - bound) for bound in self.bounds)
+
 
 class Curve(BaseModel, frozen=True):
     """One group's curve. `rows` and `events` are exact. Its `points` end where few people are at risk."""
@@ -38,7 +43,7 @@ class Curve(BaseModel, frozen=True):
     @property
     def median(self) -> tuple[float, float | None] | None:
         """The times between which the median lies, the second None if it may be after the end. None if not reached."""
-        if self.points[-1].bounds[0] > 0.5:
+        if self.points[-1].survival > 0.5:
             return None
         before = max((point.time for point in self.points if point.bounds[0] > 0.5), default=0.0)
         return before, next((point.time for point in self.points if point.bounds[1] <= 0.5), None)

@@ -72,6 +72,7 @@ class Table(Filtered):
     def begin(self, server: Server, census: Census) -> None:
         census.require(TOTAL + ALL, "a selected row", "use a wider filter")
         self.record_exclusions(server, census)
+        server.state["sites"] = int(census.rows[TOTAL + ALL].sites)
         by, keys = self.grouping, [*self.statistics.cells(_data(self.blank(), TOTAL))]
         parts = [part for part in self.parts if census.rows[part + ALL].people]
         for part, code in zip(self.parts[1:], by.column.categories if by else (), strict=True):
@@ -151,7 +152,6 @@ def difference(groups: Sequence[ColumnSummary]) -> float | None:
 def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], names: Sequence[str]) -> None:
     """Hide in all groups what is hidden in one part: the total minus the other groups would reveal it."""
     state, model = server.state, server.model
-    state["sites"] = int(census.rows[TOTAL + ALL].sites)
     for at, name in enumerate(names):
         filled = [part for part in parts if census.rows[f"{part}known {name}"].people]
         lines = torch.stack([state[part + "lines"][at] == HIDDEN for part in filled or parts]).any(0)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import random
 import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -22,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(autouse=True)
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    for name in ("hospitals", "study"):
+    for name in ("hospitals", "study", "stroke"):
         shutil.copytree(ROOT / "examples" / name, tmp_path / "examples" / name)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -76,6 +78,24 @@ def test_spreadsheets_lead_to_a_forest_plot_and_predictions(monkeypatch: pytest.
     follow("spreadsheets")
     assert "angina" in Path("forest.svg").read_text()
     assert len(Path("risk.csv").read_bytes().splitlines()) == len(Path("new_patients.csv").read_bytes().splitlines())
+
+
+@pytest.mark.slow
+def test_a_trial_leads_to_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With made-up patients in the format of the trial's file."""
+    monkeypatch.chdir("examples/stroke")
+    pick, lines = random.Random(0).choice, ["COUNTRY,RXASP,AGE,SEX,RSBP,RCONSC,RATRIAL,ID14,OCCODE,DIED,TD"]
+    choices = ("ABCD", "NY", range(50, 99), "FM", range(110, 200), "FFDU", "NY", "01", "12349", "01", range(200))
+    lines += [",".join(str(pick(values)) for values in choices) for _ in range(2000)]
+    Path("IST_corrected.csv").write_text("\n".join(lines))
+    for block in examples("sh", ROOT / "docs" / "tutorials" / "stroke.md"):
+        for program, *words in block.commands():
+            if program == "python":
+                subprocess.run([sys.executable, *words], check=True)
+            else:
+                at, sites = words.index("sites/*.toml"), sorted(map(str, Path("sites").glob("*.toml")))
+                succeeds([*words[:at], *sites, *words[at + 1 :]])
+    assert "No aspirin" in Path("km.svg").read_text() and "Flow chart" in Path("paper/report.html").read_text()
 
 
 def test_a_script_becomes_a_task_with_the_stated_accuracy() -> None:

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,8 @@ import pytest
 import torch
 
 from murmur.protocol.errors import OperatorError
-from murmur.studies import curves, plan, statistics, tree_tensors
+from murmur.studies import curves, plan, statistics, survival, tree_tensors
+from murmur.studies import table as table_one
 from murmur.studies.bins import BINS
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
@@ -128,6 +129,9 @@ def faults(folder: Path, seed: int) -> Iterator[str]:
     for kind, options in RISK_MODELS.items():
         model = replace(plan.risk_model(study.study, kind, "ill ~ virus + robot + stage", hold_out=False), **options)
         yield from _of_risk_model(study, model, limit)
+    if not pads:
+        yield from _of_tables(study, too_few)
+    yield from _of_survival(study, limit, too_few)
     study.tables["b"].append(_person("new", random.Random(0)))
     study.write("b")
     study.release = 2
@@ -200,6 +204,47 @@ def _of_statistics(
             if any(map(too_few, [*groups, *apart, rest])):
                 yield f"statistics show {name} by outcome"
             assert [column.by_outcome[key][outcome] for key in visible] == [*map(len, groups)]
+
+
+def _of_tables(study: Federation, too_few: Callable[..., bool]) -> Iterator[str]:
+    """Beside the published counts, each group's hidden rest and what the total minus the other group leaves."""
+    for by in ("ill", "virus", "robot"):
+        try:
+            result = study.run(plan.statistics(study.study, by=by, columns=["stage", "grafts"]))
+        except OperatorError:
+            if by == "ill":
+                yield "an ordinary table is refused"
+            continue
+        for group in result.groups:
+            rows = [row for row in study.everyone if row[by] == group.code]
+            others = [part.columns for part in (result, *result.groups) if part is not group]
+            known = [
+                code
+                for code, count in group.columns["stage"].counts.items()
+                if count is not None or all(columns["stage"].counts.get(code) is not None for columns in others)
+            ]
+            cells = [[row for row in rows if row["stage"] == code] for code in known]
+            if too_few(rows, 3) or any(map(too_few, [*cells, [row for row in rows if row["stage"] not in known]])):
+                yield f"the table by {by} shows a small group"
+            if group.columns["grafts"].mean is not None and too_few(row for row in rows if row["grafts"]):
+                yield f"a mean in the table by {by} gives a small count"
+
+
+def _of_survival(study: Federation, limit: int, too_few: Callable[..., bool]) -> Iterator[str]:
+    for by in ("smoker", "stage", "robot"):
+        try:
+            result = study.run(plan.survival(study.study, f"Surv(age - 30, ill) ~ {by}", where='virus != "hiv"'))
+        except OperatorError:
+            if by == "smoker":
+                yield "ordinary curves are refused"
+            continue
+        for curve in result.curves:
+            if too_few((row for row in study.everyone if row[by] == curve.code), 2):
+                yield f"a curve by {by} describes one site's patients"
+            at_risk = [curve.rows, *(point.at_risk for point in curve.points), 0]
+            counts = [curve.events, curve.rows - curve.events, *(some - rest for some, rest in pairwise(at_risk))]
+            if any(0 < count < limit for count in counts):
+                yield f"a curve by {by} shows a small count"
 
 
 def _line(value: Any, column: Any) -> Any:
@@ -293,6 +338,8 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "curve values": (0, curves, "blurred", lambda values, *_: values),
     "categories of a network": (0, Network, "compute", _unmerged),
     "complements with padding": (1, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
+    "hidden in all groups": (0, table_one, "_hide_across_groups", lambda *_: None),
+    "rounded counts of curves": (0, survival, "_rounded", lambda counts, limit: counts),
     "options": (0, RiskModel, "check_options", lambda *_: None),
     "warning of near sets": (0, differences, "judge", _judge(0)),
     "padding": (1, differences, "judge", _judge(0)),

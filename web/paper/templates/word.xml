@@ -11,7 +11,7 @@
 {% for n, _, _ in images.values() %}<Relationship Id="image{{ n }}" Type="{{ relation }}/image" Target="{{ n }}.svg"/>{% endfor %}</Relationships>
 <?file word/styles.xml?><w:styles xmlns:w="{{ schemas }}/wordprocessingml/2006/main">
 {% for id, name, size, bold, before, after in [("Normal", "Normal", 21, 0, 0, 120), ("Title", "Title", 36, 1, 0, 120), ("Heading1", "heading 1", 26, 1, 360, 120), ("Caption", "caption", 19, 1, 200, 80), ("Cell", "Cell", 18, 0, 20, 20), ("Note", "Note", 17, 0, 120, 120)] %}
-<w:style w:type="paragraph" w:styleId="{{ id }}"><w:name w:val="{{ name }}"/><w:pPr><w:keepNext w:val="{{ bold }}"/><w:spacing w:before="{{ before }}" w:after="{{ after }}"/></w:pPr><w:rPr><w:rFonts w:ascii="Arial" w:hAnsi="Arial"/><w:b w:val="{{ bold }}"/><w:sz w:val="{{ size }}"/></w:rPr></w:style>
+<w:style w:type="paragraph" w:styleId="{{ id }}"><w:name w:val="{{ name }}"/><w:pPr><w:keepNext w:val="{{ 1 if bold or id == "Cell" else 0 }}"/><w:spacing w:before="{{ before }}" w:after="{{ after }}"/></w:pPr><w:rPr><w:rFonts w:ascii="Arial" w:hAnsi="Arial"/><w:b w:val="{{ bold }}"/><w:sz w:val="{{ size }}"/></w:rPr></w:style>
 {% endfor %}</w:styles>
 <?file word/document.xml?><w:document xmlns:w="{{ schemas }}/wordprocessingml/2006/main" xmlns:r="{{ relation }}" xmlns:wp="{{ schemas }}/drawingml/2006/wordprocessingDrawing" xmlns:a="{{ schemas }}/drawingml/2006/main" xmlns:pic="{{ schemas }}/drawingml/2006/picture"><w:body>
 {{ p(study, "Title") }}{{ p("Methods", "Heading1") }}{{ p(methods) }}
@@ -26,7 +26,7 @@
 <pic:spPr><a:xfrm><a:off x="0" y="0"/><a:ext cx="{{ width }}" cy="{{ height }}"/></a:xfrm><a:prstGeom prst="rect"/></pic:spPr></pic:pic></a:graphicData></a:graphic></wp:inline></w:drawing></w:r></w:p>
 {% else %}{% set cells = part.rows[0]|length - 1 %}
 <w:tbl><w:tblPr><w:tblW w:w="5000" w:type="pct"/><w:tblBorders><w:top w:val="single" w:sz="8"/><w:bottom w:val="single" w:sz="8"/></w:tblBorders></w:tblPr>
-<w:tblGrid><w:gridCol w:w="2900"/>{% for _ in range(cells) %}<w:gridCol w:w="{{ 6400 // cells }}"/>{% endfor %}</w:tblGrid>
+<w:tblGrid><w:gridCol w:w="2300"/>{% for _ in range(cells) %}<w:gridCol w:w="{{ 7000 // cells }}"/>{% endfor %}</w:tblGrid>
 {% for row in part.rows %}{% set header = loop.first %}<w:tr>{{ "<w:trPr><w:tblHeader/></w:trPr>"|safe if header }}
 {% for cell in row %}<w:tc>{{ '<w:tcPr><w:tcBorders><w:bottom w:val="single" w:sz="4"/></w:tcBorders></w:tcPr>'|safe if header }}{{ p(cell|trim, "Cell", '<w:jc w:val="right"/>' if not loop.first else '<w:ind w:left="200"/>' if cell.startswith(indent) else "") }}</w:tc>{% endfor %}</w:tr>
 {% endfor %}</w:tbl>

@@ -1,0 +1,25 @@
+"""Write a table and a mapping for each country of the International Stroke Trial into sites/."""
+
+import csv
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+MAPPING = """study = "../ist.toml"
+table = "{country}.csv"
+
+[columns]
+poor = {{ from = "OCCODE", values = {{ 1 = "yes", 2 = "yes", 3 = "no", 4 = "no" }} }}
+"""
+
+with Path(sys.argv[1]).open(encoding="latin-1", newline="") as file:
+    header, *rows = csv.reader(file)
+countries: dict[str, list[list[str]]] = defaultdict(list)
+for row in rows:
+    countries[row[header.index("COUNTRY")]].append(row)
+
+Path("sites").mkdir()
+for country, own in countries.items():
+    with Path(f"sites/{country}.csv").open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file).writerows([header, *own])
+    Path(f"sites/{country}.toml").write_text(MAPPING.format(country=country))
