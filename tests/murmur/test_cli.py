@@ -3,9 +3,11 @@
 import hashlib
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -227,6 +229,21 @@ def test_an_alias_is_promoted_pulled_by_name_and_rolled_back(data: Path, run: st
     assert wrong.code == 1 and "starts with a letter" in wrong.err
     for id in (first, second):
         murmur("run", "stop", id, "--data", data)
+
+
+def test_a_promotion_warns_if_other_sites_measured_the_version(data: Path, run: str, tmp_path: Path):
+    (tmp_path / "recipe.toml").write_text(RECIPE.replace('name = "t"', 'name = "sites"'))
+    start = ("run", "start", tmp_path / "recipe.toml", "--task", f"{tmp_path / 'task.py'}:Line", "--data", data)
+    runs, warnings = list[str](), list[str]()
+    for sites in ("abcd", "abcd", "abc"):
+        runs.append(json.loads(murmur(*start, "--json").out)["id"])
+        with closing(sqlite3.connect(data / "murmur.db")) as db, db:
+            insert = "INSERT INTO metric (run, version, name, value, count, sites) VALUES (?, 0, 'loss', 1, 9, ?)"
+            db.execute(insert, (runs[-1], json.dumps([*sites])))
+            columns = "run, name, version, value, best_version, best"
+            db.execute(f"INSERT INTO result ({columns}) VALUES (?, 'loss', 0, 1, 0, 1)", runs[-1:])
+        warnings.append(murmur("model", "promote", f"{runs[-1]}@0", "--as", "production", "--data", data).err.strip())
+    assert warnings == ["", "", f"Not comparable: it was measured at a, b, c, and {runs[1]}@0 at a, b, c, d."]
 
 
 def test_a_retention_rule_is_tried_set_and_removed(data: Path):

@@ -6,11 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 from murmur.clients.engine.loop import run_job
+from murmur.clients.engine.model.local_state import load_model
+from murmur.clients.engine.state import initial_model
 from murmur.clients.engine.training import checkpoint as module
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 
+from ....simulation.zoo import Annealed, Case, sites
 from ..interrupting import ALWAYS, ONE, TWO, files, interrupted, resumed
 
 TASKS = Path(__file__).parents[1] / "sample_tasks.py"
@@ -43,6 +47,20 @@ def test_a_resumed_job_is_bit_identical(settings, after, task, make_job, tmp_pat
     assert job.update.read_bytes() == wanted
     assert (result.metrics, result.steps, result.examples) == (undisturbed.metrics, undisturbed.steps, 63)
     assert first == (after + 1 if after > 2 else 1)
+
+
+@pytest.mark.parametrize("local", [(), ("_extra_state",)])
+def test_a_resumed_job_has_its_extra_state(local, tmp_path, make_job, waits):
+    site = sites(Case(lambda _: Annealed(4, 2), members={"local": local}))[0]
+    job = make_job("Noisy", batch_size=6, epochs=5)
+    job = replace(job, model=tmp_path / "annealed", checkpoint=tmp_path / "kept", checkpoint_s=ALWAYS, digest=ONE)
+    initial_model(site, 0, job.model)
+    interrupted(site, job, 4)
+    assert resumed(site, job)[1] > 1
+    if local:
+        assert load_model(site, job.model, job.own_after).temperature == pytest.approx(0.9**5)
+    else:
+        assert 1 + load_file(job.update)["_extra_state"] == pytest.approx(0.9**5)
 
 
 def test_a_job_may_be_interrupted_again_and_again(task, make_job, tmp_path, waits):
