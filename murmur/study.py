@@ -164,17 +164,26 @@ class Analyses(ABC):
         family: str = "auto",
         event: str = "",
         time: str = "",
+        where: str = "",
+        site_effects: bool = False,
+        errors: str = "auto",
+        weights: str = "",
         name: str = "",
         timeout_s: float | None = None,
     ) -> RegressionResult:
         """Fit a regression to the complete rows of all sites.
 
         Args:
-            formula: For example `"ill ~ age + sex"`.
-            family: `linear`, `logistic`, `poisson` or `cox`. `auto` is Cox if the outcome has a time, logistic if it
-                has two categories, and linear otherwise.
+            formula: As in R, for example `"ill ~ age * sex + log(crp)"` or `"Surv(days, died) ~ treated"`.
+            family: `linear`, `logistic`, `poisson`, `cox` or `risk-ratio`. `auto` is Cox if the outcome has a time,
+                logistic if it has two categories, and linear otherwise.
             event: The outcome's category to model, by code or label; by default the dictionary's.
             time: The column with the time until the outcome; by default the study's `time`, for its `event`.
+            where: The condition for rows, for example `"age >= 65 & sex == 'f'"`.
+            site_effects: Whether each site has its own intercept. The result then also has the heterogeneity.
+            errors: `model`, `robust`, `clustered` (by person), `sites` (clustered by site) or `scaled` (for
+                overdispersion). `auto` clusters if people have several rows, and is robust for weights and risk ratios.
+            weights: A column or an expression that weights the rows.
             name: The model's name on the coordinator; by default the study's.
             timeout_s: How long to wait for a coordinator's run; by default without limit.
 
@@ -193,7 +202,8 @@ class Analyses(ABC):
         """
         from murmur.studies.plan import regression
 
-        analysis = regression(self.dictionary(), formula, family, event=event, time=time)
+        options = {"event": event, "time": time, "where": where, "errors": errors, "weights": weights}
+        analysis = regression(self.dictionary(), formula, family, site_effects=site_effects, **options)
         return _narrowed(self.run(analysis, name=name, timeout_s=timeout_s), RegressionResult)
 
     def fit_risk_model(

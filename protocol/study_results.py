@@ -25,6 +25,24 @@ NOTES = {
     "rows": "{rows} rows from {sites} sites.",
     "site_names": "Participating sites: {sites}.",
     "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
+    "repeated": "The rows belong to {people} people.",
+    "where": "Only rows with {where} were used. Excluded rows: {counts}.",
+    "site_effects": "Each site has its own baseline, so the estimates compare rows within sites.",
+    "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",
+    "site_warning": "Differences between sites change the conclusion about {terms}. Fit the model with site effects.",
+    "no_site_check": "The model ignores differences between sites, and could not be compared with one that has them.",
+    "no_heterogeneity": "There is no estimate of heterogeneity, because fewer than four sites can fit the model alone.",
+    "weights": "Rows were weighted by {weights}.",
+    "robust_errors": "Standard errors are robust (sandwich estimator).",
+    "clustered_errors": "Standard errors are robust, and clustered by person.",
+    "sites_errors": "Standard errors are robust, and clustered by site.",
+    "scaled_errors": "Standard errors allow for overdispersion (Pearson's estimate).",
+    "hazards": "Hazard ratios may change with time (p < 0.05 in the test of proportional hazards): {terms}.",
+    "performance": "On its own rows, the model has an area under the ROC curve of {auc} ({low} to {high}).",
+    "performance_within": "Within sites, the model has an area under the ROC curve of {auc} ({low} to {high}).",
+    "validation": "With each site left out in turn (approximated by one Newton step), the mean area within sites is "
+    "{auc} ({low} to {high}).",
+    "auc_interval": "Its 95 % interval is {low} to {high}, and the ratio of observed to expected events is {ratio}.",
     "empty_sites": "Sites without a complete row: {empty} of {asked}.",
     "missing": "Rows with missing values were left out (missing: {columns}).",
     "unused": "Categories without usable rows have no estimate: {categories}.",
@@ -47,7 +65,7 @@ NOTES = {
     "unfit": "Left out, because they don't fit at every site: {columns}.",
     "to_check": "Sites still have to check or confirm these columns: {columns}.",
 }
-WARNINGS = ("near", "waiting", "unfit", "to_check")  # notes that need someone's action
+WARNINGS = ("site_warning", "hazards", "near", "waiting", "unfit", "to_check")  # notes that need someone's action
 HIDDEN_COLUMNS = {  # why a column has no statistics
     "few": "fewer than three sites have ten or more values",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",
@@ -125,6 +143,9 @@ class Result(_Values):
     def note_values(self) -> Iterator[Note]:
         if self.site_names:
             yield "site_names", {"sites": ", ".join(self.site_names)}
+        if self.where:
+            counts = (f"{one.condition}: {'hidden' if one.rows is None else one.rows}" for one in self.exclusions)
+            yield "where", {"where": self.where, "counts": "; ".join(counts)}
         yield from ((key, {"limit": self.min_people}) for key in ("padded", "near", "waiting") if getattr(self, key))
         for key, columns in (("unfit", self.unfit), ("to_check", self.to_check)):
             if columns:
@@ -325,7 +346,7 @@ class Fit(Model):
 
     Attributes:
         formula: The formula.
-        family: `linear`, `logistic`, `poisson` or `cox`.
+        family: `linear`, `logistic`, `poisson`, `cox` or `risk-ratio`.
         effect: What the estimates' `effect` is, for example "odds ratio".
         estimates: The terms, beginning with the constant if there is one.
         time: The column with the time until the event, in a Cox regression.
@@ -378,11 +399,34 @@ class Fit(Model):
             yield "unused", {"categories": "; ".join(unused)}
         if missing := [f"{self.label(name)} {n or 'hidden'}" for name, n in self.missing.items() if n != 0]:
             yield "missing", {"columns": ", ".join(missing)}
+        yield from self._methods()
         if self.people and self.people < self.rows:
-            yield "people", {"people": self.people}
+            yield "repeated" if self.errors in ("clustered", "sites") else "people", {"people": self.people}
         if self.rows < FEW_ROWS * len(self.estimates):
             yield "few_rows", {"few": FEW_ROWS}
+        if changing := [test.term for test in self.proportional_hazards if test.p < 0.05]:
+            yield "hazards", {"terms": "; ".join(changing)}
+        if self.performance:
+            yield "performance_within" if self.site_effects else "performance", self.performance.auc_texts
+        if self.validation:
+            yield "validation", self.validation.auc_texts
         yield from super().note_values()
+
+    def _methods(self) -> Iterator[Note]:
+        if self.site_effects:
+            yield "site_effects", {}
+            if self.one_outcome_sites:
+                yield "one_outcome", {"sites": self.one_outcome_sites}
+            if not self.heterogeneity:
+                yield "no_heterogeneity", {}
+        elif self.site_warning:
+            yield "site_warning", {"terms": "; ".join(self.site_warning)}
+        elif self.site_warning is None and not self.time and any(one.column for one in self.estimates):
+            yield "no_site_check", {}
+        if self.weights:
+            yield "weights", {"weights": self.label(self.weights)}
+        if self.errors != "model":
+            yield f"{self.errors}_errors", {}
 
 
 class SurvivalCurves(Model):
@@ -442,6 +486,7 @@ class RiskFit(Model):
 
     Attributes:
         auc: The area under the ROC curve on the held-out rows; None without them.
+        performance: The same with its interval, and the calibration.
         tested: The number of held-out rows.
         untested: Whether there is no `auc` because too few people were held out.
         left_out: The columns that too few sites know.
@@ -452,6 +497,7 @@ class RiskFit(Model):
     """
 
     auc: float | None
+    performance: Performance | None = None
     tested: int = 0
     untested: bool = False
     left_out: list[str] = []
@@ -464,6 +510,8 @@ class RiskFit(Model):
         yield from self._basis()
         if self.auc is not None:
             yield "auc", {"auc": f"{self.auc:.3f}", "tested": self.tested}
+        if test := self.performance:
+            yield "auc_interval", {**test.auc_texts, "ratio": f"{test.observed_to_expected:.2f}"}
         if self.untested:
             yield "untested", {}
         for key, columns in (("left_out", self.left_out), ("merged", self.merged)):

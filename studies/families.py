@@ -11,25 +11,25 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 
 from . import likelihood
-from .likelihood import Likelihood
+from .likelihood import Evaluation, Sample
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Family:
     """title: in a sentence. effect: what an estimate means. method: a sentence for papers.
 
-    likelihood: of inputs (N, P), outcomes (N,), weights (P,) and, if `timed`, times (N,). It checks the outcomes.
+    likelihood: of a site's rows, the weights (P,), and whether the site has its own intercept. It checks the outcomes.
     binary: the outcome has two categories. timed: it has a time, and a baseline at each site replaces the constant.
     gaussian: the outcome is scaled by its range, its variance is estimated, and effects are differences, not ratios.
     inverse_link, prediction: the expected outcome from the linear predictor, and the name of its column.
     start: the first constant from the mean outcome, where a step from 0 could be far too long.
-    at_zero: the outcome's mean and variance if all weights are 0, where a category can determine the outcome.
+    robust: the likelihood is not the outcome's, so only robust errors are right.
     """
 
     name: str
     title: str
     effect: str
-    likelihood: Callable[..., Likelihood]
+    likelihood: Callable[[Sample, Tensor, bool], Evaluation]
     method: str = ""
     binary: bool = False
     timed: bool = False
@@ -37,7 +37,7 @@ class Family:
     inverse_link: Callable[[Tensor], Tensor] | None = None
     prediction: str = ""
     start: Callable[[Tensor], Tensor] | None = None
-    at_zero: tuple[float, float] | None = None
+    robust: bool = False
 
 
 FAMILIES = (
@@ -58,7 +58,6 @@ FAMILIES = (
         binary=True,
         inverse_link=torch.sigmoid,
         prediction="risk",
-        at_zero=(0.5, 0.25),
     ),
     Family(
         name="poisson",
@@ -68,7 +67,6 @@ FAMILIES = (
         inverse_link=torch.exp,
         prediction="expected",
         start=torch.log,
-        at_zero=(1.0, 1.0),
     ),
     Family(
         name="cox",
@@ -79,7 +77,17 @@ FAMILIES = (
         binary=True,
         timed=True,
     ),
+    Family(
+        name="risk-ratio",
+        title="modified Poisson",  # Zou 2004, doi:10.1093/aje/kwh090
+        effect="risk ratio",
+        likelihood=likelihood.poisson,
+        binary=True,
+        start=torch.log,
+        robust=True,
+    ),
 )
+SANDWICHES = ("robust", "clustered", "sites")  # kinds of standard errors
 
 
 def family_named(name: str) -> Family:
@@ -88,6 +96,13 @@ def family_named(name: str) -> Family:
         if family.name == name:
             return family
     raise OperatorError(f"there is no regression family {name!r}: use {', '.join(f.name for f in FAMILIES)}")
+
+
+def check_errors(family: Family, errors: str) -> None:
+    """Raise OperatorError unless the family has this kind of standard errors."""
+    kinds = ["auto", *["model"] * (not family.robust), *SANDWICHES, *["scaled"] * (family.name == "poisson")]
+    if errors not in kinds:
+        raise OperatorError(f"a {family.title} regression has no errors {errors!r}: use {', '.join(kinds)}")
 
 
 def usual_family(*, binary: bool, timed: bool) -> Family:

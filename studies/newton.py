@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any
 
 import torch
 from torch import Tensor
+
+from murmur.protocol.errors import OperatorError
 
 from .likelihood import Likelihood
 
@@ -16,6 +17,7 @@ ROUNDED = 1e-10  # if it no longer shrinks, rounding errors are the cause
 NEAR = 1e-4  # from here, each step squares it, unless the estimate is infinite
 SLOW = 0.2  # ratio of two decrements; it is 1 / e on the way to infinity
 
+MOST_STEPS = 40
 NOISE = 1e-6  # relative rise of the deviance that does not count
 SHORTER = 0.25  # factor for a step that was too long
 
@@ -29,7 +31,7 @@ class Verdict(Enum):
 class Newton:
     """state: keeps the last accepted weights, their deviance and decrement, and the step from them, between rounds."""
 
-    def __init__(self, state: dict[str, Any]) -> None:
+    def __init__(self, state: dict[str, Tensor]) -> None:
         self._state = state
 
     @property
@@ -47,14 +49,17 @@ class Newton:
 
         dispersion: the variance of the residuals in a linear regression, otherwise 1.
         """
-        state, deviance = self._state, float(summed.deviance)
+        state, deviance = self._state, summed.deviance
+        if summed.extreme and "move" not in state:
+            raise OperatorError("the offset is too large: it is usually a logarithm, as in offset(log(days))")
         if summed.extreme or deviance > state.get("deviance", torch.inf) + NOISE * (1 + deviance):
             state["move"] = self.move * SHORTER
             return Verdict.CONTINUE
         move, singular = torch.linalg.solve_ex(summed.information, summed.score)
         if singular:
+            state.setdefault("move", summed.score)
             return Verdict.INFINITE
-        decrement = float(summed.score @ move) / dispersion
+        decrement = summed.score @ move / dispersion
         stalled = decrement > SLOW * state.get("decrement", torch.inf)
         state.update(weights=weights, deviance=deviance, decrement=decrement, move=move)
         if abs(decrement) <= (ROUNDED if stalled else CONVERGED):

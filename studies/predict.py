@@ -63,8 +63,12 @@ class RegressionModel:
     weights: Tensor
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        inputs, outcome = self.design.inputs(columns, len(columns[self.columns[0]])), self.design.outcome
-        return self.inverse_link(torch.from_numpy(inputs) @ self.weights).numpy() * outcome.width + outcome.centre
+        design, rows = self.design, len(columns[self.columns[0]])
+        eta = design.inputs(columns, rows) @ self.weights.numpy() + design.offset(columns, rows)
+        for one in design.formula.variables:
+            levels = [one.column.categories.index(code) for code in self.unused.get(one.name, ())]
+            eta[np.isin(one.values(columns), levels)] = np.nan
+        return self.inverse_link(torch.from_numpy(eta)).numpy() * design.outcome.width + design.outcome.centre
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +101,10 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     if not family.inverse_link:
         raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
     design = parse(result.formula, study, family)
-    needed = tuple(name for name in design.columns if name != result.outcome)
+    inputs = (*design.formula.variables, *design.formula.offsets)
+    needed = tuple(dict.fromkeys(name for one in inputs for name in one.columns))
+    if result.site_effects or not needed:
+        raise OperatorError("a model can only predict if it has terms and no site effects, which stay at the sites")
     weights = version["weights"].double()
     return RegressionModel(family.prediction, needed, result.unused, design, family.inverse_link, weights), study
 

@@ -1,212 +1,385 @@
-"""Regression on all rows of a study from sums alone: Newton's method, a masked sum for each step."""
+"""Regression on all rows of a study from sums alone.
+
+fit      Newton's method, a masked sum for each step; beside a pooled model, the same with site effects
+check    one sum at the estimate: robust errors, proportional hazards, performance, the sites' own fits
+random   with site effects, one more sum for the random-effects estimate
+"""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from itertools import combinations, product
+from functools import lru_cache
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.study_results import Fit
-from murmur.studies import precise_sums
+from murmur.studies import precise_sums, report
 from murmur.studies.design import Array, Design, parse
-from murmur.studies.disclosure.analysis import Analysis, Census
+from murmur.studies.disclosure.analysis import Census, limit_of
 from murmur.studies.disclosure.cells import Counts, SiteData
-from murmur.studies.estimable import check_terms, spread, unused_categories
-from murmur.studies.families import family_named
-from murmur.studies.likelihood import Likelihood
-from murmur.studies.newton import Newton, Verdict
-from murmur.studies.report import estimates
-from murmur.studies.result import outcome_fields
+from murmur.studies.estimable import check_terms, spread
+from murmur.studies.families import SANDWICHES, family_named
+from murmur.studies.formulas.expressions import derived_columns
+from murmur.studies.formulas.selection import Filtered
+from murmur.studies.inference import guards, performance, sites
+from murmur.studies.likelihood import Evaluation, Likelihood, Sample
+from murmur.studies.newton import MOST_STEPS, Newton, Verdict
+from murmur.studies.result import outcome_fields, read_dictionary
 
 # N = rows, P = terms
 
-MOST_ROUNDS = 40
 LEAST_RESIDUALS = 1e-9  # sum of squared residuals of a scaled outcome, for results that are exact to 1e-6
-COMPLETE, STARTED = "complete", "started"
+FEWEST_CLUSTERS = 10  # sites, if errors are clustered by them
+COMPLETE = "complete"
+MAIN, ADJUSTED = "weights", "adjusted"  # the model's weights, and those that it would have with site effects
+STARTED, FITTED, CHECKED, UNADJUSTED = "started", "fitted", "checked", "unadjusted"  # empty tensors
+FOR_SITES = "for_sites/"  # prefix of what sites need during the run; the last version has zeros
+INFORMATION, POOLED = FOR_SITES + "information", FOR_SITES + "pooled"
 
 
-class Regression(Analysis):
-    """Fit a generalized linear model with its usual link.
+class Regression(Filtered):
+    """Fit a generalized linear model with its usual link, or a Cox model. The options are those of `Analyses.fit`.
 
-    formula: as in "ill ~ age + sex". family: linear, logistic, poisson or cox. most: of a site's sums.
-    Versions have `weights` (P,) for scaled columns, `complete_rows`, and `missing_rows` for each column, -1 if hidden.
+    most: of a site's sums. Versions have `weights` (P,) for scaled columns, `complete_rows`, and `missing_rows` for
+    each column, -1 if hidden.
     """
 
     kind = "regression"
     formula: str = ""
     family: str = "logistic"
+    site_effects: bool = False
+    errors: str = "auto"
+    weights: str = ""
     most: float = 2.0**46
 
     @property
     def design(self) -> Design:
-        return parse(self.formula, self.about, family_named(self.family))
+        return _design(self.formula, self.dictionary, self.family, self.weights)
 
     @property
     def most_sums(self) -> int:
-        return MOST_ROUNDS
+        return MOST_STEPS + 2
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        return {COMPLETE: data.known(*self.design.columns)}
+        return {COMPLETE: self._complete(data)}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        design, rows, categories = self.design, data.rows[COMPLETE], self._categories(data)
-        cells: dict[Hashable, list[Array]] = {"missing": [~data.known(name) for name in design.columns]}
-        for name in design.columns:
-            cells["values", name] = categories.get(name) or [data.unusual(name, rows)]
-        cells["events"] = [rows & outcome for outcome in self._outcomes(data)]
-        for (first, some), (second, others) in combinations(categories.items(), 2):
-            if design.outcome.column not in (first, second):  # two terms that agree on all but one person describe them
-                differing = [one ^ other for one, other in product(some, others)]
-                cells["pair", first, second] = differing + [rows & ~cell for cell in differing]
-        return cells
+        design, rows, lost = self.design, data.rows[COMPLETE], self.selected(data) & ~self._complete(data)
+        missing = [lost & ~data.known(name) for name in design.columns]
+        derived = (one for one in design.variables if one.derived)
+        missing += [lost & data.known(*one.columns) & np.isnan(one.values(data.columns)) for one in derived]
+        sample = design.sample(data.columns, data.people, rows)
+        invalid = {"weights": sample.share <= 0, "times": sample.time < 0, "entries": sample.entry >= sample.time}
+        cells: dict[Hashable, list[Array]] = {key: [rows & bool(mask.any())] for key, mask in invalid.items()}
+        return cells | {"missing": missing} | guards.cells(design, data, rows) | self.exclusion_cells(data, rows)
 
     def begin(self, server: Server, census: Census) -> None:
-        design, columns = self.design, self.about.columns
-        complete = census.require(COMPLETE, "complete rows", "leave out terms that sites lack")
-        for name in design.columns:
-            counts, remedy = census.cells["values", name], f"leave out {name}, or merge categories in the dictionary"
-            for at, category in enumerate(columns[name].categories):
-                counts[at].require(f"{name}: {category}", remedy)
-            if not columns[name].categories and name != design.time and (counts.small() | (counts.people == 0)).all():
-                raise counts.refusal(f"{name} is nearly constant. The group with other values", "use another column")
-        census.cells["events"].require("the outcome", "use a more common one")
-        for key, counts in census.cells.items():
-            match key:
-                case ("pair", first, second):
-                    counts.require(f"the difference between {first} and {second}", "leave out one of them", 1)
-                case _:
-                    pass
-        rows, terms, missing = int(complete.rows), len(design.terms), census.cells["missing"]
-        server.state["facts"] = {
+        whole, state, remedy = self.design, server.state, "leave out terms that sites lack"
+        complete = census.require(COMPLETE, "complete rows", remedy + ", or widen the filter" * bool(self.where))
+        self._check_values(census)
+        self.record_exclusions(server, census)
+        state["unused"] = guards.check_cells(whole, census)
+        design, rows, missing = whole.without(state["unused"]), int(complete.rows), census.cells["missing"]
+        state["places"] = [whole.terms.index(term) for term in design.terms]  # the other weights stay 0
+        state["facts"] = facts = {
             "rows": rows,
             "people": int(complete.people),
             "sites": int(complete.sites),
             "empty_sites": len(server.asked) - int(complete.sites),
-            "events": int(census.cells["events"].rows[0]) if design.family.binary else None,
+            "events": int(census.cells["events"].rows[0]) if design.binary else None,
         }
+        robust = "robust" if self.weights or design.family.robust else "model"
+        state["errors"] = self.errors if self.errors != "auto" else "clustered" if facts["people"] != rows else robust
+        varying = census.cells["varying"][state["places"]]
+        state |= {"informative": int(varying.sites[0]), "small_table": guards.has_small_table(census)}
+        for at, term in enumerate(design.terms if self.site_effects else ()):
+            if varying[at].small(FEWEST_SITES):
+                name = term.name if at else "the outcome"
+                raise OperatorError(f"{name} varies within fewer than {FEWEST_SITES} sites: omit --site-effects")
+        zeros, used = torch.zeros(len(whole.terms), dtype=torch.float64), torch.zeros(len(whole.terms))
         server.model |= Tensors(
-            weights=torch.zeros(terms, dtype=torch.float64),
+            weights=zeros,
             complete_rows=complete.rows,
             missing_rows=missing.rows.masked_fill(missing.small(), -1),
         )
+        server.model[FOR_SITES + "terms"] = used.index_fill(0, torch.tensor(state["places"]), 1)
+        server.model[FOR_SITES + "sandwich"] = torch.tensor(float(state["errors"] in SANDWICHES))
+        comparable = design.formula.constant and design.formula.effects and (varying.sites >= FEWEST_SITES).all()
+        if comparable and not self._within(MAIN):
+            server.model[ADJUSTED] = zeros.clone()
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
-        size = len(model["weights"])
-        parts: dict[str, tuple[int, ...]] = {"deviance": (), "score": (size,), "information": (size, size)}
-        sends = precise_sums.declare(parts, self.most) | {"extreme": Sent((), self.most)}
-        if STARTED in model:
-            return sends
-        return sends | {"outcomes": Sent((), self.most), "crossed": Counts.sent(len(self._crossed(self.blank())))}
+        size, design, blank = len(model[MAIN]), self.design, self.blank()
+        own: dict[str, tuple[int, ...]] = {"deviance": (), "score": (size,), "information": (size, size), "extreme": ()}
+        shapes, plain = dict[str, tuple[int, ...]](), dict[str, Sent]()
+        if STARTED not in model:
+            shapes["totals"] = (2,)
+            plain["crossed"] = Counts.sent(len(guards.crossed(design, blank, blank.known())))
+            plain["distances"] = Sent(tuple(guards.distances(design, blank, blank.known()).shape), performance.MOST)
+        if FITTED in model:
+            own = {"meat": (size, size), "pearson": ()}
+            shapes = {"fits": (5, size)} if self.site_effects else {}
+        if CHECKED in model:
+            return precise_sums.declare(shapes, self.most)
+        if FITTED in model and design.family.timed:
+            shapes |= {"trend": (size,), "times": (2,)}
+        for name, sends in self._assessments(model).items():
+            plain |= {f"{name}/{key}": sent for key, sent in sends.items()}
+        shapes |= {f"{fit}/{name}": shape for fit in _fits(model) for name, shape in own.items()}
+        return precise_sums.declare(shapes, self.most) | plain
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         design, rows = self.design, data.rows[COMPLETE]
-        x, y = (torch.from_numpy(values[rows]) for values in design.rows(data.columns))
-        times = [torch.from_numpy(data.columns[design.time][rows])] if design.time else []
-        if design.time and (data.columns[design.time] < 0).any():
-            raise OperatorError(f"{design.time} has negative times: correct them, or declare them as missing codes")
-        own = design.family.likelihood(x, y, model["weights"], *times)
-        sums = precise_sums.split(deviance=own.deviance, score=own.score, information=own.information)
+        sample, sums, plain = design.sample(data.columns, data.people, rows), dict[str, Tensor](), Tensors()
+        clusters = {"robust": torch.arange(len(sample.y)), "sites": sample.people * 0}.get(self.errors, sample.people)
+        if FITTED in model and self.site_effects:
+            places = model[FOR_SITES + "terms"].nonzero()[1:, 0].tolist()
+            own_clusters = sample.people if self.errors == "sites" else clusters
+            sandwich = own_clusters if model[FOR_SITES + "sandwich"] else None
+            sums["fits"] = sites.own_sums(design.family, sample, places, sandwich, model[POOLED])
         if STARTED not in model:
-            sums |= Tensors(outcomes=y.sum(), crossed=data.count(cell for _, cell in self._crossed(data)))
-        return sums | Tensors(extreme=own.extreme)
+            sums["totals"] = torch.stack([sample.share.sum(), sample.share @ sample.y])
+            plain["crossed"] = data.count(cell for *_, cell in guards.crossed(design, data, rows))
+            plain["distances"] = guards.distances(design, data, rows)
+        for fit in _fits(model) if CHECKED not in model else ():
+            own = design.family.likelihood(sample, model[fit], self._within(fit))
+            if FITTED not in model:
+                sums |= {f"{fit}/{name}": value.double() for name, value in own.likelihood._asdict().items()}
+                continue
+            sums[f"{fit}/meat"] = sites.meat(own.scores, clusters) * model[FOR_SITES + "sandwich"]
+            sums[f"{fit}/pearson"] = own.residuals.square().sum() * (self.errors == "scaled")
+            if design.family.timed:
+                times = sample.time[sample.y > 0] / _longest(design)
+                sums |= {"trend": times @ own.residuals, "times": torch.stack([times.sum(), times @ times])}
+            elif fit == MAIN:
+                plain |= self._assessed(model, sample, own, torch.from_numpy(data.shares(rows)))
+        return precise_sums.split(**sums) | plain
 
     def advance(self, server: Server, total: Tensors) -> Fit | None:
-        total, whole, model, state = precise_sums.join(total), self.design, server.model, server.state
-        summed, rows = Likelihood(*(total[name] for name in Likelihood._fields)), state["facts"]["rows"]
-        if is_first := STARTED not in model:
-            for at, (name, _) in enumerate(self._crossed(self.blank())):
-                remedy = f"leave out {name}, or merge categories in the dictionary"
-                self.counts(server, total, "crossed")[at].require(f"an outcome in a category of {name}", remedy, 1)
-            state["unused"] = unused_categories(whole, self.about, summed.information)
-            model[STARTED] = torch.zeros(0)
-        state["steps"] = state.get("steps", 0) + 1
-        design = whole.without(state["unused"], self.about)
-        places = [whole.terms.index(term) for term in design.terms]  # the other weights stay 0
-        summed, weights = summed.of_terms(places), model["weights"].clone()
-        model["weights"] = weights
-        if is_first:
-            _check_counts(design, state["facts"])
-            check_terms(design, self.about, summed)
-            state["spread"] = spread(summed.information)
-        if is_first and design.family.start:
-            weights[0] = design.family.start(total["outcomes"] / rows)
-            return None
-        newton, dispersion = Newton(state), _dispersion(design, summed, rows)
-        verdict = newton.step(weights[places], summed, dispersion)
-        if verdict is Verdict.INFINITE:
-            column = design.terms[1 + int((newton.move * state["spread"])[1:].abs().argmax())].column
-            raise OperatorError(
-                f"{column} separates the outcomes, so there is no estimate: leave it out, or merge categories"
-            )
-        weights[places] = newton.weights
-        if verdict is Verdict.CONVERGED:
-            covariance = torch.linalg.inv(summed.information) * dispersion
-            return self._fit(server, total, design, newton.weights, covariance)
-        if state["steps"] >= MOST_ROUNDS:
-            raise OperatorError(f"the regression has not converged in {MOST_ROUNDS} rounds: use fewer terms")
+        total, model, state = precise_sums.join(total), server.model, server.state
+        design = self.design.without(state["unused"])
+        if FITTED not in model:
+            return self._step(server, total, design)
+        if CHECKED in model:
+            return self._fit(server, design, total["fits"])
+        state["checks"], model[CHECKED] = {**total}, torch.zeros(0)
+        if not self.site_effects or total["fits"][0].max() < sites.FEWEST_FITS:
+            return self._fit(server, design, None)
+        model[POOLED] = torch.cat([model[POOLED][:2], sites.between_sites(total["fits"])[1][None]])
         return None
 
     def missing(self, model: Mapping[str, Tensor]) -> dict[str, int | None]:
-        """The rows in which each column is missing; None for a hidden count."""
-        counts = zip(self.design.columns, model["missing_rows"].long().tolist(), strict=True)
-        return {name: n if n >= 0 else None for name, n in counts}
+        """The rows in which each column is missing, or a derived variable is not defined; None for a hidden count."""
+        columns, derived = self.design.columns, [one.name for one in self.design.variables if one.derived]
+        counts = zip((*columns, *derived), model["missing_rows"].long().tolist(), strict=True)
+        return {name: n if n >= 0 else None for name, n in counts if n or name in columns}
 
-    def _categories(self, data: SiteData) -> dict[str, list[Array]]:
-        """The complete rows in each category of each column that has some."""
-        sizes = {name: len(self.about.columns[name].categories) for name in self.design.columns}
-        rows = data.rows[COMPLETE]
-        return {name: [rows & (data.columns[name] == n) for n in range(size)] for name, size in sizes.items() if size}
+    def _complete(self, data: SiteData) -> Array:
+        known = (~np.isnan(one.values(data.columns)) for one in self.design.variables)
+        return np.logical_and.reduce([self.selected(data), *known])
 
-    def _outcomes(self, data: SiteData) -> list[Array]:
-        """The rows with an event, and for two categories those without."""
-        design = self.design
-        events = design.rows(data.columns)[1] > 0
-        return [] if design.family.gaussian else [events, ~events] if design.family.binary else [events]
+    def _within(self, fit: str) -> bool:
+        return self.site_effects or self.design.family.timed or fit == ADJUSTED
 
-    def _crossed(self, data: SiteData) -> list[tuple[str, Array]]:
-        """Each category by outcome, which an estimate and its error reveal. It is counted if no category is small."""
-        terms = {name: cells for name, cells in self._categories(data).items() if name != self.design.outcome.column}
-        outcomes = self._outcomes(data)[: 1 if self.design.time else None]
-        return [(name, cell & one) for name, cells in terms.items() for cell, one in product(cells, outcomes)]
+    def _check_values(self, census: Census) -> None:
+        time, entry = (one and one.name for one in (self.design.formula.time, self.design.formula.entry))
+        mistakes = {
+            "weights": f"weights must be above 0: use --where '{self.weights} > 0'",
+            "times": f"{time} has negative times: correct them, or declare them as missing codes",
+            "entries": f"a row ends before it is at risk: correct it, or use --where '{time} > {entry}'",
+        }
+        for key, message in mistakes.items():
+            if census.cells[key].people.any():
+                raise OperatorError(message)
 
-    def _fit(self, server: Server, total: Tensors, design: Design, weights: Tensor, covariance: Tensor) -> Fit:
-        study, facts = self.about, server.state["facts"]
+    def _assessments(self, model: Tensors) -> dict[str, dict[str, Sent]]:
+        """The declarations for the result's fields `performance` and `validation`."""
+        family = self.design.family
+        if FITTED not in model or not family.binary or family.timed or self.weights:
+            return {}
+        own = {"performance": performance.WITHIN if self.site_effects else performance.POOLED}
+        return own | ({"validation": performance.WITHIN} if INFORMATION in model else {})
+
+    def _assessed(self, model: Tensors, sample: Sample, own: Evaluation, shares: Tensor) -> Tensors:
+        if not self._assessments(model):
+            return Tensors()
+        if self.site_effects:
+            return performance.within_sums(own.means, sample.y).prefixed("performance/")
+        sums = performance.pooled_sums(own.means, sample.y, shares).prefixed("performance/")
+        if INFORMATION in model:  # one Newton step from the estimate leads to nearly that of the other sites
+            places = model[INFORMATION].diagonal().nonzero()[:, 0].tolist()
+            mine, weights = own.likelihood.of_terms(places), model[MAIN].clone()
+            weights[places] -= torch.linalg.solve(model[INFORMATION][places][:, places] - mine.information, mine.score)
+            risks = self.design.family.likelihood(sample, weights, False).means
+            sums |= performance.within_sums(risks, sample.y).prefixed("validation/")
+        return sums
+
+    def _step(self, server: Server, total: Tensors, design: Design) -> None:
+        model, state, is_first = server.model, server.state, STARTED not in server.model
+        if is_first:
+            guards.check_crossed(design, self.blank(), self.counts(server, total, "crossed"))
+            guards.check_distances(design, self.blank(), total["distances"], limit_of(model))
+            _check_counts(design, state["facts"], state["errors"])
+            state |= {"steps": 0, "mean_weight": float(total["totals"][0]) / state["facts"]["rows"]}
+            model[STARTED] = torch.zeros(0)
+        state["steps"] += 1
+        for fit in _fits(model):
+            own = state.setdefault(fit, {})
+            try:
+                if "information" not in own:
+                    self._improve(server, total, design, fit)
+            except OperatorError:
+                if fit == MAIN:
+                    raise
+                model[UNADJUSTED] = torch.zeros(0)  # the result says that there is no comparison
+        if any("information" not in state[fit] for fit in _fits(model)):
+            return
+        model[FITTED], places = torch.zeros(0), self._places(state, MAIN)
+        if self.site_effects:
+            errors = torch.ones_like(model[MAIN])
+            errors[places] = (torch.linalg.inv(state[MAIN]["information"]).diagonal() * state[MAIN]["scale"]).sqrt()
+            model[POOLED] = torch.stack([model[MAIN], errors, torch.zeros_like(errors)])
+        elif ADJUSTED in _fits(model) and design.family.binary and not state["small_table"] and not self.weights:
+            model[INFORMATION] = torch.zeros_like(total[f"{MAIN}/information"])
+            model[INFORMATION][np.ix_(places, places)] = state[MAIN]["information"]
+
+    def _improve(self, server: Server, total: Tensors, design: Design, fit: str) -> None:
+        """Take a step for one of the two fits. Its state has `information` once it has converged."""
+        state, places, within = server.state, self._places(server.state, fit), self._within(fit)
+        own, whole = state[fit], Likelihood(*(total[f"{fit}/{name}"] for name in Likelihood._fields))
+        server.model[fit] = weights = server.model[fit].clone()
+        if "spread" not in own:
+            check_terms(design, whole.of_terms(state["places"]).information, within=within)
+            own["spread"] = spread(whole.information)
+            if design.family.start and design.formula.constant and not within:
+                weights[0] = design.family.start(total["totals"][1] / whole.information[0, 0])
+                return
+        summed, newton, gaussian = whole.of_terms(places), Newton(own), design.family.gaussian
+        own["scale"] = _dispersion(design, summed, self._freedom(state, fit)) if gaussian else torch.ones(())
+        verdict = newton.step(weights[places], summed, float(own["scale"]) if gaussian else state["mean_weight"])
+        if verdict is Verdict.INFINITE:
+            worst = self.design.terms[places[int((newton.move * own["spread"][places]).abs().argmax())]]
+            raise OperatorError(
+                f"{worst.column or 'the offset'} separates the outcomes, so there is no estimate: leave it out, or "
+                "merge categories"
+            )
+        weights[places] = newton.weights
+        if verdict is Verdict.CONVERGED:
+            own["information"] = summed.information
+        elif state["steps"] >= MOST_STEPS:
+            raise OperatorError(f"the regression has not converged in {MOST_STEPS} rounds: use fewer terms")
+
+    def _places(self, state: Mapping[str, Any], fit: str) -> list[int]:
+        """Of the terms that have an estimate."""
+        return state["places"][self._within(fit) or not self.design.formula.constant :]
+
+    def _freedom(self, state: Mapping[str, Any], fit: str) -> int:
+        return state["facts"]["rows"] - len(self._places(state, fit)) - self._within(fit) * state["facts"]["sites"]
+
+    def _covariance(self, server: Server, fit: str) -> Tensor:
+        """(P, P) for the used terms, with zeros for a constant that has no estimate."""
+        state, own, places = server.state, server.state[fit], self._places(server.state, fit)
+        inverse, errors, facts = torch.linalg.inv(own["information"]), state["errors"], state["facts"]
+        scale = state["checks"][f"{fit}/pearson"] / self._freedom(state, fit) if errors == "scaled" else own["scale"]
+        covariance = inverse * scale
+        if errors in SANDWICHES:
+            covariance = inverse @ state["checks"][f"{fit}/meat"][places][:, places] @ inverse
+            if self.design.family.gaussian:  # HC1, and its counterpart for clusters
+                clusters = facts[{"robust": "rows", "clustered": "people", "sites": "sites"}[errors]]
+                covariance *= clusters / (clusters - 1) * (facts["rows"] - 1) / self._freedom(state, fit)
+        lacking = len(state["places"]) - len(places)
+        return torch.nn.functional.pad(covariance, (lacking, 0, lacking, 0))
+
+    def _fit(self, server: Server, design: Design, random: Tensor | None) -> Fit:
+        study, model, state, formula = self.about, server.model, server.state, design.formula
+        checks, places, fields = Tensors(state["checks"]), state["places"], dict[str, Any]()
+        exact = design.family.gaussian and state["errors"] == "model"
+        fitted = {
+            fit: report.Fitted(
+                design,
+                model[fit][places].numpy(),
+                self._covariance(server, fit).numpy(),
+                exact * self._freedom(state, fit),
+            )
+            for fit in _fits(model)
+        }
+        estimates = fitted[MAIN].estimates()
+        if ADJUSTED in fitted:
+            fields["site_warning"] = report.changed_conclusions(estimates[1:], fitted[ADJUSTED].estimates())
+        if random is not None:
+            widths = torch.tensor([term.width for term in design.terms[1:]], dtype=torch.float64)
+            units = model[POOLED][1, places[1:]] * design.outcome.width / widths
+            both = (sums[:, places[1:]] for sums in (checks["fits"], random))
+            fields["heterogeneity"] = sites.heterogeneity(estimates, units.tolist(), *both)
+        if design.family.timed and not self.weights:
+            sums = checks["trend"][places[1:]], checks["times"], state["facts"]["events"]
+            fields["proportional_hazards"] = report.hazard_tests(estimates, state[MAIN]["information"], *sums)
+        for name in self._assessments(model):
+            fields[name] = performance.performance(checks.under(f"{name}/"), limit_of(model))
+        model |= {name: torch.zeros_like(one) for name, one in model.items() if name.startswith((ADJUSTED, FOR_SITES))}
+        derived = {one.name: one.column for one in design.variables if one.derived}
         return Fit(
             kind=self.kind,
             study=self.study,
             dictionary=study.values,
+            derived=derived_columns(design.variables),
             formula=self.formula,
             family=self.family,
             effect=design.family.effect,
-            **outcome_fields(study, design.outcome.column),
-            **facts,
-            time=design.time or None,
-            references=design.references(study),
+            method=report.method(design, state["errors"], site_effects=self.site_effects),
+            **outcome_fields(study.model_copy(update={"columns": study.columns | derived}), formula.outcome.name),
+            **state["facts"],
+            **state["selection"],
+            **fields,
+            errors=state["errors"],
+            weights=self.weights,
+            site_effects=self.site_effects,
+            one_outcome_sites=(state["facts"]["sites"] - state["informative"]) * self.site_effects,
+            time=formula.time and formula.time.name,
+            references=design.references,
             unused={name: [*codes] for name, codes in design.unused.items()},
-            missing=self.missing(server.model),
-            deviance=float(total["deviance"]) * design.outcome.width**2,
-            estimates=estimates(design, study, weights.numpy(), covariance.numpy(), facts["rows"] - len(weights)),
+            missing=self.missing(model),
+            deviance=float(state[MAIN]["deviance"]) * design.outcome.width**2,
+            estimates=estimates,
+            tests=fitted[MAIN].tests(),
         )
 
 
-def _dispersion(design: Design, summed: Likelihood, rows: int) -> float:
-    if not design.family.gaussian:
-        return 1.0
-    if summed.deviance < LEAST_RESIDUALS:
+@lru_cache(maxsize=16)
+def _design(formula: str, dictionary: str, family: str, weights: str) -> Design:
+    return parse(formula, read_dictionary(dictionary), family_named(family), weights)
+
+
+def _fits(model: Tensors) -> list[str]:
+    return [MAIN, ADJUSTED] if ADJUSTED in model and UNADJUSTED not in model else [MAIN]
+
+
+def _longest(design: Design) -> float:
+    """A unit for times that keeps the sum of their squares small."""
+    time = design.formula.time
+    return max(map(abs, (time and time.column.range) or (1000.0,)))
+
+
+def _dispersion(design: Design, summed: Likelihood, freedom: int) -> Tensor:
+    if summed.deviance < LEAST_RESIDUALS or freedom < 1:
         raise OperatorError(
             f"{design.outcome.column} follows exactly from the terms, or its values fill too little of its range: "
             "leave out a term, or narrow the range in the study"
         )
-    return float(summed.deviance) / (rows - len(design.terms))
+    return summed.deviance / freedom
 
 
-def _check_counts(design: Design, facts: Mapping[str, int]) -> None:
+def _check_counts(design: Design, facts: Mapping[str, int], errors: str) -> None:
     terms = len(design.terms)
     if facts["people"] < 3 * terms:
         raise OperatorError(f"the complete rows are of too few people for {terms} terms: leave out terms")
     if design.family.timed and facts["events"] < 3 * terms:
         raise OperatorError(f"there are too few events for {terms} terms: leave out terms")
+    if errors == "sites" and facts["sites"] < (needed := max(FEWEST_CLUSTERS, 2 * terms)):
+        raise OperatorError(f"errors that are clustered by site need {needed} sites here: use --site-effects")

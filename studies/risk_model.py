@@ -21,11 +21,11 @@ from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, binned, cells_of, edges_o
 from .design import Array
 from .disclosure.analysis import Analysis, Census, limit_of
 from .disclosure.cells import SiteData
+from .inference import performance
 from .result import modelled_event, outcome_fields
 
 # N = rows, K = columns
 
-SCORES = 1000  # cells of the predicted risk, for the area under the curve
 HELD_OUT = 0.2  # share of a site's people
 FEWEST = 20  # people behind any value of a model, by default
 DONE = "step/"  # prefix of empty tensors, one for each sum so far: `declare` may only depend on names and shapes
@@ -159,8 +159,10 @@ class RiskModel(Analysis):
     def declare(self, model: Tensors) -> dict[str, Sent]:
         if (step := _step(model)) < 0:
             shapes: Shapes = {"cells": (len(self.columns), CELLS)}
+        elif step < self.steps:
+            shapes = self.shapes(model, step)
         else:
-            shapes = self.shapes(model, step) if step < self.steps else {"scores": (2, SCORES)}
+            return performance.POOLED
         return {name: Sent(shape, self.most) for name, shape in shapes.items()}
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
@@ -175,14 +177,13 @@ class RiskModel(Analysis):
         if step < self.steps:
             bins = model["merged"].T.gather(0, bins)
             return self.sums(model, Rows(bins, outcomes, torch.from_numpy(shares), data.seed), step)
-        cells = (self.log_odds(model, bins).sigmoid() * SCORES).long().clamp(max=SCORES - 1)
-        return Tensors(scores=torch.stack([torch.bincount(cells[outcomes == o], minlength=SCORES) for o in (0, 1)]))
+        return performance.pooled_sums(self.log_odds(model, bins).sigmoid(), outcomes, torch.from_numpy(shares))
 
     def advance(self, server: Server, total: Tensors) -> RiskFit | None:
         model, step = server.model, _step(server.model)
         model[f"{DONE}{step + 1}"] = torch.zeros(0)
         if step >= self.steps:
-            return self._result(server, total["scores"])
+            return self._result(server, total)
         if step >= 0:
             return self.improve(server, total, step)
         fewest = max(FEWEST_PEOPLE, limit_of(model))
@@ -199,16 +200,19 @@ class RiskModel(Analysis):
             modelled_event(self.about, outcome)
         )
 
-    def _result(self, server: Server, scores: Tensor) -> RiskFit:
+    def _result(self, server: Server, total: Tensors) -> RiskFit:
+        tested = round(float(total["totals"][0]))
+        test = performance.performance(total, limit_of(server.model)) if tested else None
         return RiskFit(
             kind=self.kind,
             study=self.study,
             dictionary=self.about.values,
             **{name: server.state[name] for name in ("rows", "events", "people", "sites")},
             empty_sites=len(server.asked) - server.state["sites"],
-            auc=area(scores),
-            tested=int(scores.sum()),
-            untested=self.hold_out and not scores.any(),
+            auc=test and test.auc,
+            performance=test,
+            tested=tested,
+            untested=self.hold_out and not tested,
             left_out=[name for name, used in zip(self.columns, server.model["used"], strict=True) if not used],
             merged=[
                 name
@@ -223,14 +227,6 @@ class RiskModel(Analysis):
 def drawn(rows: int, share: float, *seed: int) -> Array:
     """(N,): a mask for this share of the rows, the same for the same seed."""
     return np.random.default_rng(seed).random(rows) < share
-
-
-def area(scores: Tensor) -> float | None:
-    """Area under the ROC curve from (2, cells) counts of both outcomes; None if one has no row."""
-    well, ill = scores
-    pairs = float(well.sum() * ill.sum())
-    below = well.cumsum(0) - well
-    return float((ill * (below + well / 2)).sum()) / pairs if pairs else None
 
 
 def _step(model: Tensors) -> int:

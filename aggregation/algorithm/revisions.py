@@ -25,13 +25,13 @@ REVISIONS = {
     "power_of_choice": 1,
     "scaffold": 1,
     "server_validation": 1,
-    "study.curves": 2,
-    "study.network": 2,
-    "study.regression": 2,
+    "study.curves": 3,
+    "study.network": 3,
+    "study.regression": 3,
     "study.statistics": 2,
     "study.survival": 1,
     "study.table": 1,
-    "study.trees": 2,
+    "study.trees": 3,
 }
 
 # Earlier releases identify an algorithm by its file's SHA-256. Revision 1 keeps that value, so their stored runs,

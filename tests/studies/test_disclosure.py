@@ -24,6 +24,7 @@ from murmur.studies.bins import BINS
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
+from murmur.studies.inference import guards
 from murmur.studies.network import Network
 from murmur.studies.regression import Regression
 from murmur.studies.risk_model import RiskModel
@@ -52,6 +53,18 @@ FORMULAS = (
     *("ill ~ age", "ill ~ age + weight", "ill ~ height", "ill ~ stage"),
     *("age ~ virus", "age ~ grafts", "age ~ robot", "age ~ smoker + cough"),
 )
+DERIVED: list[tuple[str, dict[str, Any], Callable[[Row], Any]]] = [  # with the groups that an answer would describe
+    ("ill ~ cut(age, [50, 100])", {}, lambda row: row["age"] > 100),
+    ("ill ~ spline(age, knots = [40, 60, 100])", {}, lambda row: row["age"] > 100),
+    ("ill ~ age + pmin(age, 100)", {}, lambda row: row["age"] > 100),
+    ("age ~ smoker:cough", {}, lambda row: (row["smoker"], row["cough"])),
+    ("grafts > 0 ~ age", {}, lambda row: row["grafts"]),
+    ("ill ~ I(2 * (stage == 'III'))", {}, lambda row: (row["stage"] == "III", row["ill"])),
+    ("ill ~ I(1 / (120.01 - age))", {}, lambda row: row["age"] > 100),
+    ("age ~ ill", {"weights": "1 / (120.01 - age)"}, lambda row: row["age"] > 100),
+    ("age ~ ill + offset(1 / (120.01 - age))", {}, lambda row: row["age"] > 100),
+    ("age ~ ill", {"where": "virus == 'hiv'"}, lambda row: row["virus"]),
+]
 RISK_MODELS = {
     "curves": {"rounds": 2},
     "trees": {"rounds": 1, "together": 2, "depth": 2},
@@ -132,6 +145,7 @@ def faults(folder: Path, seed: int) -> Iterator[str]:
     if not pads:
         yield from _of_tables(study, too_few)
     yield from _of_survival(study, limit, too_few)
+    yield from _of_derived(study, too_few)
     study.tables["b"].append(_person("new", random.Random(0)))
     study.write("b")
     study.release = 2
@@ -269,6 +283,24 @@ def _of_regression(fit: Any, rows: list[Row], everyone: list[Row], too_few: Call
         yield f"{fit.formula} gives a small count of events"
 
 
+def _of_derived(study: Federation, too_few: Callable[..., bool]) -> Iterator[str]:
+    everyone, limit = study.everyone, study.sites["c"].min_people
+    for formula, options, group in DERIVED:
+        with suppress(OperatorError):
+            fit = study.run(plan.regression(study.study, formula, **options))
+            rows = _noted(study, 1, [name for name in fit.missing if name in study.study.columns])
+            if any(too_few(row for row in rows if group(row) == key) for key in {*map(group, rows)}):
+                yield f"{formula} describes a small group"
+    fit = study.run(plan.regression(study.study, "ill ~ age", where="age < 75 & grafts == 0", site_effects=True))
+    if too_few(row for row in everyone if row["age"] < 75 and row["grafts"]) and fit.exclusions[1].rows:
+        yield "an exclusion counts a small group"
+    if fit.performance.calibration or any("performance/cells" in total for total in study.sums):
+        yield "risks show the sites' intercepts"
+    for one in study.fit("ill ~ age").performance.calibration:
+        if one.rows * min(one.observed, 1 - one.observed) < limit - 1e-3:
+            yield "the calibration gives a small count of events"
+
+
 def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
     result = study.run(model)
     histograms = [total["sums"] for total in study.sums if "sums" in total and total["sums"].shape[-3:-2] == (3,)]
@@ -332,7 +364,8 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "refusals": (0, Counts, "require", lambda *_: None),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
-    "terms by outcome": (0, Regression, "_crossed", lambda self, data: []),
+    "terms by outcome": (0, guards, "crossed", lambda *_: []),
+    "derived numbers": (0, guards, "check_distances", lambda *_: None),
     "pairs of terms": (0, Regression, "cells", _without_pairs),
     "leaf values": (0, tree_tensors, "blurred", lambda values, *_: values),
     "curve values": (0, curves, "blurred", lambda values, *_: values),

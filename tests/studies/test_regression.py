@@ -80,9 +80,9 @@ def test_the_result_is_a_table_for_people_and_one_for_programs(maps: list[str]):
     ("formula", "said"),
     [
         ("ill ~ age + ca", "fewer than 3 sites have 10 or more people with complete rows"),
-        ("ill ~ num", "num: 1 determines the outcome"),
+        ("ill ~ num", "num: 0 determines the outcome"),
         ("ill ~ age + height", "'height': there is no such column"),
-        ("ill ~ age * sex", "only + can be between columns"),
+        ("ill ~ age / 10", "put arithmetic inside I()"),
         ("num ~ age", "5 categories"),
         ("ill age", "is not a formula"),
     ],

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from murmur.studies.bins import BINS, MISSING, NEVER, cells_of, edges_of, rounded
-from murmur.studies.risk_model import area
 from murmur.studies.tree_tensors import grown
 from murmur.tables.columns import Column
 
@@ -51,8 +50,3 @@ def test_bins_have_the_same_number_of_rows_and_categories_one_each():
 
 def test_a_model_has_no_exact_counts():
     assert rounded(torch.tensor([0.0, 3, 27, 1234])).tolist() == [10, 10, 30, 1200]
-
-
-def test_the_area_under_the_curve_counts_pairs():
-    assert area(torch.tensor([[2.0, 1, 0], [0, 1, 1]])) == pytest.approx(5.5 / 6)
-    assert area(torch.zeros(2, 3)) is None

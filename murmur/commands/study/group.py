@@ -94,6 +94,7 @@ class Family(StrEnum):
     LOGISTIC = "logistic"
     POISSON = "poisson"
     COX = "cox"
+    RISK_RATIO = "risk-ratio"
 
 
 Target = Annotated[str, typer.Argument(metavar="STUDY", help="name of a published study, or study.toml")]
@@ -106,7 +107,7 @@ Sites = Annotated[
     list[str] | None, typer.Option("--site", help="site to include; repeatable \\[default: all that are ready]")
 ]
 Description = Annotated[str, typer.Option(help="purpose, which sites read before they approve")]
-Where = Annotated[str, typer.Option(help="condition for rows, as in 'age >= 65 & sex == \"f\"'")]
+Where = Annotated[list[str] | None, typer.Option(help="condition for rows, as in 'age >= 65'; repeatable")]
 Plot = Annotated[Path | None, typer.Option(help="file for the plot (.svg)")]
 Csv = Annotated[Path | None, typer.Option(help="file for the results (.csv)")]
 Save = Annotated[Path | None, typer.Option(help="file for the model: .safetensors, or .json for xgboost and shap")]
@@ -156,7 +157,7 @@ def stats(
     target: Target,
     maps: Maps = None,
     by: Annotated[str, typer.Option(help="column with the groups of a Table 1, or an expression")] = "",
-    where: Where = "",
+    where: Where = None,
     columns: Annotated[str, typer.Option(help="columns to describe, with commas between them \\[default: all]")] = "",
     watch: Watch = False,
     timeout: Timeout = None,
@@ -175,7 +176,7 @@ def stats(
         about, chosen = study.dictionary(), [name.strip() for name in columns.split(",") if columns]
         if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not (json_ or chosen):
             out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
-        return statistics(about, study.unfit_columns(), by=by, where=where, columns=chosen)
+        return statistics(about, study.unfit_columns(), by=by, where=_all_of(where), columns=chosen)
 
     watch = watch or bool(csv)
     with exit_on_error():
@@ -192,7 +193,7 @@ def survival(
     target: Target,
     formula: Annotated[str, typer.Argument(help="for example 'Surv(days, died) ~ arm'; '~ 1' for one curve")],
     maps: Maps = None,
-    where: Where = "",
+    where: Where = None,
     event: Annotated[str, typer.Option(help="category that is the event \\[default: the dictionary's]")] = "",
     times: Annotated[str, typer.Option(help="times to report, as in 30,90,365; the plot ends at the last")] = "",
     watch: Watch = False,
@@ -215,7 +216,7 @@ def survival(
         fail("--times needs numbers with commas between them, as in 30,90,365")
 
     def plan(study: Analyses) -> Analysis:
-        return survival(study.dictionary(), formula, where=where, event=event, times=chosen)
+        return survival(study.dictionary(), formula, where=_all_of(where), event=event, times=chosen)
 
     watch = watch or bool(csv or plot)
     with exit_on_error():
@@ -231,7 +232,7 @@ def survival(
 def fit(
     target: Target,
     formula: Annotated[
-        str, typer.Argument(help="for example 'ill ~ age + sex'; curves, trees and networks default to all columns")
+        str, typer.Argument(help="as in R: 'ill ~ age * sex'; curves, trees and networks default to all columns")
     ] = "",
     maps: Maps = None,
     family: Annotated[
@@ -239,6 +240,14 @@ def fit(
     ] = Family.AUTO,
     event: Annotated[str, typer.Option(help="category of the outcome to model \\[default: the dictionary's]")] = "",
     time: Annotated[str, typer.Option(help="column with the time until the outcome \\[default: the study's]")] = "",
+    where: Where = None,
+    site_effects: Annotated[
+        bool, typer.Option("--site-effects", help="fit an intercept for each site, and report heterogeneity")
+    ] = False,
+    errors: Annotated[
+        str, typer.Option(help="model, robust, clustered (by person), sites (clustered by site) or scaled")
+    ] = "auto",
+    weights: Annotated[str, typer.Option(help="column or expression that weights the rows")] = "",
     trees: Annotated[bool, typer.Option("--trees", help="boosted trees instead of a regression")] = False,
     curves: Annotated[bool, typer.Option("--curves", help="additive curves instead of a regression")] = False,
     network: Annotated[bool, typer.Option("--network", help="a small neural network instead of a regression")] = False,
@@ -264,6 +273,8 @@ def fit(
     kinds = [kind for kind, chosen in (("curves", curves), ("trees", trees), ("network", network)) if chosen]
     if len(kinds) + (family != Family.AUTO or bool(time)) > 1:
         fail("use only one of --curves, --trees, --network and --family or --time")
+    if kinds and (where or site_effects or weights or errors != "auto"):
+        fail("--where, --site-effects, --errors and --weights are for regressions")
     if not formula and not kinds:
         fail("give a formula, for example 'ill ~ age + sex', or use --curves, --trees or --network")
 
@@ -271,7 +282,8 @@ def fit(
         about = study.dictionary()
         if kinds:
             return risk_model(about, kinds[0], formula, hold_out=hold_out, event=event, unfit=study.unfit_columns())
-        return regression(about, formula, family.value, event=event, time=time)
+        options = {"event": event, "time": time, "where": _all_of(where), "errors": errors, "weights": weights}
+        return regression(about, formula, family.value, site_effects=site_effects, **options)
 
     watch = watch or bool(csv or plot or save)
     with exit_on_error():
@@ -337,6 +349,12 @@ def report(
         for warning in shown.warnings:
             out.print(plain(warning), soft_wrap=True, style="yellow")
     out.print(f"wrote {plain(to / 'report.html')}, report.docx, questions.toml, and CSV and SVG files", soft_wrap=True)
+
+
+def _all_of(filters: list[str] | None) -> str:
+    from murmur.studies.formulas.selection import all_of
+
+    return all_of(filters or ())
 
 
 def _lacks(about: Study) -> dict[str, str]:

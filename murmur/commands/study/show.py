@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from murmur.output import out, plain, print_json, print_table
 from murmur.protocol.study_results import RISK_TITLES, WARNINGS
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
@@ -21,6 +23,8 @@ def show_result(result: StudyResult, *, as_json: bool = False) -> None:
         _regression(result)
     else:
         _risk_model(result)
+    if isinstance(result, RegressionResult | RiskModelResult):
+        _calibration(result)
     for note, (key, _) in zip(result.notes, result.note_values(), strict=True):
         if key != "rows":  # the title has them
             out.print(plain(note), soft_wrap=True, style="yellow" if key in WARNINGS else None)
@@ -79,7 +83,7 @@ def _regression(fit: RegressionResult) -> None:
                 f"{term}, {per(one.unit)}" if one.unit else term,
                 value if one.ratio is None else f"{one.coefficient:.4g}",
                 f"{one.error:.3g}",
-                "<0.001" if one.p < 0.001 else f"{one.p:.3f}",
+                _p(one.p),
                 *["" if one.ratio is None else value] * ratios,
                 f"{low} to {high}",
             ]
@@ -89,6 +93,29 @@ def _regression(fit: RegressionResult) -> None:
         ["term", "coefficient", "error", "p", *[fit.effect] * ratios, "95 % interval"],
         rows,
     )
+    for title, tests in (("Joint tests", fit.tests), ("Tests of proportional hazards", fit.proportional_hazards)):
+        if tests:
+            print_table(title, ["term", "chi²", "df", "p"], [[t.term, f"{t.chi2:.2f}", t.df, _p(t.p)] for t in tests])
+    if fit.heterogeneity:
+        rows = []
+        for one, sites in zip(fit.estimates, fit.heterogeneity, strict=True):
+            ends = {"ratio": sites.random, "ratio_low": sites.low, "ratio_high": sites.high}
+            update = {key: math.exp(end) if one.ratio else None for key, end in ends.items()}
+            update |= {"coefficient": sites.random, "low": sites.low, "high": sites.high}
+            value, low, high = one.model_copy(update=update).effect_texts
+            rows.append([one.label, f"{sites.i2:.0%}", f"{sites.tau2:.3g}", _p(sites.p), f"{value} ({low} to {high})"])
+        header = ["term", "I²", "tau²", "p", f"random-effects {fit.effect}"]
+        print_table(f"Heterogeneity between {fit.heterogeneity[0].sites} sites", header, rows)
+
+
+def _calibration(model: RegressionResult | RiskModelResult) -> None:
+    if model.performance and len(groups := model.performance.calibration) > 1:
+        rows = [[group.rows, f"{group.expected:.1%}", f"{group.observed:.1%}"] for group in groups]
+        print_table("Calibration", ["rows", "predicted", "observed"], rows)
+
+
+def _p(p: float) -> str:
+    return "<0.001" if p < 0.001 else f"{p:.3f}"
 
 
 def _risk_model(model: RiskModelResult) -> None:

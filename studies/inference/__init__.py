@@ -1,0 +1,1 @@
+"""What a regression needs beside its estimates: guards, errors, tests, differences between sites, performance."""
