@@ -64,8 +64,8 @@ class Why(Enum):
     CRASHED = "it crashed during its work"
     # why an attempt fails, or a run pauses or ends
     NOT_CREATED = "the first model was not created"
-    GROUPS_LEFT = "{n} groups left while {state}, {needed} needed"
-    CLIENTS_LEFT = "{n} clients left while {state}, {needed} needed"
+    GROUPS_LEFT = "too few groups remained while {state}: {n} of the {needed} needed"
+    CLIENTS_LEFT = "too few clients remained while {state}: {n} of the {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
     OTHERS_READY = "it waited for {clients}, and other clients are ready"
     DENIED_BY_SITES = "the run was denied at {clients}, and {needed} clients are needed"
@@ -219,6 +219,8 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "{n} groups left while {state}, {needed} needed": Why.GROUPS_LEFT,
+    "{n} clients left while {state}, {needed} needed": Why.CLIENTS_LEFT,
     "the site's data does not meet the task's contract: {problems}": Why.CONTRACT_VIOLATED,
     "not heard for {s} s while {state}": Why.NO_CONTACT,
     "the round had enough updates before this one came": Why.LATE,

@@ -6,11 +6,6 @@ from murmur.protocol.reasons import Reason, Why, fill, read
 
 from .language import ENGLISH, _, spoken
 
-SINGULAR = {
-    "{n} clients are": "{n} client is",
-    "{n} clients left": "{n} client left",
-    "{n} groups left": "{n} group left",
-}
 STATES = {
     "selecting": "choosing clients",
     "keys": "exchanging keys",
@@ -33,6 +28,5 @@ def told(text: str) -> str:
     if "state" in values:
         values["state"] = _(STATES.get(str(values["state"]), str(values["state"])))
     if spoken() == ENGLISH and str(values.get("n")) == "1":
-        for plural, singular in SINGULAR.items():
-            template = template.replace(plural, singular)
+        template = template.replace("{n} clients are", "{n} client is")
     return fill(_(template), values)

@@ -119,7 +119,7 @@ def test_a_run_in_groups_shows_each_with_its_size_or_why_it_was_dropped(
     why = "its group 1 was dropped: 2 clients left while keys, 3 needed"
     federation.store.rounds.drop_group(federation.attempt("grouped").key, 1, why)
     said = text_of(admin.get("/runs/grouped").text)
-    assert "Group 1: dropped: 2 clients left while exchanging keys, 3 needed" in said
+    assert "Group 1: dropped: too few clients remained while exchanging keys: 2 of the 3 needed" in said
     assert "Group 2: 3 clients" in said and "hungarian group 2" in said
 
 
@@ -158,7 +158,9 @@ def test_a_run_without_masks_says_that_updates_can_be_read(admin: TestClient) ->
 
 
 def test_a_failed_run_says_why(admin: TestClient) -> None:
-    assert "2 clients left while training and sending, 3 needed" in text_of(admin.get("/runs/heart-first-try").text)
+    assert "too few clients remained while training and sending: 2 of the 3 needed" in text_of(
+        admin.get("/runs/heart-first-try").text
+    )
 
 
 def test_no_page_shows_a_metric_of_one_client(admin: TestClient) -> None:

@@ -118,7 +118,7 @@ def test_groups_are_shown_with_their_sizes_and_reasons() -> None:
     round = round_of().model_copy(update={"assignments": tuple(rows)})
     assert summary.groups(round) == [
         ("Group 1: 3 clients", "mute"),
-        ("Group 2: dropped: 2 clients left while exchanging keys, 3 needed", "bad"),
+        ("Group 2: dropped: too few clients remained while exchanging keys: 2 of the 3 needed", "bad"),
         ("Group 3: 1 of 4 clients", "warn"),
     ]
     assert summary.cohort(round).needed == 0  # not applicable, because each group has its own minimum

@@ -10,7 +10,10 @@ from murmur.web.text.refusals import in_words
 
 
 def test_a_reason_of_a_known_shape_keeps_its_numbers_and_another_stays() -> None:
-    assert told("1 clients left while collecting, 3 needed") == "1 client left while training and sending, 3 needed"
+    assert (
+        told("1 clients left while collecting, 3 needed")
+        == "too few clients remained while training and sending: 1 of the 3 needed"
+    )
     assert told("11 clients are online, 12 are needed") == "11 clients are online, 12 are needed"
     reason = "no contact for 60 s while collecting"
     assert told(reason) == "no contact for 60 s while training and sending"

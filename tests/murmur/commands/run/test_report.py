@@ -142,7 +142,11 @@ def test_pauses_and_waiting_are_printed():
         ("paused", FULL, f"paused: {FULL}"),
         ("stopped", "stopped by ada", "stopped by ada"),
         ("failed", "2 clients left", "failed: 2 clients left"),
-        ("failed", "2 clients left while keys, 3 needed", "failed: 2 clients left while exchanging keys, 3 needed"),
+        (
+            "failed",
+            "2 clients left while keys, 3 needed",
+            "failed: too few clients remained while exchanging keys: 2 of the 3 needed",
+        ),
     ],
 )
 def test_a_state_is_printed_with_its_reason(state: str, reason: str, said: str):
