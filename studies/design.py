@@ -113,10 +113,9 @@ class Design:
     @property
     def references(self) -> dict[str, str]:
         """The reference category of each variable that has one."""
-        factors = [one for term in self.terms for one in term.factors if one.category]
-        alone = {term.factors for term in self.terms}
-        firsts = (Factor(one.variable, _categories(one.variable, self.unused)[0]) for one in factors)
-        return {one.variable.name: one.category for one in firsts if (one,) not in alone}
+        coded = [(term.column, one) for term in self.terms for one in term.factors if one.category]
+        firsts = ((effect, one._replace(category=_categories(one.variable, self.unused)[0])) for effect, one in coded)
+        return {one.variable.name: one.category for effect, one in firsts if (effect, one) not in coded}
 
     def without(self, unused: Mapping[str, Sequence[str]]) -> Design:
         """The design without these categories."""

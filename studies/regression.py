@@ -323,6 +323,7 @@ class Regression(Filtered):
         for name in self._assessments(model):
             fields[name] = performance.performance(checks.under(f"{name}/"), limit_of(model))
         model |= {name: torch.zeros_like(one) for name, one in model.items() if name.startswith((ADJUSTED, FOR_SITES))}
+        drops_sites = self.site_effects and not design.family.robust  # risk ratios use sites with only events
         derived = {one.name: one.column for one in design.variables if one.derived}
         return Fit(
             kind=self.kind,
@@ -340,7 +341,7 @@ class Regression(Filtered):
             errors=state["errors"],
             weights=self.weights,
             site_effects=self.site_effects,
-            one_outcome_sites=(state["facts"]["sites"] - state["informative"]) * self.site_effects,
+            one_outcome_sites=(state["facts"]["sites"] - state["informative"]) * drops_sites,
             time=formula.time and formula.time.name,
             references=design.references,
             unused={name: [*codes] for name, codes in design.unused.items()},

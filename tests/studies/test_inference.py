@@ -71,6 +71,7 @@ def test_joint_tests_references_and_exclusions_are_reported(study: Federation):
     assert [(test.term, test.df) for test in result.tests] == [("arm", 2), ("arm:treated", 2)]
     assert result.tests[1].p == pytest.approx(POOLED["joint"], rel=1e-6)
     assert (result.references, result.unused) == ({"arm": "b", "treated": "no"}, {"arm": ["a"]})
+    assert fit(study, "pain ~ treated:age", FIRST).references == {}
     result = fit(study, "pain ~ log(age - 40)", {"where": "visit == 1 & treated"})
     first = [row for row in study.everyone if row["visit"] == 1]
     young = sum(row["treated"] == "yes" and row["age"] <= 40 for row in first)
