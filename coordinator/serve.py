@@ -24,7 +24,7 @@ from murmur.protocol.system.host_names import valid
 
 from . import tls
 from .api.http import Parts
-from .app import create_app
+from .app import Studies, create_app
 from .certificates import Keeper
 from .data_folder import alone
 from .settings import Settings
@@ -48,7 +48,7 @@ class Address:
     token_file: str
 
 
-def serve(settings: Settings, *, started: Callable[[Address], None]) -> None:
+def serve(settings: Settings, *, started: Callable[[Address], None], studies: Studies | None = None) -> None:
     """Serve until SIGTERM or SIGINT; `started` is called with the address once the port is open.
 
     Writes `operator.json` (mode 0600) to the data folder, with the address and API token for the CLI on this machine.
@@ -57,10 +57,10 @@ def serve(settings: Settings, *, started: Callable[[Address], None]) -> None:
     settings = settings.checked()
     require_shared_memory("which the aggregation worker needs")
     with alone(settings.data):
-        _serve(settings, started)
+        _serve(settings, started, studies)
 
 
-def _serve(settings: Settings, started: Callable[[Address], None]) -> None:
+def _serve(settings: Settings, started: Callable[[Address], None], studies: Studies | None) -> None:
     _allow_files()
     bound = _bind(settings)
     port = bound.getsockname()[1]
@@ -71,7 +71,7 @@ def _serve(settings: Settings, started: Callable[[Address], None]) -> None:
         certificates = renew(now=dt.datetime.now(dt.UTC))
     chain, key = (certificates.chain, certificates.key) if certificates else (settings.tls_cert, settings.tls_key)
     back_up_before_migration(settings)
-    app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None)
+    app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None, studies=studies)
     parts: Parts = app.state.parts
     own = None if settings.insecure_http else SYSTEM
     parts.service.address = (name, port, certificates.fingerprint if certificates else own)

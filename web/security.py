@@ -83,7 +83,7 @@ def caller(request: Request) -> str:
     return request.client.host if request.client else "unknown"
 
 
-def check_form(headers: Headers) -> None:
+def check_form(headers: Headers, most_bytes: int = MAX_FORM_BYTES) -> None:
     """Raise unless a POST request comes from one of Murmur's own pages and is short.
 
     Browsers show this in Sec-Fetch-Site. They omit it with plain HTTP, except on localhost; then the Origin must match
@@ -97,8 +97,8 @@ def check_form(headers: Headers) -> None:
     if not own:
         raise NotAllowed("This form was not sent from one of Murmur's own pages. Open the page again and repeat it.")
     length = headers.get("content-length", "")
-    if not length.isdecimal() or int(length) > MAX_FORM_BYTES:
-        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {MAX_FORM_BYTES} are allowed.")
+    if not length.isdecimal() or int(length) > most_bytes:
+        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {most_bytes} are allowed.")
 
 
 class SessionCookie:

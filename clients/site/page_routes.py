@@ -195,9 +195,12 @@ class _Site:
             stack.callback(folder.cleanup)
             site.link.pull(run, path := Path(folder.name) / "result.safetensors")
             if about.task in site.settings.studies and "file" not in request.query_params:
-                from murmur.web.pages.studies import result_page
+                from murmur.web.pages.study_results import download, shown, stored
 
-                return self._html(request, "site_result.html", run=run, **result_page(path))
+                answer = shown(stored(path))
+                if part := request.query_params.get("part"):
+                    return download(answer.files, part, run)
+                return self._html(request, "site_result.html", run=run, answer=answer)
             return FileResponse(path, filename=f"{run}.safetensors", background=BackgroundTask(stack.pop_all().close))
 
     def _offers(self) -> dict[str, Any]:

@@ -33,7 +33,7 @@ from ..console import Console
 from ..run import participation, summary
 from ..run.world import WorldFigures, world
 from ..text import labels
-from . import run_table
+from . import run_table, study_results
 from .alerts import Alert, alerts
 from .run_table import Choice, RunColumn
 
@@ -376,6 +376,12 @@ PAGES: Mapping[str, Page] = {
             "aliases_table": frozenset(("alias",)),
             "models_table": frozenset(("model", "run", "phase", "alias")),
         },
+    ),
+    "study": Page(
+        read=study_results.board,
+        macros="study_parts.html",
+        timed=("study_sites",),
+        fragments={"study_sites": frozenset(("client", "audit")), "study_history": frozenset(("run",))},
     ),
     "privacy": Page(
         read=privacy,

@@ -6,7 +6,7 @@ import hashlib
 import re
 import threading
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
 from murmur import __version__
+from murmur.protocol.studies import SiteStatus
 
 from .. import svg
 from ..console import Console
@@ -29,7 +30,7 @@ from ..text import labels
 from ..text.language import ENGLISH, LANGUAGES, _, many, marked, speaking, spoken
 from ..text.reasons import told
 from ..text.waits import wait_lines, wait_text
-from . import run_table
+from . import run_table, study_results
 from .content import PAGES
 
 HERE = Path(__file__).parents[1]
@@ -104,6 +105,9 @@ def environment() -> Environment:
         wait_lines=wait_lines,
         wait_text=wait_text,
         table=run_table,
+        is_analysis=study_results.is_analysis,
+        question=study_results.question,
+        why_not=partial(SiteStatus.why, words=_),
         timeline=timeline,
         people=people,
         left_out=left_out,

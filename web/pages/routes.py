@@ -29,11 +29,11 @@ from murmur.protocol.views.task_files import differing_tasks
 
 from ..console import Console
 from ..rights import authorize
-from ..security import SESSION_S, SessionCookie, check_form, with_retry
+from ..security import MAX_FORM_BYTES, SESSION_S, SessionCookie, check_form, with_retry
 from ..text.language import _, speaking, spoken
 from ..text.language_button import address, choose, language_of
 from ..text.reasons import told
-from . import content, models, recipe_form, run_table, studies
+from . import content, models, recipe_form, run_table, study_results
 from .audit import AuditPage
 from .live import Live
 from .notifications import NotificationsPage
@@ -42,6 +42,7 @@ from .runs import Listing
 from .settings import SettingsPage
 from .sign_in import SignInPage
 from .start_run import Starting
+from .studies import DICTIONARY_BYTES, StudyPages
 
 KEPT_EVERY = 10  # of the versions whose files are deleted from the run page, every tenth stays
 NO_STORE = {"cache-control": "no-store"}
@@ -73,6 +74,7 @@ class Pages:
         self.live = Live(console, self.renderer.fragments)
         self.listing = Listing(console, self._html, self._live_page)
         self.starting = Starting(console, self._html)
+        self.studies = StudyPages(console, self._html, self._live_now)
         self.cookie = SessionCookie(secure=secure_cookies, lifetime_s=session_s)
         self.router = APIRouter(route_class=self._route_class(), include_in_schema=False)
         self._add_routes()
@@ -117,11 +119,9 @@ class Pages:
         add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
         for path, endpoint, method in models.routes(self.console, self._html):
             add(path, endpoint, admin if method == "POST" else viewer, method)
-        for path, endpoint in studies.routes(self.console, self._html):
-            add(path, endpoint, viewer)
         add("/privacy", self.privacy, viewer)
         settings = SettingsPage(self.console, self._html), NotificationsPage(self.console, self._html)
-        for page in (AuditPage(self.console, self._live_now), *settings):
+        for page in (AuditPage(self.console, self._live_now), *settings, self.studies):
             for path, endpoint, right, method in page.routes():
                 add(path, endpoint, right, method)
         add("/models", self.models, viewer)
@@ -165,7 +165,9 @@ class Pages:
                 async def answer_in_words(request: Request) -> Response:
                     try:
                         if request.method == "POST":
-                            check_form(request.headers)
+                            check_form(
+                                request.headers, DICTIONARY_BYTES if request.url.path == "/studies" else MAX_FORM_BYTES
+                            )
                         response = await handle(request)
                     except NotAuthenticated:
                         response = await run_in_threadpool(site._ask_to_sign_in, request)
@@ -222,10 +224,12 @@ class Pages:
         live = f"/live?page={name}" + (f"&run={quote(run, safe='')}" if run else "")
         return self._html(request, template, b=board, live=live, at=at, **values)
 
-    def _live_now(self, request: Request, name: str, template: str, **values: Any) -> Response:
-        """A live page without a run, with its current content."""
+    def _live_now(self, request: Request, name: str, template: str, about: str = "", **values: Any) -> Response:
+        """A live page without a run, with its current content. about: the name of its study, if it has one."""
         at = self._at()
-        return self._live_page(request, name, template, content.PAGES[name].read(self.console, ""), at, **values)
+        return self._live_page(
+            request, name, template, content.PAGES[name].read(self.console, about), at, run_id=about, **values
+        )
 
     def _at(self) -> int:
         """The newest event, read before a page's content, so that later changes are sent again instead of missed."""
@@ -244,9 +248,14 @@ class Pages:
     def overview(self, request: Request) -> Response:
         return self._live_now(request, "overview", "overview.html")
 
-    def run(self, request: Request, id: str, scale: Literal["linear", "log"] = "linear") -> Response:
+    def run(
+        self, request: Request, id: str, scale: Literal["linear", "log"] = "linear", details: bool = False
+    ) -> Response:
         at, log = self._at(), scale == "log"
         board = content.run(self.console, id, log_scale=log)
+        if study_results.is_analysis(board.run) and not details:
+            answer = study_results.answer(self.console, board.run)
+            return self._live_page(request, "run", "study_run.html", board, at, run_id=id, answer=answer)
         return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
@@ -443,6 +452,8 @@ class Pages:
             raise NotFound(_("There is no live page {page}.", page=page))
         if content.PAGES[page].one_run or (run and page == "models"):
             self.console.run(run, rounds=0)
+        elif page == "study":
+            self.console.study(run)
         elif page == "runs":
             run = run_table.choice(run).address
         elif page == "clients":

@@ -122,6 +122,8 @@ class Starting:
             draft.wrong.setdefault("model", []).append(
                 _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
             )
+        if draft.recipe and draft.recipe.task in self._studies() and not draft.recipe.strategy.custom:
+            draft.wrong["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
         if draft.recipe is None or draft.wrong:
             return
         try:
@@ -156,8 +158,11 @@ class Starting:
     def _tasks(self) -> dict[str, int]:
         """The tasks that sites offer, with the number of their clients that are online."""
         clients = [c for c in self._console.clients() if c.state == "active"]
-        names = sorted({task for c in clients for task in c.info.get("tasks", ())})
+        names = sorted({task for c in clients for task in c.info.get("tasks", ())} - self._studies())
         return {task: sum(c.online and task in c.info.get("tasks", ()) for c in clients) for task in names}
+
+    def _studies(self) -> set[str]:
+        return {study for client in self._console.clients() for study in client.info.get("studies", ())}
 
     def _models(self) -> list[VersionView]:
         """Possible initial models: the newest version and the initial model of each run."""

@@ -9,6 +9,7 @@ from datetime import datetime
 from markupsafe import Markup
 
 from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views import AssignmentView, Best, RoundView, RunDetail
 
 from .. import svg
@@ -77,6 +78,8 @@ def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
 def position(detail: RunDetail) -> tuple[str, str]:
     """A run's progress in two parts: "Round 18", "of 25"; or "Final evaluation", "after 25 rounds"."""
     run, current = detail.run, detail.current
+    if run.recipe.strategy.name.startswith(ANALYSIS):  # it ends when it has a result; its rounds are only a limit
+        return many(run.round, "round") if run.over else _("Round {n}", n=run.round + 1), ""
     if run.over:
         return many(run.round, "round"), _("of {n}", n=run.rounds)
     if not run.has_model:
@@ -183,8 +186,10 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
 
 
 def progress_strip(detail: RunDetail) -> Markup:
-    """One cell per round of the run: done, failed, in progress or pending."""
+    """One cell per round of the run: done, failed, in progress or pending. An analysis has no planned number."""
     run = detail.run
+    if run.recipe.strategy.name.startswith(ANALYSIS):
+        return Markup()
     failed = {r.n for r in detail.rounds if r.kind == "train" and r.state == "failed"}
     going_on = detail.current and detail.current.state != "committed" and not run.over
     current = detail.current.n if detail.current and going_on else None
@@ -215,6 +220,7 @@ def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[st
         note = _(
             "Version {n}: {value} over {count:,.0f} examples", n=m.version, value=labels.number(m.value), count=m.count
         )
+        note = note if m.count else _("Version {n}", n=m.version) + ": " + labels.number(m.value)  # a hidden count is 0
         by_name.setdefault(m.name, []).append(svg.Point(x=m.version, y=m.value, note=note))
     wanted = list(detail.run.recipe.metrics)
     wanted += [n for n in by_name if n not in wanted]

@@ -72,6 +72,7 @@ def serve(
     """Start the coordinator and print a one-time sign-in link for the dashboard."""
     import logging
 
+    from murmur.browser_studies import BrowserStudies
     from murmur.clients.logs import of_service
     from murmur.coordinator.serve import Address
     from murmur.coordinator.serve import serve as serve_until_stopped
@@ -99,7 +100,7 @@ def serve(
             out.print(f"sign in, once, within 15 minutes: [bold]{address.login}[/]", soft_wrap=True)
 
     with exit_on_error():
-        serve_until_stopped(Settings.read(**given), started=started)
+        serve_until_stopped(Settings.read(**given), started=started, studies=BrowserStudies)
 
 
 @coordinator.command()

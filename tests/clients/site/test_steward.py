@@ -24,6 +24,7 @@ from murmur.tables.study import load_mapping, load_study
 
 from ...mailbox import smtp_server
 from ...web.accessible import flaws
+from ...web.results import FIT, result_file
 from ..furnished import MASKED
 
 REQUEST = {"requested_by": "rhea", "description": "<b>Guideline</b>\n", "rounds": 10, "sites": ["beta"], "later": 1}
@@ -134,6 +135,16 @@ def test_a_finished_model_is_downloaded_and_leaves_no_file(site, browser, answer
     answers["/v1/models/masked"] = b"weights"
     assert browser.get("/runs/masked/result").content == b"weights"
     assert not list(site.settings.workdir.rglob("result.*"))
+
+
+def test_a_site_sees_the_result_that_it_contributed_to(site, browser, answers, tmp_path):
+    answers["/v1/models/masked"] = result_file(FIT, tmp_path / "fit.safetensors")
+    (tmp_path / "client.toml").write_text(FILE + '[tasks.digits]\nstudy = "map.toml"\n')
+    site.settings = load_settings(tmp_path)
+    site.settings.workdir.mkdir(parents=True, exist_ok=True)
+    page = browser.get("/runs/masked/result").text
+    assert "1.24 (1.10 to 1.38), p = 0.004" in page and 'href="?part=values.csv"' in page and not flaws(page, "en")
+    assert "chol,mmol/L,0.2,0.05" in browser.get("/runs/masked/result?part=values.csv").text
 
 
 def test_the_policy_form_changes_the_file_and_the_running_agent(site, browser, tmp_path):

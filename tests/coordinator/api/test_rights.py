@@ -29,6 +29,10 @@ NEEDS = {
     Right.START: {
         "GET /runs/new",
         "POST /runs/new",
+        "POST /studies",
+        "GET /studies/{name}/dictionary",
+        "POST /studies/{name}/releases",
+        "POST /studies/{name}/questions",
         "PUT /v1/admin/models",
         "PUT /v1/admin/studies/{name}",
         "POST /v1/admin/studies/{name}/releases",

@@ -359,8 +359,9 @@ def test_no_fragment_holds_something_to_press_or_to_fill_in(console: Service) ->
     from murmur.web.pages.content import PAGES as LIVE
     from murmur.web.pages.rendering import Renderer
 
+    console.publish_study("heart", {"name": "heart", "columns": {}}, "ada")
     for name, page in LIVE.items():
-        run = "heart-disease" if page.one_run else ""
+        run = "heart-disease" if page.one_run else "heart" if name == "study" else ""
         for html in Renderer(console).fragments(name, run, list(page.fragments)).values():
             tags = {t for t, of in Tags(html).tags if of.get("form") != "compare"}  # app.js keeps what is selected
             assert not tags & {"form", "input", "button", "select", "textarea"}

@@ -2,68 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.studies import StudyView
-from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..accessible import flaws
 from ..federation import Federation
 from ..markup import text_of
-
-VALUES = {
-    "name": "heart",
-    "outcome": "ill",
-    "columns": {
-        "chol": {"unit": "mmol/L", "range": [1, 20], "label": "<b>Cholesterol</b>"},
-        "ill": {"categories": ["no", "yes"], "labels": {"yes": "sick"}},
-        "rare": {"range": [0, 1]},
-    },
-}
-ESTIMATE = {
-    "term": "chol",
-    "unit": "mmol/L",
-    "error": 0.05,
-    "p": 0.004,
-    "coefficient": 0.2,
-    "low": 0.1,
-    "high": 0.3,
-    "column": "chol",
-    "label": "<b>Cholesterol</b>, per mmol/L",
-}
-FIT = {
-    "kind": "regression", "family": "logistic", "formula": "ill ~ chol", "rows": 718, "sites": 3,
-    "events": 380, "missing": {"chol": 79}, "deviance": 900.0,
-    "estimates": [ESTIMATE | {"ratio": 1.24, "ratio_low": 1.1, "ratio_high": 1.38}],
-}  # fmt: skip
-STATISTICS = {
-    "kind": "statistics", "rows": 797, "sites": 3,
-    "columns": {
-        "chol": {
-            "known": 718, "mean": 6.384, "deviation": 1.51, "quartiles": [5.4, 6.2, 7.2], "histogram": [None, 400, 318]
-        },
-        "ill": {"known": 797, "counts": {"no": None, "yes": 394}},
-        "rare": {"hidden": "few"},
-    },
-}  # fmt: skip
-TREES = {
-    "kind": "trees",
-    "auc": 0.798,
-    "events": 320,
-    "tested": 157,
-    "importance": {"chol": 1.0},
-    "rows": 640,
-    "sites": 3,
-}
-CURVES = TREES | {"kind": "curves", "auc": None, "curves": {"chol": [["< 5", -0.25], ["≥ 5", 0.5]]}}
+from ..results import CURVES, FIT, STATISTICS, TREES, VALUES, result_file
 
 
 @pytest.fixture
@@ -80,16 +32,13 @@ def study(federation: Federation, tmp_path: Path) -> StudyView:
 
 def add_result(federation: Federation, run: str, result: dict[str, Any], folder: Path) -> None:
     """Add a finished analysis of the study."""
-    texts = {"result": result, "dictionary": VALUES}
-    data = {name: np.frombuffer(json.dumps(text).encode(), np.uint8) for name, text in texts.items()}
-    write_file(folder / run, data, Layout(tuple(TensorSpec(name, "U8", a.shape) for name, a in data.items())))
     sites, strategy = ("va", "cleveland", "hungarian"), {"name": f"study.{result['kind']}"}
     federation.add_run(
         run, name="heart", task="heart", rounds=1, cohort={"min": 3, "clients": sites}, strategy=strategy
     )
     for _ in ("analysis", "final evaluation"):
         federation.choose(run, *sites)
-        federation.commit_round(run, (folder / run).read_bytes())
+        federation.commit_round(run, result_file(result, folder / run))
 
 
 def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: StudyView):
@@ -110,12 +59,29 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
     ):
         assert text in said, text
     assert "1 – 7.33: hidden; 7.33 – 13.7: 400" in page and "&lt; 5: -0.25; ≥ 5: +0.50" in page
-    assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["780", "320"]  # the second is for phones
+    assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["320", "780"]  # the first is for phones
     assert "<b>Cholesterol" not in page and not flaws(page, "en")
 
 
+def test_a_run_shows_its_answer_and_has_downloads(viewer: TestClient, study: StudyView):
+    page = viewer.get("/runs/heart-1").text
+    assert "1.24 (1.10 to 1.38), p = 0.004" in page and "No metrics" not in page and not flaws(page, "en")
+    assert "Participation by round" in viewer.get("/runs/heart-1?details=1").text
+    links = re.findall(r'href="(/runs/heart-1/result/[^"]+)"', page)
+    files = {link.rpartition("/")[2]: viewer.get(link) for link in links}
+    assert all(file.headers["content-disposition"].startswith("attachment") for file in files.values())
+    assert "chol,mmol/L,0.2,0.05" in files["values.csv"].text and "<svg" in files["forest.svg"].text
+    assert viewer.get("/runs/heart-1/result/other.csv").status_code == 404
+
+
+def test_the_report_has_the_results_of_the_current_release(viewer: TestClient, study: StudyView, console: Service):
+    assert viewer.get("/studies/heart/report/questions.toml").text.count("[[question]]") == 4
+    console.release_study("heart", ("a", "b", "c"), "ada")
+    assert viewer.get("/studies/heart/report/report.zip").status_code == 404
+
+
 def test_there_is_a_page_without_studies_and_none_for_an_unknown_one(viewer: TestClient, stranger: TestClient):
-    assert "murmur study publish" in viewer.get("/studies").text
+    assert "No study is published." in viewer.get("/studies").text
     assert viewer.get("/studies/none").status_code == 404
     assert stranger.get("/studies").status_code == 303
 

@@ -1,0 +1,132 @@
+"""Does for the coordinator's pages what `murmur study` does, with the same functions."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+
+from murmur.protocol.errors import OperatorError
+from murmur.study import Analyses, Plan, PublishedStudy
+from murmur.tables.columns import event_of
+from murmur.tables.study import Study, load_study, make_study, read_study
+from murmur.web.pages.study_results import analyses
+from murmur.web.study_work import Proposal
+
+if TYPE_CHECKING:
+    from murmur import Client
+    from murmur.coordinator.blobs import Blobs
+    from murmur.coordinator.service.service import Service
+    from murmur.protocol.recipe import Recipe
+    from murmur.protocol.studies import SiteStatus, StudyView
+    from murmur.protocol.views import ClientView, RunView
+    from murmur.protocol.views.roles import Account
+    from murmur.studies.plan import Analysis
+
+
+@dataclass(frozen=True, slots=True)
+class BrowserStudies:
+    """A `StudyWork`. apart: calls a function in another process, so that the coordinator never imports torch."""
+
+    service: Service
+    blobs: Blobs
+    apart: Callable[..., Any]
+
+    def propose(self, file_name: str, content: bytes) -> Proposal:
+        return self.apart(_propose, file_name, content)
+
+    def revise(self, values: dict[str, Any]) -> Proposal:
+        return _proposal(read_study(values, values["name"]))
+
+    def publish(self, values: dict[str, Any], who: Account) -> None:
+        study = read_study(values, values["name"])
+        self.service.publish_study(study.name, study.values, who.name)
+
+    def release(self, study: str, sites: Sequence[str], who: Account) -> None:
+        _DirectClient(self.service, self.blobs, who).study(study).release(sites)
+
+    def ask(self, study: str, method: str, arguments: Mapping[str, Any], purpose: str, who: Account) -> str:
+        published = _DirectClient(self.service, self.blobs, who).study(study)
+        planner = _Planner(published.dictionary(), published.status(), published.unfit_columns())
+        return published.start(self.apart(planner.plan, method, arguments), description=purpose)
+
+
+@dataclass(frozen=True, slots=True)
+class _DirectClient:
+    """The methods of `Client` with which a study starts runs, without HTTP."""
+
+    service: Service
+    blobs: Blobs
+    who: Account
+
+    def study(self, name: str) -> PublishedStudy:
+        return PublishedStudy.of(cast("Client", self), self.service.study(name).model_dump())
+
+    def clients(self) -> list[ClientView]:
+        return self.service.clients()
+
+    def runs(self, task: str) -> list[RunView]:
+        return analyses(self.service, task)
+
+    def release_study(self, name: str, sites: list[str]) -> StudyView:
+        return self.service.release_study(name, sites, self.who.name)
+
+    def start_run(self, recipe: Recipe, model: Path) -> str:
+        with self.blobs.new() as path:
+            path.write_bytes(model.read_bytes())
+            sha256 = self.blobs.adopt(path)
+        return self.service.start_run(recipe, sha256, by=self.who.name, owner=self.who.id)
+
+
+class _Planned(Exception):
+    """Leaves a method of `Analyses` where it would wait for its result."""
+
+
+@dataclass(frozen=True)
+class _Planner(Analyses):
+    study: Study
+    sites: list[SiteStatus]
+    unfit: set[str]
+
+    def plan(self, method: str, arguments: Mapping[str, Any]) -> Plan:
+        try:
+            getattr(self, method)(**arguments)
+        except _Planned as planned:
+            return planned.args[0]
+        raise AssertionError(f"{method} runs no analysis")
+
+    def dictionary(self) -> Study:
+        return self.study
+
+    def status(self) -> list[SiteStatus]:
+        return self.sites
+
+    def unfit_columns(self) -> set[str]:
+        return self.unfit
+
+    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> NoReturn:
+        raise _Planned(Plan.of(analysis))
+
+
+def _propose(file_name: str, content: bytes) -> Proposal:
+    from murmur.tables.dictionaries import import_dictionary
+
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder) / file_name).write_bytes(content)
+        try:
+            if path.suffix.lower() == ".toml":
+                return _proposal(load_study(path))
+            imported = import_dictionary(path)
+        except OperatorError as error:
+            raise OperatorError(error.detail.replace(str(path), file_name)) from None
+    proposal = _proposal(make_study("new", imported.columns, person=imported.person))
+    proposal.values["name"], proposal.notes, proposal.left_out = "", imported.notes, imported.left_out
+    return proposal
+
+
+def _proposal(study: Study) -> Proposal:
+    events = {name: event_of(column) or "" for name, column in study.columns.items() if len(column.categories) == 2}
+    values = study.values
+    return Proposal(columns=values.pop("columns"), values=values, events=events)
