@@ -52,7 +52,8 @@ NOTES = {
     "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
     "grid": "The curves and numbers at risk come from counts on a grid of times, rounded to multiples of {limit}. At "
     "these times, the curves are within {error} percentage points of the exact Kaplan-Meier estimate.",
-    "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, p = {p}.",
+    "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, {p}.",
+    "complete": "Only rows with a value for {columns} were used.",
     "no_log_rank": "There is no log-rank test, because fewer than three sites can compare the groups.",
     "untested": "The model was not tested, because too few held-out people have one of the outcomes.",
     "merged": "In training, small groups of categories or missing values joined a larger group: {columns}.",
@@ -254,6 +255,8 @@ class Summary(Result):
 
     def note_values(self) -> Iterator[Note]:
         yield "rows", {"rows": self.rows, "sites": self.sites}
+        if self.by:
+            yield "complete", {"columns": self.label(self.by)}
         if any(column.quartiles for column in self.columns.values()):
             yield "quartiles", {"type": self.quartile_type}
         yield "hidden", {"limit": self.min_people}
@@ -338,7 +341,7 @@ class Estimate(_Values):
     def text(self) -> str:
         """The effect as papers print it: "1.24 (1.10 to 1.38), p = 0.004"."""
         value, low, high = self.effect_texts
-        return f"{value} ({low} to {high}), " + ("p < 0.001" if self.p < 0.001 else f"p = {self.p:.3f}")
+        return f"{value} ({low} to {high}), {p_text(self.p)}"
 
 
 class Fit(Model):
@@ -412,6 +415,15 @@ class Fit(Model):
             yield "validation", self.validation.auc_texts
         yield from super().note_values()
 
+    def random_effect_texts(self, sites: Heterogeneity) -> list[str]:
+        """A term's random-effects estimate and its interval, on the scale of its `effect`."""
+        estimate = next(one for one in self.estimates if one.term == sites.term)
+        update = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
+        if estimate.ratio is not None:
+            ratios = (math.exp(min(end, 700.0)) for end in update.values())
+            update = dict(zip(("ratio", "ratio_low", "ratio_high"), ratios, strict=True))
+        return estimate.model_copy(update=update).effect_texts
+
     def _methods(self) -> Iterator[Note]:
         if self.site_effects:
             yield "site_effects", {}
@@ -451,30 +463,33 @@ class SurvivalCurves(Model):
 
     @property
     def grid(self) -> list[float]:
-        """The times of the longest curve, until the last one to report."""
-        times = {point.time for curve in self.curves for point in curve.points}
-        return sorted(time for time in times if time <= max(self.times, default=math.inf))
+        """The times to draw: until the last one to report, or else while a tenth of the people are at risk."""
+        at_risk: dict[float, int] = {}
+        for point in (point for curve in self.curves for point in curve.points):
+            at_risk[point.time] = at_risk.get(point.time, 0) + point.at_risk
+        end = max(self.times or [time for time, people in at_risk.items() if people >= self.rows / 10])
+        return sorted(time for time in at_risk if time <= end)
 
     @property
     def ticks(self) -> list[float]:
-        """Up to eight times of the grid at equal distances, from 0."""
-        grid = self.grid
+        """Up to eight times of the grid at equal distances from 0, if possible with its end."""
+        grid, options = self.grid, list[list[float]]()
         for step in (time for time in grid if time > grid[-1] / 8):
             if {*(ticks := [float(f"{n * step:.12g}") for n in range(int(grid[-1] / step + 1e-9) + 1)])} <= {*grid}:
-                return ticks
-        return grid
+                options.append(ticks)
+        return max(options, key=lambda ticks: len(ticks) + 2.5 * (ticks[-1] == grid[-1]), default=grid)
 
     @property
     def error(self) -> float:
         """The largest possible distance of a curve from the exact estimate, at the times of `grid`."""
         end = self.grid[-1]
-        points = [point for curve in self.curves for point in curve.points if point.time <= end]
-        return max(abs(point.survival - bound) for point in points for bound in point.bounds)
+        return max(point.error for curve in self.curves for point in curve.points if point.time <= end)
 
     def note_values(self) -> Iterator[Note]:
         yield from self._basis()
+        yield "complete", {"columns": ", ".join(map(self.label, filter(None, (self.time, self.outcome, self.by))))}
         if test := self.log_rank:
-            yield "log_rank", {"chi2": f"{test.chi2:.2f}", "df": test.df, "p": f"{test.p:.2g}"}
+            yield "log_rank", {"chi2": f"{test.chi2:.2f}", "df": test.df, "p": p_text(test.p)}
         elif len(self.curves) > 1:
             yield "no_log_rank", {}
         yield "grid", {"limit": self.min_people, "error": f"{math.ceil(self.error * 1000) / 10:g}"}
@@ -535,6 +550,13 @@ def read_result(version: Mapping[str, Any]) -> Summary | SurvivalCurves | Fit | 
         return kind.model_validate({**_implied(stored, dictionary), **stored, "dictionary": dictionary})
     except (ValidationError, LookupError, ValueError):
         raise OperatorError("this release of Murmur can't read the result: upgrade it") from None
+
+
+def p_text(p: float, *, named: bool = True) -> str:
+    """A p-value as journals print it: "p = 0.004", or in a table "0.004"."""
+    if p < 0.001:
+        return "p < 0.001" if named else "<0.001"
+    return "p = " * named + f"{p:.3f}"
 
 
 def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:

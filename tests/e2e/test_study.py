@@ -75,9 +75,13 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert "The agent is already running." in murmur("client", "check", "--dir", "va").out
         found = sites.told("study", "stats", "heart", "--watch")
         assert (found["rows"], found["sites"]) == (797, 3)
+        table = sites.told("study", "stats", "heart", "--by", "ill", "--columns", "age", "--watch")
+        curves = sites.told("study", "survival", "heart", "Surv(age, ill) ~ sex", "--watch")
+        assert [group["rows"] for group in table["groups"]][1] == curves["events"]
         fitted = sites.told("study", "fit", "heart", formula, "--watch")
         watched = murmur("study", "fit", "heart", formula, "--watch", "--data", sites.data).out
         assert "fitting 743 complete rows; missing values: rate 54" in watched
+        assert sites.told("study", "report", "heart", "--to", "paper") == [found, table, curves, fitted]
         maps = [f"{hospital}/heart/map.toml" for hospital in HEADERS]
         assert fitted.pop("to_check")["rate"] == [*HEADERS]  # nobody has confirmed the proposed mappings
         assert "rate (cleveland, hungarian, va)" in watched

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import inspect
 import io
 import json
 import random
@@ -13,14 +14,16 @@ from xml.etree import ElementTree
 
 import numpy as np
 import pytest
+import tomlkit
 from scipy import stats
 from typer.testing import CliRunner
 
 from murmur.cli import app
 from murmur.protocol.errors import OperatorError
 from murmur.studies import plan
+from murmur.study import Analyses
 from murmur.study_results import result_of
-from murmur.web.paper.questions import latest, question_of, read_questions
+from murmur.web.paper.questions import ARGUMENTS, latest, question_of, read_questions
 from murmur.web.paper.report import report_files, result_html
 
 from .federation import Federation, Row
@@ -140,12 +143,38 @@ def test_report_keeps_labels_as_text_and_states_its_questions(tmp_path: Path):
     parts = {name: ElementTree.fromstring(word.read(name)) for name in word.namelist()}
     text = "".join(parts["word/document.xml"].itertext())
     assert (
-        "Table 1. Characteristics by arm" in text and f"All (n = {results[0].rows})" in text and "word/3.svg" in parts
+        "Table 1. Characteristics by arm" in text
+        and f"All (n\xa0=\xa0{results[0].rows})" in text
+        and "word/3.svg" in parts
     )
     (path := tmp_path / "questions.toml").write_bytes(files["questions.toml"])
     assert [{"ask": ask, **rest} for ask, rest in read_questions(path)] == [*map(question_of, results)]
     assert read_questions(path)[0] == ("stats", asked)
     assert [*map(id, latest([results[0].model_copy(), *results[::-1]]))] == [id(results[at]) for at in (0, 2, 1)]
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        {"formula": "died ~ arm", "family": "cox", "time": "days"},
+        {"formula": "I(days < 90) ~ arm", "family": "risk-ratio", "site_effects": True},
+        {"formula": "days ~ arm", "weights": "age", "where": "stage != 'I'"},
+    ],
+)
+def test_the_question_of_a_regression_gives_it_again(tmp_path: Path, asked: dict[str, Any]):
+    study = trial(tmp_path)
+    fit = study.run(plan.regression(study.study, **asked))
+    _, *arguments = question_of(fit).items()
+    assert study.run(plan.regression(study.study, **dict(arguments))) == fit
+
+
+@pytest.mark.parametrize("ask", ARGUMENTS)
+def test_a_question_has_every_argument_that_changes_a_result(ask: str):
+    assert {*ARGUMENTS[ask]} == inspect.signature(getattr(Analyses, ask)).parameters.keys() - {
+        "self",
+        "name",
+        "timeout_s",
+    }
 
 
 @pytest.mark.parametrize(
@@ -178,9 +207,12 @@ def test_the_questions_of_a_report_repeat_it_through_masks(tmp_path: Path, monke
     assert "Median (IQR)" in shown.output and "Standardized difference" in Path("table.csv").read_text()
     curves = json.loads(murmur("survival", CURVES, "--times", "90,365", "--plot", "km.svg", "--json").stdout)
     assert curves["log_rank"] == pytest.approx(study.run(plan.survival(study.study, CURVES)).log_rank.model_dump())
-    Path("asked.toml").write_text(
-        f"question = [{{ask = 'survival', formula = '{CURVES}', times = [90, 365]}}, {{ask = 'stats', by = 'arm'}},]"
-    )
+    questions = [
+        {"ask": "survival", "formula": CURVES, "times": [90, 365]},
+        {"ask": "stats", "by": "arm"},
+        {"ask": "fit", "formula": CURVES, "where": "age > 40", "errors": "robust"},
+    ]
+    Path("asked.toml").write_text(tomlkit.dumps({"question": questions}))
     assert murmur("report", "--questions", "asked.toml", "--to", "one").exit_code == 0
     assert murmur("report", "--questions", "one/questions.toml", "--to", "two").exit_code == 0
     assert Path("one/report.docx").read_bytes() == Path("two/report.docx").read_bytes()

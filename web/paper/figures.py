@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from markupsafe import Markup
 
 from murmur.protocol.fit_checks import RiskGroup
-from murmur.protocol.study_results import Result, Summary, SurvivalCurves
+from murmur.protocol.study_results import Result, Summary, SurvivalCurves, p_text
 
 from ..svg import axis
 from ..text.language import _
@@ -44,7 +44,7 @@ def survival_plot(result: SurvivalCurves) -> Markup:
     heading = _("Number at risk") + f" ({result.label(result.by)})" * bool(result.by)
     parts += [_text(x(end / 2), bottom + 48, time_label, "middle"), _text(8, bottom + 72, heading, bold=True)]
     if test := result.log_rank:
-        parts.append(_text(x(end), top + 14, _("Stratified log-rank test: {p}", p=p_text(test.p, "p = ")), "end"))
+        parts.append(_text(x(end), top + 14, _("Stratified log-rank test: {p}", p=p_text(test.p)), "end"))
     for at, (curve, points) in enumerate(zip(curves, shown, strict=True)):
         band = [(p.time, p.high) for p in points] + [(p.time, p.low) for p in reversed(points)]
         line, row = [(0.0, 1.0), *((p.time, p.survival) for p in points)], bottom + 76 + LINE * (at + 1)
@@ -91,11 +91,6 @@ def flow_chart(result: Result) -> Markup:
         )
         parts += [_path(f"M200 {below + 50}v24H{middle}"), _arrow(middle, below + 74, below + 98)]
     return _svg(_("Flow chart"), max(WIDTH, width * len(groups)), below + 156, parts)
-
-
-def p_text(p: float, prefix: str = "") -> str:
-    """A p-value as journals print it. prefix: "p = ", or empty in a table."""
-    return f"{prefix.replace('=', '<') or '<'}0.001" if p < 0.001 else f"{prefix}{p:.3f}"
 
 
 def _counted(what: str, rows: int | None) -> str:

@@ -79,7 +79,9 @@ def methods(results: Sequence[Result]) -> str:
             sentences += [METHODS["survival"], METHODS["log_rank"] * bool(result.log_rank)]
     sites = max(len(result.site_names) or result.sites for result in results)
     sentences = [sentence.format(sites=sites, limit=limit) for sentence in sentences]
-    sentences += [f"{fit.formula}: {fit.method}" for fit in results if isinstance(fit, Fit) and fit.method]
+    for fit in (result for result in results if isinstance(result, Fit)):
+        family = fit.family.capitalize() if fit.family in ("cox", "poisson") else fit.family
+        sentences.append(f"We fitted {fit.formula} by {family} regression. {fit.method}".rstrip())
     return " ".join(dict.fromkeys(filter(None, sentences)))
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from markupsafe import Markup
 
+from murmur.protocol.fit_checks import Performance
 from murmur.protocol.study_results import (
     NOTES,
     RISK_TITLES,
@@ -19,11 +20,12 @@ from murmur.protocol.study_results import (
     RiskFit,
     Summary,
     SurvivalCurves,
+    p_text,
 )
 
 from ..charts.forest import forest
 from ..text.language import _
-from .figures import calibration_plot, flow_chart, p_text, survival_plot
+from .figures import calibration_plot, flow_chart, survival_plot
 
 INDENT = "  "  # before the first cell of a row that belongs to the one above
 Record = dict[str, Any]
@@ -79,6 +81,7 @@ def section(result: Result) -> Section:
         title, records = _(RISK_TITLES[result.kind]), [{"column": name, "importance": n} for name, n in shares]
         rows = [[result.label(name), f"{share:.0%}"] for name, share in shares]
         parts = [Table("importance", result.target, [[_("Column"), _("Importance")], *rows])] if rows else []
+        parts = [*parts, *_prediction({_("Held-out rows"): result.performance})]
     flow = [Figure("flow", _("Flow chart"), flow_chart(result))] if result.where else []
     notes = [(key in WARNINGS, _(NOTES[key], **values)) for key, values in result.note_values()]
     plain, warnings = ([note for warns, note in notes if warns == wanted] for wanted in (False, True))
@@ -88,7 +91,11 @@ def section(result: Result) -> Section:
 def _characteristics(summary: Summary) -> Iterator[list[str]]:
     parts = [(_("All"), summary), *((group.label, group) for group in summary.groups)]
     compared = len(summary.groups) > 1
-    yield ["", *(f"{label} (n = {part.rows:,})" for label, part in parts), *[_("Standardized difference")] * compared]
+    yield [
+        "",
+        *(f"{label} (n\xa0=\xa0{part.rows:,})" for label, part in parts),
+        *[_("Standardized difference")] * compared,
+    ]
     for name, overall in summary.columns.items():
         columns, difference = [part.columns[name] for _label, part in parts], summary.differences.get(name)
         last = ["" if difference is None else f"{difference:.3f}"] * compared
@@ -140,11 +147,13 @@ def _survival(result: SurvivalCurves) -> Iterator[Table | Figure]:
     rows.append([_("Events / people"), *(f"{curve.events:,} / {curve.rows:,}" for curve in curves)])
     rows.append([_("Median lies between"), *(_median(curve.median, result.unit) for curve in curves)])
     rows.append([_("Without the event, % (95 % CI)"), *[""] * len(curves)])
+    errors = [_("Largest error"), "", "", ""]
     for time in result.times or result.ticks[1:]:
         points = [curve.at(time) for curve in curves]
         cells = [_interval(*(f"{100 * n:.1f}" for n in (p.survival, p.low, p.high))) if p else "–" for p in points]
         rows.append([f"{INDENT}{time:g} {result.unit}".rstrip(), *cells])
-    yield Table("survival", result.target, rows)
+        errors.append(next((f"{math.ceil(1000 * n) / 10}" for n in sorted(p.error for p in points if p)[-1:]), "–"))
+    yield Table("survival", result.target, [[*row, error] for row, error in zip(rows, errors, strict=True)])
 
 
 def _median(between: tuple[float, float | None] | None, unit: str) -> str:
@@ -157,7 +166,7 @@ def _median(between: tuple[float, float | None] | None, unit: str) -> str:
 def _regression(fit: Fit) -> Iterator[Table | Figure]:
     shown = [one for one in fit.estimates if one.column or fit.family == "linear"]
     effect = f"{fit.effect.capitalize()} (95 % CI)"
-    rows = [[one.label, _signed(_interval(*one.effect_texts)), p_text(one.p)] for one in shown]
+    rows = [[one.label, _signed(_interval(*one.effect_texts)), p_text(one.p, named=False)] for one in shown]
     if rows:
         yield Table("estimates", fit.target, [[_("Term"), effect, "p"], *rows])
     if any(one.column for one in shown):
@@ -167,27 +176,29 @@ def _regression(fit: Fit) -> Iterator[Table | Figure]:
         ("tests", _("Joint tests"), fit.tests),
         ("hazards", _("Tests of proportional hazards"), fit.proportional_hazards),
     ):
-        if rows := [[labels.get(t.term, t.term), f"{t.chi2:.2f}", f"{t.df}", p_text(t.p)] for t in tests]:
+        if rows := [[labels.get(t.term, t.term), f"{t.chi2:.2f}", f"{t.df}", p_text(t.p, named=False)] for t in tests]:
             yield Table(name, caption, [[_("Term"), "χ²", "df", "p"], *rows])
     rows = [[_("Term"), _("Sites"), "I²", "τ²", "p", _("Random effects: {effect}", effect=effect)]]
     for one in fit.heterogeneity:
-        ends = (
-            f"{n if fit.family == 'linear' else math.exp(min(n, 700)):#.3g}" for n in (one.random, one.low, one.high)
-        )
-        cells = [f"{one.sites}", f"{one.i2:.0%}", f"{one.tau2:.2g}", p_text(one.p), _signed(_interval(*ends))]
+        interval = _signed(_interval(*fit.random_effect_texts(one)))
+        cells = [f"{one.sites}", f"{one.i2:.0%}", f"{one.tau2:.2g}", p_text(one.p, named=False), interval]
         rows.append([labels.get(one.term, one.term), *cells])
     if fit.heterogeneity:
         yield Table("sites", _("Differences between sites"), rows)
+    yield from _prediction({_("Fitted rows"): fit.performance, _("Each site left out"): fit.validation})
+
+
+def _prediction(tests: Mapping[str, Performance | None]) -> Iterator[Table | Figure]:
+    done = [(label, test) for label, test in tests.items() if test]
     rows = [["", "AUC (95 % CI)", _("Brier score"), _("Observed / expected")]]
-    for label, own in ((_("Fitted rows"), fit.performance), (_("Each site left out"), fit.validation)):
-        if own:
-            rows.append(
-                [label, _interval(*own.auc_texts.values()), f"{own.brier:.3f}", f"{own.observed_to_expected:.2f}"]
-            )
-    if len(rows) > 1:
+    for label, test in done:
+        rows.append(
+            [label, _interval(*test.auc_texts.values()), f"{test.brier:.3f}", f"{test.observed_to_expected:.2f}"]
+        )
+    if done:
         yield Table("prediction", _("Prediction"), rows)
-    if (tested := fit.validation or fit.performance) and len(tested.calibration) > 2:
-        yield Figure("calibration", f"{_('Calibration')}: {rows[-1][0]}", calibration_plot(tested.calibration))
+    for label, test in [(label, test) for label, test in done if len(test.calibration) > 2][-1:]:
+        yield Figure("calibration", f"{_('Calibration')}: {label}", calibration_plot(test.calibration))
 
 
 def _interval(value: str, low: str, high: str) -> str:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
-
 from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.study_results import RISK_TITLES, WARNINGS
+from murmur.protocol.study_results import RISK_TITLES, WARNINGS, p_text
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -99,10 +97,7 @@ def _regression(fit: RegressionResult) -> None:
     if fit.heterogeneity:
         rows = []
         for one, sites in zip(fit.estimates, fit.heterogeneity, strict=True):
-            ends = {"ratio": sites.random, "ratio_low": sites.low, "ratio_high": sites.high}
-            update = {key: math.exp(end) if one.ratio else None for key, end in ends.items()}
-            update |= {"coefficient": sites.random, "low": sites.low, "high": sites.high}
-            value, low, high = one.model_copy(update=update).effect_texts
+            value, low, high = fit.random_effect_texts(sites)
             rows.append([one.label, f"{sites.i2:.0%}", f"{sites.tau2:.3g}", _p(sites.p), f"{value} ({low} to {high})"])
         header = ["term", "I²", "tau²", "p", f"random-effects {fit.effect}"]
         print_table(f"Heterogeneity between {fit.heterogeneity[0].sites} sites", header, rows)
@@ -115,7 +110,7 @@ def _calibration(model: RegressionResult | RiskModelResult) -> None:
 
 
 def _p(p: float) -> str:
-    return "<0.001" if p < 0.001 else f"{p:.3f}"
+    return p_text(p, named=False)
 
 
 def _risk_model(model: RiskModelResult) -> None:
