@@ -26,7 +26,7 @@ NOTES = {
     "site_names": "Participating sites: {sites}.",
     "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
     "repeated": "The rows belong to {people} people.",
-    "where": "Only rows with {where} were used. Excluded rows: {counts}.",
+    "where": "Only rows with {where} were used. Rows that failed each condition: {counts}.",
     "site_effects": "Each site has its own baseline, so the estimates compare rows within sites.",
     "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",
     "site_warning": "Differences between sites change the conclusion about {terms}. Fit the model with site effects.",

@@ -10,7 +10,8 @@ class Point(BaseModel, frozen=True):
 
     Attributes:
         at_risk: The people with this time or a later one, from rounded counts.
-        survival: The share without the event, with its 95 % confidence interval from `low` to `high`.
+        survival: The share without the event, with its 95 % confidence interval from `low` to `high`, which
+            is widened to include the error of the rounded counts.
         bounds: The Kaplan-Meier estimate from exact counts and times lies between these two values.
     """
 
@@ -41,10 +42,8 @@ class Curve(BaseModel, frozen=True):
         return next((point for point in self.points if point.time == time), None)
 
     @property
-    def median(self) -> tuple[float, float | None] | None:
-        """The times between which the median lies, the second None if it may be after the end. None if not reached."""
-        if self.points[-1].survival > 0.5:
-            return None
+    def median(self) -> tuple[float, float | None]:
+        """The times between which the median lies. The second is None if it may be after the curve's end."""
         before = max((point.time for point in self.points if point.bounds[0] > 0.5), default=0.0)
         return before, next((point.time for point in self.points if point.bounds[1] <= 0.5), None)
 

@@ -166,11 +166,12 @@ def _points(grid: list[float], counts: Array, rows: int, limit: int) -> list[Poi
     """A group's curve, while enough people are at risk. Nothing in it depends on unrounded counts.
 
     counts: (3, T), rounded: the events until each time, those before it, and the people censored before it.
-    People who are censored between two times count as half at risk. The interval is log-log, with Greenwood's variance.
+    People who are censored between two times count as half at risk. The interval spans those of the two extremes that
+    the counts allow, so it includes their rounding.
     """
     ended, ended_before, censored = counts
     fewest, most = (counts - limit // 2).clip(0), counts + (limit - 1) // 2
-    survival, variance, points = 1.0, 0.0, list[Point]()
+    survival, points = 1.0, list[Point]()
     for at, time in enumerate(grid):
         if (at_risk := int(rows - ended_before[at] - censored[at])) < 2 * limit and at:
             break
@@ -180,20 +181,27 @@ def _points(grid: list[float], counts: Array, rows: int, limit: int) -> list[Poi
         if events >= exposed:
             break
         survival *= 1 - events / exposed
-        variance += events / (exposed * (exposed - events))
-        spread = math.exp(REACH * math.sqrt(variance) / -math.log(survival)) if survival < 1 else 1.0
         # The estimate from exact times is lowest if events are many and follow the censorings, and the reverse.
         latest = fewest[0].searchsorted(np.arange(most[0, at]) + 1).clip(max=at)
         earliest = most[0].searchsorted(np.arange(fewest[0, at]) + 1)
-        bounds = _product(rows, most[2, latest]), _product(rows, fewest[2, (earliest - 1).clip(0)])
-        low, high = survival**spread, survival ** (1 / spread)
-        points.append(Point(time=time, at_risk=at_risk, survival=survival, low=low, high=high, bounds=bounds))
+        lowest, low, _ = _kaplan_meier(rows, most[2, latest])
+        highest, _, high = _kaplan_meier(rows, fewest[2, (earliest - 1).clip(0)])
+        points.append(
+            Point(time=time, at_risk=at_risk, survival=survival, low=low, high=high, bounds=(lowest, highest))
+        )
     return points
 
 
-def _product(rows: int, censored: Array) -> float:
-    """The Kaplan-Meier estimate after some events, from the number of people who were censored before each."""
-    return float(np.prod(1 - 1 / (rows - np.arange(len(censored)) - censored).clip(1)))
+def _kaplan_meier(rows: int, censored: Array) -> tuple[float, float, float]:
+    """The estimate after some events, and its log-log interval with Greenwood's variance.
+
+    censored: the number of people who were censored before each event.
+    """
+    at_risk = (rows - np.arange(len(censored)) - censored).clip(1)
+    if (survival := float(np.prod(1 - 1 / at_risk))) in (0, 1):
+        return survival, survival, 1.0
+    spread = math.exp(REACH * math.sqrt((1 / at_risk / (at_risk - 1)).sum()) / -math.log(survival))
+    return survival, survival**spread, survival ** (1 / spread)
 
 
 def _log_rank_sums(times: list[Array], ended: list[Array]) -> tuple[Tensor, Tensor]:

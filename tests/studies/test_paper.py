@@ -89,9 +89,13 @@ def test_curves_are_within_their_stated_error_of_kaplan_meier(tmp_path: Path, se
         for point in curve.points:
             assert point.bounds[0] - 1e-12 <= exact.evaluate(point.time) <= point.bounds[1] + 1e-12
             assert abs(point.at_risk - sum(row["days"] >= point.time for row in rows)) < 5
-        assert (point := curve.at(90))
-        assert [point.low, point.high] == pytest.approx([float(end.evaluate(90)) for end in ends], abs=error / 3)
-        if curve.median and (times := exact.quantiles[exact.probabilities <= 0.5]).size:
+            low, high = (float(end.evaluate(point.time)) for end in ends)
+            if exact.evaluate(point.time) < 1:
+                assert (
+                    point.low - 1e-9 <= low < point.low + 2 * error
+                    and point.high + 1e-9 >= high > point.high - 2 * error
+                )
+        if (times := exact.quantiles[exact.probabilities <= 0.5]).size:
             assert curve.median[0] < times[0] <= (curve.median[1] or np.inf)
 
 

@@ -35,7 +35,7 @@ METHODS = {
     "categories, these are Mahalanobis distances.",
     "survival": "We computed Kaplan-Meier curves on a fixed grid of times from cumulative counts, rounded to multiples "
     "of {limit}. People censored between two times counted as half at risk. Intervals use the log-log transformation "
-    "and Greenwood's variance.",
+    "and Greenwood's variance, and were widened to include the largest possible error of the grid and the rounding.",
     "log_rank": "The log-rank test used exact times and was stratified by site.",
 }
 

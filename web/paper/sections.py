@@ -145,7 +145,7 @@ def _survival(result: SurvivalCurves) -> Iterator[Table | Figure]:
     curves = result.curves
     rows = [[result.by and result.label(result.by), *(curve.label for curve in curves)]]
     rows.append([_("Events / people"), *(f"{curve.events:,} / {curve.rows:,}" for curve in curves)])
-    rows.append([_("Median lies between"), *(_median(curve.median, result.unit) for curve in curves)])
+    rows.append([_("Median time"), *(_median(*curve.median, result.unit) for curve in curves)])
     rows.append([_("Without the event, % (95 % CI)"), *[""] * len(curves)])
     errors = [_("Largest error"), "", "", ""]
     for time in result.times or result.ticks[1:]:
@@ -156,11 +156,9 @@ def _survival(result: SurvivalCurves) -> Iterator[Table | Figure]:
     yield Table("survival", result.target, [[*row, error] for row, error in zip(rows, errors, strict=True)])
 
 
-def _median(between: tuple[float, float | None] | None, unit: str) -> str:
-    if not between:
-        return _("not reached")
-    low, high = (None if time is None else f"{time:g}" for time in between)
-    return (_("{low} and {high}", low=low, high=high) if high else f"> {low}") + f" {unit}" * bool(unit)
+def _median(low: float, high: float | None, unit: str) -> str:
+    times = f"> {low:g}" if high is None else _("between {low} and {high}", low=f"{low:g}", high=f"{high:g}")
+    return f"{times} {unit}".rstrip()
 
 
 def _regression(fit: Fit) -> Iterator[Table | Figure]:
