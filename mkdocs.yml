@@ -49,6 +49,7 @@ nav:
   - Guides:
       - Install: docs/install.md
       - Studies: docs/studies.md
+      - Formulas, site effects and errors: docs/formulas.md
       - A study in the browser: docs/study-pages.md
       - Tables, curves and reports: docs/papers.md
       - Disclosure control: docs/disclosure.md
