@@ -1,4 +1,4 @@
-"""Write a table and a mapping for each country of the International Stroke Trial into sites/."""
+"""Write a table and a mapping for each country of the International Stroke Trial into sites/, next to this file."""
 
 import csv
 import sys
@@ -18,8 +18,9 @@ countries: dict[str, list[list[str]]] = defaultdict(list)
 for row in rows:
     countries[row[header.index("COUNTRY")]].append(row)
 
-Path("sites").mkdir()
+sites = Path(__file__).with_name("sites")
+sites.mkdir()
 for country, own in countries.items():
-    with Path(f"sites/{country}.csv").open("w", encoding="utf-8", newline="") as file:
+    with (sites / f"{country}.csv").open("w", encoding="utf-8", newline="") as file:
         csv.writer(file).writerows([header, *own])
-    Path(f"sites/{country}.toml").write_text(MAPPING.format(country=country))
+    (sites / f"{country}.toml").write_text(MAPPING.format(country=country))

@@ -83,7 +83,6 @@ def test_spreadsheets_lead_to_a_forest_plot_and_predictions(monkeypatch: pytest.
 @pytest.mark.slow
 def test_a_trial_leads_to_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
     """With made-up patients in the format of the trial's file."""
-    monkeypatch.chdir("examples/stroke")
     pick, lines = random.Random(0).choice, ["COUNTRY,RXASP,AGE,SEX,RSBP,RCONSC,RATRIAL,ID14,OCCODE,DIED,TD"]
     choices = ("ABCD", "NY", range(50, 99), "FM", range(110, 200), "FFDU", "NY", "01", "12349", "01", range(200))
     lines += [",".join(str(pick(values)) for values in choices) for _ in range(2000)]
@@ -92,6 +91,7 @@ def test_a_trial_leads_to_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
         for program, *words in block.commands():
             if program == "python":
                 subprocess.run([sys.executable, *words], check=True)
+                monkeypatch.chdir("examples/stroke")
             else:
                 at, sites = words.index("sites/*.toml"), sorted(map(str, Path("sites").glob("*.toml")))
                 succeeds([*words[:at], *sites, *words[at + 1 :]])
