@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from itertools import combinations
 
 import numpy as np
 import torch
@@ -15,13 +16,15 @@ from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
 from murmur.studies.design import Array, scaled
 from murmur.studies.disclosure.analysis import Analysis, Census
-from murmur.studies.disclosure.cells import Counts, SiteData
+from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated
 
 # N = rows, K = columns, C = cells of a column, O = categories of the outcome, Q = quartiles
 
 CELLS, BARS = 64, 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
 QUARTILES = (0.25, 0.5, 0.75)
+OCTAVES = 24  # of distances from a site's median, from the whole range down
+NEIGHBOURS = 7  # later categories whose people are compared with those of a category
 HIDDEN = -1.0
 ALL = "all rows"
 
@@ -53,13 +56,17 @@ class Statistics(Analysis):
         return {ALL: data.known(), **known, **crossed}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        """The categories or bars of each column, then its missing values; and the rows with uncommon numbers."""
+        """The categories or bars of each column, then its missing values; and the groups that `begin` also checks."""
         cells: dict[Hashable, list[Array]] = {}
         for name, column in self.about.columns.items():
             rows, size = data.rows[f"known {name}"], len(column.categories) or BARS
             lines = data.columns[name] if column.categories else np.floor(self._places(data, name) * BARS)
             cells[name] = [*(rows & (lines == line) for line in range(size)), rows ^ data.rows[ALL]]
             cells["varied", name] = [data.unusual(name, rows, BARS)]
+            if column.categories:
+                cells["apart", name] = [data.in_only_one(cells[name][a], cells[name][b]) for a, b in _pairs(size)]
+            else:
+                cells["far", name] = _by_distance(self._places(data, name), rows)
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
@@ -71,13 +78,18 @@ class Statistics(Analysis):
             if f"known {name}" not in census.used:
                 continue
             counts, own = census.cells[name], census.rows[f"known {name}"]
-            hidden = counts.with_complements(counts.small())
+            small = counts.small()
+            if column.categories and own.repeated:  # two visits of nearly the same people differ by the others' values
+                pairs = torch.tensor(_pairs(len(column.categories)), dtype=torch.int64).reshape(-1, 2)
+                small[pairs[census.cells["apart", name].small(1)]] = True
+            hidden = counts.with_complements(small)
             shown = counts.rows.masked_fill(hidden, HIDDEN)
             lines_KC[at, : len(shown) - 1], lines_KC[at, -1], known[at] = shown[:-1], shown[-1], own.rows
             if column.categories:
                 continue
             # With few different values, the mean and the deviation are equations for the hidden counts.
             moments[at] = not hidden.any() or bool(census.cells["varied", name].people >= own.limit)
+            moments[at] *= not is_dominated(census.cells["far", name].people, own.limit)
             if own.people >= len(QUARTILES) * own.limit + own.limit:  # enough people on both sides of each quartile
                 ranks = torch.cat(_ranks(own.rows[None])[:2], 1)[0]
                 bars = torch.searchsorted(counts.rows[:-1].cumsum(0), ranks)
@@ -177,6 +189,17 @@ class Statistics(Analysis):
         ]
         cells.append([*(one & (inside ^ data.rows[f"known {outcome}"]) for one in outcomes), nobody])
         return torch.stack([*map(data.count, cells)])
+
+
+def _pairs(categories: int) -> list[tuple[int, int]]:
+    return [(a, b) for a, b in combinations(range(categories), 2) if b - a <= NEIGHBOURS]
+
+
+def _by_distance(places: Array, rows: Array) -> list[Array]:
+    """The rows by their distance from the site's median, which halves from mask to mask."""
+    distance = np.abs(places - (np.median(places[rows]) if rows.any() else 0))
+    octaves = np.round(-np.log2(distance.clip(2.0**-OCTAVES)))
+    return [rows & (octaves == at) for at in range(OCTAVES)]
 
 
 def _without_small_lines(table: Counts, shown: Tensor) -> Tensor:

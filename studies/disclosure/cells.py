@@ -19,6 +19,7 @@ from murmur.studies.design import Array
 
 MOST = 2.0**40  # rows at a site
 CELL_SITES = 2  # a group that only one site has would describe that site
+MOST_VARIATION = 0.9  # share of a number's sum of squares that too few people may have
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,19 @@ class SiteData:
         values, places = np.unique(self.columns[name][rows], return_inverse=True)
         common = values[np.argsort(-np.bincount(places, self.shares(rows)), kind="stable")[:usual]]
         return rows & ~np.isin(self.columns[name], common)
+
+    def in_only_one(self, some: Array, others: Array) -> Array:
+        """(N,): the rows of the people who are in one of two masks, but not in both."""
+        one, other = (np.bincount(self.people[rows], minlength=len(rows)) > 0 for rows in (some, others))
+        return (some | others) & (one ^ other)[self.people]
+
+
+def is_dominated(people: Tensor, limit: int) -> bool:
+    """Whether too few people have nearly all variation of a number. people: by distance from its middle, halving."""
+    squares = 4.0 ** -torch.arange(len(people)).double()
+    few = min(limit - 1, float(people.sum()) / 10)  # of any column, a large part of the people has most variation
+    farthest = people.cumsum(0).clamp(max=few).diff(prepend=people.new_zeros(1))
+    return bool(farthest @ squares > MOST_VARIATION * (people @ squares))
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,13 +13,12 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
-from murmur.studies.disclosure.cells import Counts, SiteData
+from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated
 from murmur.studies.formulas.expressions import Variable
 
 # N = rows, K = derived numbers
 
 OCTAVES = 64  # of distances from a site's median, on each side of 1
-MOST_VARIATION = 0.9  # share of a derived number's sum of squares that too few people may have
 Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, and by category
 
 
@@ -35,6 +34,9 @@ def cells(design: Design, data: SiteData, rows: Array) -> dict[Hashable, list[Ar
     masks["events"] = [rows & outcome for outcome in _outcomes(design, data)]
     groups = _groups(design, data, rows)
     masks |= {("categories", name): [*group.values()] for name, group in groups.items()}
+    if not design.family.binary and not design.family.timed:  # an estimate gives a category's sum of the outcome
+        outcome = replace(data, columns={"": design.outcome.of(data.columns, len(rows))})
+        masks |= {("varied", name): [outcome.unusual("", one) for one in groups[name].values()] for name in groups}
     for (first, some), (second, others) in combinations(groups.items(), 2):
         pairs = [*product(some.values(), others.values())]
         differing = [one ^ other for one, other in pairs]  # two terms that agree on all but one person describe them
@@ -68,6 +70,9 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
         match key:
             case ("categories", name):
                 counts.require(f"a category of {name}", _remedy(str(name)))
+            case ("varied", name):
+                group = f"the outcome is nearly constant in a category of {name}. The group with other values"
+                counts.require(group, _remedy(str(name)), 1)
             case ("knots", name):
                 counts.require(f"an interval between or beyond the knots of {name}", "move the knots", 1)
             case ("pair", first, second):
@@ -115,11 +120,8 @@ def distances(design: Design, data: SiteData, rows: Array) -> Tensor:
 
 def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) -> None:
     """Raise OperatorError if a derived number, such as 1 / (age - 96.9), is about a few people."""
-    squares = 4.0 ** -torch.arange(2 * OCTAVES - 1).double()
     for (name, _), people in zip(_numbers(design, blank), total[:, 1:].flip(1), strict=True):
-        few = min(limit - 1, float(people.sum()) / 10)  # of any column, a large part of the people has most variation
-        farthest = people.cumsum(0).clamp(max=few).diff(prepend=people.new_zeros(1))
-        if farthest @ squares > MOST_VARIATION * (people @ squares):
+        if is_dominated(people, limit):
             raise OperatorError(
                 f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm, or cut()"
             )

@@ -1,0 +1,49 @@
+"""Single results that would show one person although each of their groups is large."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from murmur.protocol.errors import OperatorError
+
+from .federation import Federation, Row
+
+DICTIONARY = """
+name = "made"
+outcome = "ill"
+person = "id"
+[columns]
+id = { type = "text" }
+group = { categories = ["A", "B"] }
+cost = { range = [0, 1000000] }
+ill = { type = "yes/no" }
+"""
+
+
+def made(folder: Path, rows: list[Row]) -> Federation:
+    tables = {site: [row for row in rows if row["id"] % 3 == n] for n, site in enumerate("abc")}
+    return Federation(folder, DICTIONARY, tables)
+
+
+@pytest.mark.parametrize(("family", "usual"), [("linear", 0), ("linear", 3000), ("poisson", 3000)])
+def test_a_regression_does_not_give_the_only_unusual_outcome_of_a_category(tmp_path: Path, family: str, usual: int):
+    rows = [{"id": n, "group": "AB"[n >= 60], "cost": 1000 * n if n >= 60 else usual} for n in range(120)]
+    rows[11]["cost"] = 17000
+    with pytest.raises(OperatorError, match="nearly constant in a category of group"):
+        made(tmp_path, rows).fit("cost ~ group", family)
+
+
+@pytest.mark.parametrize("extreme", [0, 1, 4, 8])
+def test_mean_and_deviation_do_not_give_a_few_extreme_values(tmp_path: Path, extreme: int):
+    rows = [{"id": n, "cost": 873456.78 if n < extreme else 100 + 7 * n} for n in range(120)]
+    cost = made(tmp_path, rows).stats().columns["cost"]
+    assert (cost.mean is None, cost.deviation is None) == (0 < extreme < 5,) * 2 and cost.quartiles
+
+
+@pytest.mark.parametrize(("absent", "ill"), [(0, 20), (1, None), (5, 15)])
+def test_two_visits_do_not_show_the_few_who_missed_one(tmp_path: Path, absent: int, ill: int | None):
+    visits = [(n, "A") for n in range(60)] + [(n, "B") for n in range(absent, 60)]
+    rows = [{"id": n, "group": visit, "ill": "yes" if n < 20 else "no"} for n, visit in visits]
+    assert made(tmp_path, rows).stats().columns["group"].by_outcome["B"]["yes"] == ill
