@@ -309,13 +309,10 @@ class PublishedStudy(StudyView, Analyses):
         return [run for run in self._client.runs(task=self.name) if run.recipe.strategy.name.startswith(ANALYSIS)]
 
     def results(self) -> list[StudyResult]:
+        from murmur.web.pages.study_results import reported
         from murmur.web.paper.questions import latest
 
-        study = self._client.study(self.name)
-        runs = [run for run in reversed(self.runs()) if run.state == "finished"]
-        releases = [study.release_of(run.recipe.cohort.clients, run.recipe.strategy.options) for run in runs]
-        current = study.releases[-1].n if study.releases else None
-        return latest([self.result(run.id) for run, n in zip(runs, releases, strict=True) if n == current])
+        return latest([self.result(run.id) for run in reported(self._client.study(self.name), self.runs())])
 
     def release(self, sites: Sequence[str] = ()) -> Release:
         """Freeze the list of sites for further results, and let the sites take in changed rows if there are enough.

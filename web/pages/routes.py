@@ -249,11 +249,11 @@ class Pages:
         return self._live_now(request, "overview", "overview.html")
 
     def run(
-        self, request: Request, id: str, scale: Literal["linear", "log"] = "linear", details: bool = False
+        self, request: Request, id: str, scale: Literal["linear", "log"] | None = None, details: bool = False
     ) -> Response:
         at, log = self._at(), scale == "log"
         board = content.run(self.console, id, log_scale=log)
-        if study_results.is_analysis(board.run) and not details:
+        if study_results.is_analysis(board.run) and not (details or scale):
             answer = study_results.answer(self.console, board.run)
             return self._live_page(request, "run", "study_run.html", board, at, run_id=id, answer=answer)
         return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)

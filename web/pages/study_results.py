@@ -125,7 +125,7 @@ def shown(result: Result | None) -> Answer:
         title=section(result).title,
         html=result_html(result),
         narrow=forest(result, headed=False, shape=NARROW) if isinstance(result, Fit) else Markup(),
-        tiles=_described(result) if isinstance(result, Summary) else curves,
+        tiles=_described(result) if isinstance(result, Summary) and result.kind == "statistics" else curves,
         outcome=result.dictionary.get("outcome", ""),
         curves=bool(curves),
         files={name.removeprefix("1-"): file for name, file in report_files(result.study, [result]).items()},

@@ -11,7 +11,12 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.studies import StudyView
+from murmur.studies import plan
+from murmur.web.pages.rendering import environment
+from murmur.web.pages.study_results import shown
 
+from ...studies import cohort
+from ...studies.federation import Federation as Sites
 from ..accessible import flaws
 from ..federation import Federation
 from ..markup import text_of
@@ -72,6 +77,18 @@ def test_a_run_shows_its_answer_and_has_downloads(viewer: TestClient, study: Stu
     assert all(file.headers["content-disposition"].startswith("attachment") for file in files.values())
     assert "chol,mmol/L,0.2,0.05" in files["values.csv"].text and "<svg" in files["forest.svg"].text
     assert viewer.get("/runs/heart-1/result/other.csv").status_code == 404
+
+
+def test_tables_curves_and_site_effects_are_shown(tmp_path: Path):
+    sites = Sites(tmp_path, cohort.DICTIONARY, cohort.tables())
+    macros: Any = environment().get_template("study_parts.html").module
+    for analysis, text, file in (
+        (plan.statistics(sites.study, by="treated", where="age > 40", columns=["age"]), "Median (IQR)", "flow.svg"),
+        (plan.survival(sites.study, "Surv(time, ill) ~ treated", where="visit == 1"), "Number at risk", "values.csv"),
+        (plan.regression(sites.study, "ill ~ treated + age", site_effects=True), "its own baseline", "forest.svg"),
+    ):
+        html = macros.answer(shown(sites.run(analysis)), "/")
+        assert text in html and f'href="/{file}"' in html
 
 
 def test_the_report_has_the_results_of_the_current_release(viewer: TestClient, study: StudyView, console: Service):
