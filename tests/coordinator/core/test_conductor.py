@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,6 +17,7 @@ from murmur.protocol.encoding import unb64
 from murmur.protocol.errors import TooLate
 from murmur.protocol.messages import StepKind
 
+from .. import harness
 from ..harness import (
     INFO,
     MASKED,
@@ -430,3 +433,17 @@ def test_a_round_of_narrow_updates_makes_the_mean_of_what_they_carry(world: Worl
         agent.send(wire.header() + body, weight=1, metrics={})
     world.tick()
     assert np.all(world.model(run)["w"] == np.float32(1.0))
+
+
+@pytest.mark.parametrize(("error", "state"), [(ImportError("no torch"), "failed"), (OSError("no disk"), "running")])
+def test_an_error_of_the_worker_fails_the_run_unless_it_can_pass(
+    world: World, monkeypatch: pytest.MonkeyPatch, error: Exception, state: str
+):
+    monkeypatch.setattr(harness, "aggregate", Mock(side_effect=error))
+    agents = [world.agent(name) for name in "abc"]
+    run = world.start(secure={"on": False}, cohort={"attempts": 1})
+    with suppress(OSError):  # the conductor's loop logs it and tries again
+        plain_round(world, agents, [0.1, 0.1, 0.1], [1, 1, 1])
+    view = world.store.runs.detail(run).run
+    assert view.state == state
+    assert ("ImportError: no torch" in view.reason) == (state == "failed")
