@@ -48,6 +48,8 @@ def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
             sites.until(lambda: all(waits(run) == [(name, code)] for run in runs), code)
 
         until_all_wait_for(asks, "awaits_approval")
+        shown = murmur("run", "show", runs[0], "--data", sites.data).out
+        assert f"waiting for {asks}: its staff have not approved the run yet" in shown
         for run in runs:
             sites.until(
                 lambda run=run: not murmur("client", "approve", run, "--dir", tmp_path / asks).code, "a request"

@@ -24,6 +24,7 @@ from murmur.web.run.site_warnings import site_warnings
 from murmur.web.text.labels import headline, many, size, took
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
+from murmur.web.text.waits import wait_lines
 
 
 @contextmanager
@@ -124,6 +125,8 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     about = f"{run.recipe.strategy.name}, {kind(run)}, round {run.round} of {run.rounds}"
     out.print(f"[bold]{run.id}[/]  {about}, {plain(standing(run))}", soft_wrap=True)
     warn(detail)
+    for line in wait_lines(detail.waits):
+        out.print(f"waiting for {plain(line)}", soft_wrap=True)
     if newest is None:
         why = headline(run) or told(detail.current.why if detail.current else "")
         return out.print(
