@@ -418,7 +418,7 @@ class Fit(Model):
     def random_effect_texts(self, sites: Heterogeneity) -> list[str]:
         """A term's random-effects estimate and its interval, on the scale of its `effect`."""
         estimate = next(one for one in self.estimates if one.term == sites.term)
-        update = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
+        update: dict[str, float] = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
         if estimate.ratio is not None:
             ratios = (math.exp(min(end, 700.0)) for end in update.values())
             update = dict(zip(("ratio", "ratio_low", "ratio_high"), ratios, strict=True))
