@@ -88,6 +88,11 @@ def test_a_fast_version_gives_the_model_of_its_file(run: Run, algorithm: Algorit
     if isinstance(algorithm, Scaffold) and settings in ("client momentum", "decay and clipping"):
         with pytest.raises(OperatorError, match="computes the mean gradient from the update"):
             run(algorithm, **changes)
+    elif isinstance(algorithm, FedAvgM | FedAdam | FedAdagrad) and settings == "server momentum":
+        with pytest.raises(OperatorError, match="has its own server step"):
+            run(copied(algorithm), **changes)
+        written = run(copied(algorithm), strategy=Strategy(weighting="uniform"), rounds=2)
+        assert difference(run(algorithm, **changes), written) < 1e-5
     else:
         assert difference(run(algorithm, **changes), run(copied(algorithm), **changes)) < 1e-5
 
