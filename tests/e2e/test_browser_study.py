@@ -86,4 +86,6 @@ def test_upload_publish_invite_release_ask_download(tmp_path: Path):
             estimates = [*csv.DictReader(io.StringIO(report.read("2-values.csv").decode()))]
         assert {run.created_by for run in api.runs()} == {"lead"}
         fit = api.study("heart").fit("ill ~ age + sex", where="age >= 45", site_effects=True)
-        assert [float(row["coefficient"]) for row in estimates] == [one.coefficient for one in fit.estimates]
+        assert [float(row["coefficient"]) for row in estimates] == pytest.approx(
+            [one.coefficient for one in fit.estimates], rel=1e-9
+        )
