@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Iterator, Mapping
-from contextlib import chdir
+from contextlib import chdir, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -24,6 +24,8 @@ from murmur import Algorithm, Server, Tensors
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.aggregation.algorithm.revisions import REVISIONS
 from murmur.aggregation.strategies import fedavgm
+from murmur.protocol.errors import OperatorError
+from murmur.rounds.algorithms import check_server_optimizer
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.partitioning import by_group
 from murmur.studies.site import StudySite
@@ -113,8 +115,12 @@ def trained(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
     save_file({"x": x, "y": y}, "validation.safetensors")
     clients = from_arrays(x, y, model, by=by_group(np.repeat(list("abcd"), [10, 20, 30, 40])), test=0.2)
     train = {"lr": 0.1, "batch_size": 8, "optimizer_options": {} if name == "scaffold" else {"momentum": 0.5}}
-    settings: dict[str, Any] = {"rounds": 3, "seed": 1, "backend": "sequential", "strategy": fedavgm(0.5)}
-    history = simulate(clients, algorithm=as_written(name, options), train=train, **settings)
+    settings: dict[str, Any] = {"rounds": 3, "seed": 1, "backend": "sequential"}
+    algorithm = as_written(name, options)
+    with suppress(OperatorError):  # it has its own server step
+        check_server_optimizer(algorithm, fedavgm(0.5))
+        settings["strategy"] = fedavgm(0.5)
+    history = simulate(clients, algorithm=algorithm, train=train, **settings)
     return {**history.state_dict(), "loss": torch.tensor(history.final["loss"])}  # the loss shows personal models
 
 
