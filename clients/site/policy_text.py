@@ -22,7 +22,12 @@ def in_words(policy: SitePolicy) -> list[str]:
         else _("It takes part in every run that this policy allows, without approval."),
         _("At least {n:,} clients must cooperate to unmask a sum.", n=p.min_threshold),
         _("In large rounds, it masks with at least {n:,} other clients.", n=p.min_degree),
+        _("Each number in a study's result covers at least {n:,} people.", n=p.min_people),
     ]
+    if p.require_padding:
+        said.append(_("In every study, a few people are left out if two results would differ by too few."))
+    if p.totals_agreed:
+        said.append(_("Results may reveal the totals of these sites: {names}.", names=", ".join(p.totals_agreed)))
     if p.hours:
         said.append(_("It trains only at these hours: {hours}.", hours="; ".join(p.hours)))
     if p.timezone:

@@ -291,7 +291,7 @@ def test_an_agent_that_could_not_say_goodbye_keeps_its_work(plain, coordinator):
 
 def test_a_finished_update_does_not_wait_for_its_turn_at_the_trainer(killed_in_mid_upload, plain, coordinator):
     again(plain, coordinator)
-    with plain.site("alpha").turn:
+    with plain.site("alpha").turns.queued(coordinator.assignments["alpha"]):
         plain.talk(coordinator, "alpha")
     assert coordinator.counted() == ["alpha"]
 

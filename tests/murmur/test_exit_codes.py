@@ -72,6 +72,7 @@ def test_a_coordinator_that_is_away_is_exit_code_four(path: tuple[str, ...], tmp
     more = {"start": ("--init", tmp_path / "model.safetensors"), "fetch": ("--out", tmp_path / "out")}
     more["export"] = ("--int8",) if path[0] == "model" else ("--to", "csv")
     more["export"] += ("--out", tmp_path / "small")
+    more["report"] = ("--to", tmp_path / "paper") if path[0] == "study" else ()
     more["promote"] = ("--as", "production")
     more |= {"prune": ("x",), "predict": ("--out", tmp_path / "out"), "fit": ("--trees",)}
     arguments = [

@@ -49,7 +49,9 @@ def test_the_client_has_a_method_for_each_address_of_the_api():
     source = "".join((folder / name).read_text() for name in ("client.py", "model_upload.py"))
     called = {
         (method.lower(), re.sub(r"\{[^}]*\}", "{}", path))
-        for method, path in re.findall(r'"(GET|PUT|POST|PATCH|DELETE)", f?"(?:/v1/admin)?(/[^"?]*)', source)
+        for method, path in re.findall(
+            r'"(GET|PUT|POST|PATCH|DELETE)", f?"(?:/v1/admin)?(/[^"?]*)', source.replace("{query}", "")
+        )
     }
     called |= {("get", re.sub(r"\{[^}]*\}", "{}", path)) for path in re.findall(r'_many\(\w+, f?"([^"?]*)', source)}
     paths = json.loads((ROOT / "docs" / "openapi.json").read_text())["paths"]

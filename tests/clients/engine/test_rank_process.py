@@ -34,6 +34,7 @@ def test_a_lost_peer_is_distinguished_from_an_own_error():
 def test_our_errors_travel_as_they_are_and_others_with_the_end_of_their_traceback():
     told = failure(raised(OperatorError("set this to that")), world=1)
     assert told["problem"].pop("public").startswith(OperatorError.title)
+    assert told["problem"].pop("cause") == "NoneType"
     assert told == {"problem": OperatorError("set this to that").problem()}
     told = failure(raised(ValueError("x" * 10_000)), world=1)
     assert (told["kind"], len(told["detail"])) == ("ValueError", 3000)

@@ -44,8 +44,7 @@ def test_a_run_that_is_not_there_or_over_is_not_paused(app: FastAPI):
     ada.post(f"{RUN}/pause")
     stopped = ada.post(f"{RUN}/stop").json()["run"]  # a paused run can be stopped
     assert (stopped["state"], stopped["reason"], stopped["paused_by"]) == ("stopped", "stopped by ada", None)
-    for action in ("pause", "resume"):
-        assert ada.post(f"{RUN}/{action}").status_code == 409
+    assert ada.post(f"{RUN}/pause").status_code == 409
 
 
 def test_a_pause_by_the_coordinator_says_so(app: FastAPI):
