@@ -100,5 +100,5 @@ nav:
       - Shakespeare by speaking role: examples/shakespeare/README.md
       - Characters by writer: examples/omniglot_writers/README.md
       - FLamby's heart table: examples/flamby/README.md
-      - examples/stroke/README.md
+      - The International Stroke Trial: examples/stroke/README.md
       - Inversion: examples/inversion/README.md

@@ -29,12 +29,12 @@ def predict(
     """Add the predictions of a study's model to a table, row by row. The table stays on this machine."""
     from murmur.commands.study.runs import find_result
     from murmur.commands.table import show_how_to_confirm
-    from murmur.study_results import StatisticsResult
+    from murmur.study_results import SavedModel
     from murmur.tables.study import load_mapping
 
     with exit_on_error():
         model = find_result(version, data)
-        if isinstance(model, StatisticsResult):
+        if not isinstance(model, SavedModel):
             fail("this version has statistics, which can't predict: use one from murmur study fit")
         rows, missing = model.predict(table, to, mapping=map_)
     lost = f", {missing} of them without a prediction: see the column missing" if missing else ""

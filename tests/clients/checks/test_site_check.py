@@ -61,7 +61,8 @@ def line_of(text: str) -> int:
 def test_a_task_that_is_right_is_green_throughout(tmp_path: Path):
     found = inspected(tmp_path)
     assert {f.level for f in found.findings} == {"green"}
-    assert [f.subject for f in found.findings] == ["task", "model", "data train", "data test", "loss", "metrics"]
+    subjects = [f.subject for f in found.findings]
+    assert subjects == ["task", "code", "model", "data train", "data test", "loss", "metrics"]
     said = {f.subject: f.said for f in found.findings}
     assert said["data train"] == "40 examples; input float32[3], target int64[]; labels 0, 1"
     assert said["model"].startswith("26 parameters;")  # 3 * 4 + 4 + 4 * 2 + 2
@@ -162,7 +163,7 @@ def test_a_task_that_kills_its_process_leaves_the_lines_before_it(tmp_path: Path
     inspect(
         SiteUnderCheck(entry=TaskEntry(reference=WARD, options={"fault": "killed"}), recipe=recipe()), report, tmp_path
     )
-    assert [(f.subject, f.level) for f in report.findings] == [("task", "green"), ("task", "red")]
+    assert [(f.subject, f.level) for f in report.findings] == [("task", "green"), ("code", "green"), ("task", "red")]
     assert "ended by signal 9" in report.findings[-1].said
 
 
@@ -277,8 +278,9 @@ def test_a_flower_app_does_a_whole_round(tmp_path: Path, app: str, initial: str,
              "model": str(tmp_path / "model"), "limit": 1000, "show": False, "world": 1}  # fmt: skip
     found = Inspection(asked)
     found.run()
-    assert len(found.findings) == len(said) and bad(found) == []
-    assert all(words in finding.said for words, finding in zip(said, found.findings, strict=True))
+    findings = [finding for finding in found.findings if finding.subject != "code"]
+    assert len(findings) == len(said) and bad(found) == []
+    assert all(words in finding.said for words, finding in zip(said, findings, strict=True))
 
 
 def test_a_site_with_only_test_data_is_ready(tmp_path: Path):
