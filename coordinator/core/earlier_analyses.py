@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def restart_analyses(store: Store, blobs: Blobs, algorithms: Installed, begin: Callable[..., Start]) -> None:
-    """Call it before the first tick. begin: `AggregationWorker.begin`."""
+    """Only the leader may call it, before it advances a round. begin: `AggregationWorker.begin`."""
     for key, state, recipe, base in store.studies.unfinished():
         file = installed(algorithms[0]).get(recipe.strategy.name)
         if not file or digest(file) == recipe.strategy.sha256:

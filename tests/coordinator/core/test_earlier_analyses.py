@@ -27,6 +27,7 @@ def test_an_analysis_of_another_revision_starts_again_once(world: World, run: st
     algorithms = Algorithms(files={})
     earlier = recipe.model_copy(update={"strategy": recipe.strategy.model_copy(update={"sha256": "0" * 64})})
     world.store.studies.replan(key, earlier, begin(recipe, base, (), world.blobs, algorithms).plan)
+    assert world.store.lease.take()
     for _ in range(2):
         restart_analyses(world.store, world.blobs, ({}, 60.0), lambda *given: begin(*given[:4], algorithms))
     ((key, _, recipe, _),) = world.store.studies.unfinished()
