@@ -34,21 +34,21 @@ REVISIONS = {
     "study.trees": 3,
 }
 
-# Earlier releases identify an algorithm by its file's SHA-256. Revision 1 keeps that value, so their stored runs,
+# Earlier releases identify an algorithm by `sha256_hex` of its file. Revision 1 keeps that value, so their stored runs,
 # agents and coordinators recognize it. Delete an entry when you raise its revision.
 _FILE_HASHES = {
-    "decaying_rate": "1bb911c5d0c5c8560fdb5ed30fd9a8daa5d0d342776c743aed50be8f7e0be06b",
-    "ditto": "a3194db811d97d98cf442d034c7f99ad5a174c34b36a9776009324df84c79468",
-    "fedadagrad": "ae01e57475da58ee2479e0b529f747b790bd8af9fd0a1e5898ebcccdda60dc06",
-    "fedadam": "a15b91dd9b652c7231a557f584959c1dd2f45084a79c97157c0cb60b2a249b9b",
-    "fedavgm": "07d60f6a3358936e6807f957f63eb4b27330a24db4c8198f0ae0267f9e9e8a1d",
-    "feddyn": "2050d5ea57ac579ae4918f1e1a37d2463ba992bd1e85a13f6a7079aa1b7c7f0d",
-    "fedprox": "2ae8b7bc064c53bde7b4f0319b2af9728fef1e28ac74b09291e298729394ae0c",
-    "fedrep": "50c60032c5fa63c0e69f8250eb38275ecf57472a6746a1641730f521fd1ba8a0",
-    "fedxgb": "9355d3c63c52b0ce2a12e8e30c1f7b880647be656b654c480b736745f2e8a68f",
-    "power_of_choice": "29aecc85a2b800933e302605bf98e8da138f1ac7460505b96730ca8d9e366823",
-    "scaffold": "5f34432d3ccefeb481e35db95729fe90c391b0c2d1d54df5b320573f54b7538a",
-    "server_validation": "8bca8b6127a0fb2be37aa3e163327d8a6f8ff495d13888f2968031b76ec9be9b",
+    "decaying_rate": "73b93269e071ab792a377648f2426a2ec4e1e4e70fc4999fa8a398f71d38a732",
+    "ditto": "86fb21b82a7be2a9a5b48a6ab3bc4c88c7ad7ca44e4b81de0d0f062e8a2a453a",
+    "fedadagrad": "e7f7b740546faac197aea00fb186fa3006efaed89b3602c3a1454a03f3b99eb0",
+    "fedadam": "4d2a3c7062aca33a75560e87092360339722837bc85e857921b32ced6a0e9588",
+    "fedavgm": "5484529dd18b8d5b3cb2a39c26ed2bbfd72e399ba51f604b6e57027528bce31e",
+    "feddyn": "8d76b99d1f15db8c1db89e4fa67670d4734d9310b68381697ec81fd4ac24454c",
+    "fedprox": "bffa060b8d4e679a6e3b8710f7660c7bef27b188949b60c84a2a56008caa5b4e",
+    "fedrep": "d4c24b3c1ec8171516822a2e6af48870380ed55a738a18e1486ac9b7570419a0",
+    "fedxgb": "b31b04886c36ab90b39d21c1ae100ec29cd876d1825100c819aaf5db0d46255c",
+    "power_of_choice": "a22f0086f6f4ed94095299ca34717a8ebdffa9c4f6a3ef7855e23ed607387a91",
+    "scaffold": "5c74bba6783283e546bffc76618e56438e4f4de599099a1486b638bb004878c4",
+    "server_validation": "6c0b2f1ee67b250ac1fc868340afcbc70dc2af2b1253155014f8edacd6854790",
 }
 
 

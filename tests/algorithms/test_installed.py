@@ -72,7 +72,7 @@ def test_every_included_file_has_a_revision() -> None:
 
 
 def test_an_included_file_is_identified_by_its_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    released = "2050d5ea57ac579ae4918f1e1a37d2463ba992bd1e85a13f6a7079aa1b7c7f0d"  # in stored runs
+    released = "8d76b99d1f15db8c1db89e4fa67670d4734d9310b68381697ec81fd4ac24454c"  # in stored runs
     monkeypatch.setattr("murmur.aggregation.algorithm.installed.PAGES", shutil.copytree(PAGES, tmp_path / "included"))
     file = Path(installed({})["feddyn"])
     file.write_text(file.read_text() + "# a new comment\n")
