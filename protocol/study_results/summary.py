@@ -1,0 +1,88 @@
+"""Statistics of columns, for all rows and by group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from .base import Result, Values
+from .texts import Note, exponent, rounded
+
+
+class ColumnSummary(Values):
+    """The statistics of one column. A count of None is hidden, because it is small or would reveal a small one.
+
+    Attributes:
+        hidden: Why the column has no statistics; otherwise empty.
+        known: The number of rows with a value; None if the number of missing values is hidden.
+        counts: The rows in each category.
+        by_outcome: The rows in each category, by the outcome's categories.
+        mean: The mean of a number; None if it would reveal a hidden count.
+        deviation: Its sample standard deviation.
+        quartiles: Its first quartile, median and third quartile.
+        histogram: The rows in eight equal parts of its range.
+    """
+
+    hidden: str = ""
+    known: int | None = 0
+    counts: dict[str, int | None] = {}
+    by_outcome: dict[str, dict[str, int | None]] = {}
+    mean: float | None = None
+    deviation: float | None = None
+    quartiles: list[float] = []
+    histogram: list[int | None] = []
+
+    def count_text(self, count: int | None, hidden: str = "hidden") -> str:
+        """A count as a share of the known rows, or as it is if their number is hidden."""
+        return hidden if count is None else f"{count / self.known:.0%}" if self.known else str(count)
+
+    def missing_text(self, rows: int, hidden: str = "hidden") -> str:
+        """The share of these rows without a value."""
+        return hidden if self.known is None else f"{1 - self.known / max(1, rows):.0%}"
+
+    @property
+    def moment_texts(self) -> list[str]:
+        """The mean and the standard deviation, with three digits of the latter."""
+        deviation = self.deviation or 0.0
+        return [rounded(number, 2 - exponent(deviation)) for number in (self.mean or 0.0, deviation)]
+
+
+class Group(Values):
+    """The statistics of one group's rows, by column. They have no histograms."""
+
+    code: str
+    label: str
+    rows: int
+    columns: dict[str, ColumnSummary]
+
+
+class Summary(Result):
+    """The statistics of a study's columns.
+
+    Attributes:
+        columns: The statistics by column.
+        quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
+        by: The column or expression that divides the rows into `groups`; otherwise empty.
+        differences: Each column's standardized difference between the groups; None if it needs a hidden number.
+    """
+
+    columns: dict[str, ColumnSummary]
+    quartile_type: int
+    by: str = ""
+    groups: list[Group] = []
+    differences: dict[str, float | None] = {}
+
+    def labelled_by_outcome(self, column: str) -> dict[str, dict[str, int | None]]:
+        """A column's `by_outcome` with labels instead of codes."""
+        return {
+            self.label(column, code): {self.label(self.dictionary["outcome"], outcome): n for outcome, n in row.items()}
+            for code, row in self.columns[column].by_outcome.items()
+        }
+
+    def note_values(self) -> Iterator[Note]:
+        yield "rows", {"rows": self.rows, "sites": self.sites}
+        if self.by:
+            yield "complete", {"columns": self.label(self.by)}
+        if any(column.quartiles for column in self.columns.values()):
+            yield "quartiles", {"type": self.quartile_type}
+        yield "hidden", {"limit": self.min_people}
+        yield from super().note_values()

@@ -1,0 +1,82 @@
+"""The sentences and number formats that terminal, plots and pages share."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+# What a result says about itself. Pages translate these.
+NOTES = {
+    "event": "Event: {event}, {events} events.",
+    "time": "Time: {time}.",
+    "references": "Reference categories: {categories}.",
+    "rows": "{rows} rows from {sites} sites.",
+    "site_names": "Participating sites: {sites}.",
+    "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
+    "repeated": "The rows belong to {people} people.",
+    "where": "Only rows with {where} were used. Rows that failed each condition: {counts}.",
+    "site_effects": "Each site has its own baseline, so the estimates compare rows within sites.",
+    "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",
+    "site_warning": "Differences between sites change the conclusion about {terms}. Fit the model with site effects.",
+    "no_site_check": "The model ignores differences between sites, and could not be compared with one that has them.",
+    "no_heterogeneity": "There is no estimate of heterogeneity, because fewer than four sites can fit the model alone.",
+    "weights": "Rows were weighted by {weights}.",
+    "robust_errors": "Standard errors are robust (sandwich estimator).",
+    "clustered_errors": "Standard errors are robust, and clustered by person.",
+    "sites_errors": "Standard errors are robust, and clustered by site.",
+    "scaled_errors": "Standard errors allow for overdispersion (Pearson's estimate).",
+    "hazards": "Hazard ratios may change with time (p < 0.05 in the test of proportional hazards): {terms}.",
+    "performance": "On its own rows, the model has an area under the ROC curve of {auc} ({low} to {high}).",
+    "performance_within": "Within sites, the model has an area under the ROC curve of {auc} ({low} to {high}).",
+    "validation": "With each site left out in turn (approximated by one Newton step), the mean area within sites is "
+    "{auc} ({low} to {high}).",
+    "auc_interval": "Its 95 % interval is {low} to {high}, and the ratio of observed to expected events is {ratio}.",
+    "empty_sites": "Sites without a complete row: {empty} of {asked}.",
+    "missing": "Rows with missing values were left out (missing: {columns}).",
+    "unused": "Categories without usable rows have no estimate: {categories}.",
+    "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
+    "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
+    "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
+    "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
+    "grid": "The curves and numbers at risk come from counts on a grid of times, rounded to multiples of {limit}. At "
+    "these times, the curves are within {error} percentage points of the exact Kaplan-Meier estimate.",
+    "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, {p}.",
+    "complete": "Only rows with a value for {columns} were used.",
+    "no_log_rank": "There is no log-rank test, because fewer than three sites can compare the groups.",
+    "untested": "The model was not tested, because too few held-out people have one of the outcomes.",
+    "merged": "In training, small groups of categories or missing values joined a larger group: {columns}.",
+    "hidden": "Counts of fewer than {limit} people or of too few sites are hidden, and so is what would reveal them.",
+    "padded": "Sites left out a few more people, so that no two results differ by fewer than {limit}.",
+    "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
+    "reveal their values. Each site has logged this.",
+    "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
+    "concern {limit} people.",
+    "unfit": "Left out, because they don't fit at every site: {columns}.",
+    "to_check": "Sites still have to check or confirm these columns: {columns}.",
+}
+WARNINGS = ("site_warning", "hazards", "near", "waiting", "unfit", "to_check")  # notes that need someone's action
+HIDDEN_COLUMNS = {  # why a column has no statistics
+    "few": "fewer than three sites have ten or more values",
+    "lacking": "a site lacks it, so subtraction would reveal that site's totals",
+    "groups": "too few people or sites have it in one of the groups",
+}
+Note = tuple[str, dict[str, Any]]  # a key of NOTES, and its values
+
+
+def p_text(p: float, *, named: bool = True) -> str:
+    """A p-value as journals print it: "p = 0.004", or in a table "0.004"."""
+    if p < 0.001:
+        return "p < 0.001" if named else "<0.001"
+    return "p = " * named + f"{p:.3f}"
+
+
+def rounded(number: float, decimals: int) -> str:
+    """With at least these decimals, and at least two, or three significant digits if the number is small or large."""
+    power = exponent(number)
+    if not -5 < power < 6:
+        return f"{number:.{min(15, max(2, power + decimals))}e}"
+    return f"{number:.{max(0, decimals, 2 if -1 <= power < 2 else 2 - power)}f}"
+
+
+def exponent(number: float) -> int:
+    return math.floor(math.log10(abs(number))) if number else 0
