@@ -15,6 +15,8 @@ from .sql.database import Database, Transaction
 from .tables import attempt, event, manifest, round_, run, version
 from .tallies import take_back
 
+STOPPED_EARLY = "the recipe's [stop] ended this run early"
+
 
 class Reopening:
     def __init__(self, db: Database) -> None:
@@ -37,7 +39,7 @@ class Reopening:
             facts = {"rounds": str(recipe.rounds)}
             if recipe.rounds > row.recipe["rounds"] and last.n and last.kind == "evaluate":
                 if last.n <= row.recipe["rounds"]:
-                    raise Conflict(f"[stop] ended this run early: start a new one with --init {run_id}@{last.n - 1}")
+                    raise no_more_rounds(STOPPED_EARLY, run_id, last.n - 1)
                 facts |= _train_instead(t, run_id, last.n)
             values = {"state": "running", "finished_at": None, "held_by": None, "held_why": "", **stored("")}
             t.execute(
@@ -49,6 +51,14 @@ class Reopening:
             t.append("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(t, run_id, last.n, last.attempt + 1)
             note(t, "run resumed", run_id, by=by, **facts)
+
+
+def no_more_rounds(cause: str, run_id: str, n: int) -> Conflict:
+    """The refusal for a run that can't get more rounds; n is its last version."""
+    return Conflict(
+        f"{cause}, so the run can't get more rounds. Start a new run from its last version: "
+        f"murmur run start RECIPE --init {run_id}@{n}"
+    )
 
 
 def _mark_end_as_passed(t: Transaction, run_id: str) -> None:

@@ -63,10 +63,7 @@ def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
         assert [run["state"] for run in sites.told("run", "list")] == ["finished"] * 4
 
         assert sites.told("run", "resume", runs[0], "--rounds", "3")["state"] == "running"
-        del runs[1:]
-        until_all_wait_for(asks, "awaits_approval")
-        # Before the new request arrives, `approve` would only repeat the answer to the first one.
-        sites.until(lambda: "waits for approval" in murmur("client", "status", "--dir", tmp_path / asks).out, "request")
-        assert not murmur("client", "approve", runs[0], "--dir", tmp_path / asks).code
+        approve = ("client", "approve", runs[0], "--dir", tmp_path / asks)
+        sites.until(lambda: f"{runs[0]} is approved" in murmur(*approve).out, "the new request")
         assert not murmur("run", "watch", runs[0], "--data", sites.data).code
         assert sites.told("run", "show", runs[0])["run"]["version"] == 3

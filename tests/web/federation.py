@@ -122,6 +122,8 @@ class Federation:
             self.store.clients.enrol(name, hash_token(name), hashlib.sha256(name.encode()).digest(), about)
             if state != "pending":
                 self.store.clients.decide(name, state, by="ada")
+            if state == "active":
+                self.poll(name)
 
     def poll(self, *clients: str, **info: Any) -> None:
         """These clients ask for work, so they are online. info: replaces what they report about themselves."""

@@ -39,8 +39,9 @@ def find_site(
         entry = settings.tasks[named]
         entry = entry.model_copy(update={"options": entry.options | options})
         task = named
-    found = given or parse_recipe({"name": "check", "task": task if ":" not in task else "check"})
-    return SiteUnderCheck(entry=entry, recipe=found, settings=settings, limit=limit, show=show)
+    # Without a recipe, no metric is required: the check shows those that the task has.
+    default = {"name": "check", "task": task if ":" not in task else "check", "metrics": ()}
+    return SiteUnderCheck(entry=entry, recipe=given or parse_recipe(default), settings=settings, limit=limit, show=show)
 
 
 def show_finding(finding: CheckResult) -> None:

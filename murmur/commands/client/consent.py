@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
@@ -14,6 +16,7 @@ from murmur.output import exit_on_error, out, plain, print_json, shell_command
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]
 Run = Annotated[str, typer.Argument(help="the run's id, as murmur client status shows it")]
 HERE = Path("murmur-client")
+REQUEST_S = 6.0  # a running agent asks for new requests three times in this span
 
 
 def site(directory: Site = HERE) -> None:
@@ -61,13 +64,21 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
     from murmur.clients.settings import load_settings
     from murmur.clients.site.record import FILE, Record
 
-    with exit_on_error():
-        load_settings(directory)
-        record = Record(directory / FILE)
-        try:
-            record.decide(run, "approved" if approved else "denied")
-        finally:
-            record.close()
+    from .site import running
+
+    with exit_on_error(), closing(Record(directory / FILE)) as record:
+        # The request of a run that has just started, or got more rounds, may still be on its way.
+        asks = load_settings(directory).policy.ask and running(directory)
+        deadline = time.monotonic() + (REQUEST_S if approved and asks else 0)
+        while (state := {c.run: c.state for c in record.consents()}.get(run)) != "waiting":
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(0.1)
+        if approved and state == "approved":
+            status = shell_command("murmur", "client", "status", "--dir", directory)
+            out.print(f"{plain(run)} was approved before, and no new request has arrived.", soft_wrap=True)
+            return out.print(f"More rounds need a new approval. To see requests: {status}", soft_wrap=True)
+        record.decide(run, "approved" if approved else "denied")
     out.print(f"{plain(run)} is {'approved' if approved else 'denied'} at this site.")
 
 

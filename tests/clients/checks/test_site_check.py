@@ -19,6 +19,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.settings import TaskEntry, parse_settings
 from murmur.clients.task import load_task
+from murmur.commands.client.check_report import find_site
 from murmur.protocol.recipe import Recipe, parse_recipe
 
 from ..broken_tasks import NAME
@@ -293,3 +294,7 @@ def test_other_code_than_the_recipe_demands_is_red(tmp_path: Path):
     code = inspected(tmp_path).facts["task_sha256"]
     assert not bad(inspected(tmp_path, task_sha256=code[:12]))
     assert [subject for subject, _ in bad(inspected(tmp_path, task_sha256="0" * 12))] == ["code"]
+
+
+def test_a_check_without_a_recipe_requires_no_metric(tmp_path: Path):
+    assert find_site(tmp_path, WARD, None, {}, limit=64, show=False).recipe.metrics == ()

@@ -90,5 +90,15 @@ def test_a_run_that_cannot_continue_says_why(world: World, agents: list[Agent]):
     early = world.start(**PLAIN, rounds=9, stop={"metric": "loss", "patience": 1})
     while not world.store.runs.view(early).over:
         play(world, agents, 1)
-    with pytest.raises(Conflict, match="ended this run early"):
-        service(world).resume_run(early, "ada", 20)
+    for rounds in (None, 20):
+        with pytest.raises(Conflict, match=f"ended this run early.* --init {early}@2$"):
+            service(world).resume_run(early, "ada", rounds)
+
+
+def test_a_run_of_an_installed_algorithm_continues_but_gets_no_more_rounds(world: World, agents: list[Agent]):
+    run = world.start(**PLAIN, strategy={"name": "decaying_rate"})
+    service(world).stop_run(run, "ada")
+    with pytest.raises(Conflict, match=f"decaying_rate plans its own rounds.* --init {run}@0$"):
+        service(world).resume_run(run, "ada", 2)
+    service(world).resume_run(run, "ada")
+    assert world.store.runs.view(run).state == "running"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from murmur.coordinator.store.heartbeats import ClientSeen
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound
 
 from ..harness import World
@@ -17,6 +18,15 @@ def enrols(world: World, token: str, name: str = "north") -> bool:
     except NotAuthenticated:
         return False
     return True
+
+
+def test_a_client_is_online_only_after_its_agent_has_polled(world: World):
+    invite(world, "first")
+    assert enrols(world, "first")
+    world.store.clients.decide("north", "active", by="ada")
+    assert not world.store.clients.all()[0].online and not world.store.clients.eligible()
+    world.store.heartbeats.note([ClientSeen("north", {})], [])
+    assert world.store.clients.all()[0].online and world.store.clients.eligible() == ["north"]
 
 
 def test_a_new_invitation_replaces_the_unused_one(world: World):

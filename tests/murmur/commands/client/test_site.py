@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,7 +17,7 @@ from murmur.clients.checks.check_result import Report, green, yellow
 from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import load_settings
 from murmur.clients.site.record import Record
-from murmur.commands.client import site
+from murmur.commands.client import consent, site
 from murmur.commands.client.site import running
 from murmur.protocol.messages import Progress
 
@@ -125,6 +126,20 @@ def test_a_run_that_waits_is_named_in_the_status_and_answered(client: Path):
     )
     assert murmur("client", "approve", "r", "--dir", client).code == 0 and record.consent(A) == "approved"
     assert murmur("client", "deny", "r", "--dir", client).code == 0 and record.consent(A) == "denied"
+    record.close()
+
+
+def test_approve_waits_for_the_request_for_more_rounds(client: Path, monkeypatch: pytest.MonkeyPatch):
+    settings = client / "client.toml"
+    settings.write_text(settings.read_text().replace("[policy]", "[policy]\nask = true"))
+    record, more = Record(client / "record.sqlite"), A.model_copy(update={"rounds": 20, "id": "r.11.2.alpha"})
+    record.request(A.model_copy(update={"rounds": 10}))
+    assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
+    assert "no new request has arrived" in murmur("client", "approve", "r", "--dir", client).out
+    monkeypatch.setattr(site, "running", lambda _: 4711)
+    monkeypatch.setattr(consent, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: record.request(more)))
+    assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
+    assert record.request(more) == "approved"
     record.close()
 
 
