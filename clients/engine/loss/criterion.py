@@ -93,9 +93,13 @@ class KnownLoss:
         """Whether it is cross entropy without options, on unmodified output and target."""
         return self.function is F.cross_entropy and self.options == _USUAL and not (self._output or self._target)
 
+    def arguments(self, output: Any, target: Any) -> tuple[Tensor, Tensor]:
+        """Output and target as torch's loss gets them."""
+        return _viewed(output, self._output), _viewed(target, self._target)
+
     def total(self, output: Any, target: Any) -> Tensor:
         """The sum over the batch."""
-        output, target = _viewed(output, self._output), _viewed(target, self._target)
+        output, target = self.arguments(output, target)
         options = {n: v.to(output.device) if isinstance(v, Tensor) else v for n, v in self.options.items()}
         return self.function(output, target, **options, reduction="sum")
 

@@ -1,0 +1,86 @@
+"""A model's predictions for each test example of a site, for metrics with intervals."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.predictions import Predictions
+
+from ..job import Job
+from ..task import Task, member, optional
+from .data.batches import move
+from .data.sources import in_turn, sizes
+from .loss.criterion import KnownLoss, criterion_of, known
+from .progress_watch import Watch
+from .session import Session
+from .training.optimizer_step import resolve_precision
+
+_REGRESSIONS = (F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss)
+
+
+def predict(session: Session, job: Job, watch: Watch | None = None, split: str = "test") -> Predictions:
+    """What the session's model, with its current weights, predicts for a split. Every rank computes all of it.
+
+    Raises OperatorError if there is no such data, or the task is not of a usual kind and has no `predictions`.
+    """
+    task, dataset, device = session.task, session.data(split), session.ranks.device
+    if dataset is None or not sum(sizes(dataset)):
+        raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()
+    hook, groups, loss = optional(task, "predictions"), optional(task, "groups"), _loss_of(task)
+    precision, parts = resolve_precision(job.train.precision, device), list[Predictions]()
+    watch = watch or Watch(session.ranks, 0)
+    watch.steps += sum(1 for _ in in_turn(dataset, job.train.piece))
+    with torch.no_grad(), session.evaluating():
+        session.model.train(False)
+        for batches in session.loaded.batches(dataset, in_turn(dataset, job.train.piece), ragged=True):
+            watch.before_batch()
+            outputs = session.model.outputs([inputs for inputs, _ in batches], precision) or ()
+            for output, target in zip(outputs, (move(target, device) for _, target in batches), strict=True):
+                kind, *values = hook(output, target) if hook else _usual(output, target, loss)
+                parts.append(Predictions.of(kind, *map(_array, values)))
+            watch.after_batch(torch.zeros(()), 0, 0)
+    return Predictions.joined(parts, groups(split) if groups else None)
+
+
+def _loss_of(task: Task) -> KnownLoss | None:
+    return known(criterion_of(task) or member(task, "loss"))
+
+
+def _usual(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tensor, Tensor]:
+    """The kind, logits and targets of a task without `predictions`: from its loss, or else from the shapes."""
+    output = output.get("logits") if isinstance(output, Mapping) else output
+    if isinstance(output, Tensor) and isinstance(target, Tensor):
+        function, images = loss.function if loss else None, output.ndim > 3
+        if loss and not images:
+            output, target = loss.arguments(output, target)
+        if images and function not in _REGRESSIONS:
+            if function is F.cross_entropy and target.shape == output.shape:
+                target = target.argmax(1)
+            logits = function is F.binary_cross_entropy_with_logits or output.min() < 0 or output.max() > 1
+            return "segmentation", output if logits else output - 0.5, target
+        if function in _REGRESSIONS and not images:
+            return "regression", output, target
+        if function is F.binary_cross_entropy_with_logits:
+            return "binary", output, target
+        if function is F.binary_cross_entropy:
+            return "binary", output.double().logit(), target
+        numbered = target.ndim == 1 and not target.is_floating_point()
+        if output.ndim == 2 and output.shape[1] > 1 and numbered:
+            probabilities = output.min() >= 0 and (output.float().sum(1) - 1).abs().max() < 1e-4
+            return "classes", output.double().log() if probabilities else output, target
+    raise OperatorError(
+        "the task's loss and shapes don't show what the model predicts: give the task a method predictions(output, "
+        "target), as in docs/evaluation.md"
+    ).without_data()
+
+
+def _array(value: Any) -> Any:
+    if not isinstance(value, Tensor):
+        return value
+    return (value.float() if value.dtype == torch.bfloat16 else value).detach().cpu().numpy()

@@ -1,0 +1,113 @@
+"""What an evaluation asks and what it finds. Commands, pages and model cards share these types."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from ..fit_checks import RiskGroup
+
+Kind = Literal["binary", "classes", "regression", "segmentation"]
+
+
+class _Values(BaseModel):
+    model_config = ConfigDict(frozen=True)
+
+
+class Estimate(_Values):
+    """A metric with its 95 % interval.
+
+    Attributes:
+        name: auc, accuracy, brier, recall, specificity, precision, rmse, mae, r2 or dice.
+        of: The class or output that it is about; None for the whole model.
+        value: The metric, or the difference between two models in it. The interval is from `low` to `high`.
+    """
+
+    name: str
+    of: int | None = None
+    value: float
+    low: float
+    high: float
+
+    @property
+    def verdict(self) -> Literal["better", "worse", "unclear"]:
+        """What a difference shows about the first model."""
+        if self.low <= 0 <= self.high:
+            return "unclear"
+        return "better" if (self.value < 0) == (self.name in ("brier", "rmse", "mae")) else "worse"
+
+
+class Scores(_Values):
+    """The metrics of a model on some test data. Those that are undefined or hidden are left out.
+
+    Attributes:
+        examples: The number of test examples, which belong to `people` people.
+        metrics: The main one comes first.
+        against: The other model's metrics on the same examples.
+        differences: The model's metrics minus the other's, with paired intervals.
+        outcomes: The people without and with the outcome, for a model with one binary output.
+        confusion: Examples by true and predicted class; None for a hidden count.
+        roc: Points (1 - specificity, recall), for the model and the other one, or else for each class.
+        calibration: Groups by rising risk; for several classes, by the probability of the predicted one.
+        auc_error: The largest possible error of an AUC, because similar predictions count as ties.
+    """
+
+    kind: Kind
+    examples: int
+    people: int
+    metrics: list[Estimate]
+    against: list[Estimate] = []
+    differences: list[Estimate] = []
+    outcomes: list[int] = []
+    confusion: list[list[int | None]] = []
+    roc: list[list[tuple[float, float]]] = []
+    calibration: list[RiskGroup] = []
+    auc_error: float = 0.0
+
+    def metric(self, name: str, of: int | None = None) -> Estimate | None:
+        """The metric with this name, for the whole model or for one class."""
+        return next((one for one in self.metrics if (one.name, one.of) == (name, of)), None)
+
+
+class Findings(_Values):
+    """What the sites of an evaluation have released.
+
+    Attributes:
+        pooled: The metrics of all test examples at the sites that are not external.
+        site_means: The means of these sites' own metrics, weighted by their examples.
+        by_site: The main metrics of the sites that share them.
+        withheld: The sites that would share theirs, if that did not reveal those of the others.
+        hidden: Whether pooled figures were hidden, because they would show fewer than `min_people` people.
+    """
+
+    pooled: Scores | None = None
+    site_means: dict[str, float] = {}
+    by_site: dict[str, Scores] = {}
+    withheld: list[str] = []
+    hidden: bool = False
+    min_people: int = 1
+
+
+class Evaluation(Findings):
+    """A measurement of a model at the sites.
+
+    Attributes:
+        run: The id of the run that measures it, which is in the state `state`.
+        model: The SHA-256 of the model's file; `against` is that of the other model, or empty.
+        name: The model's version as RUN@N, or the name of its file; `against_name` is the other's.
+        sites: The sites whose test data is pooled.
+        external: The sites that only report by name.
+    """
+
+    run: str
+    state: str
+    created_at: datetime
+    task: str
+    model: str
+    name: str
+    against: str = ""
+    against_name: str = ""
+    sites: tuple[str, ...] = ()
+    external: tuple[str, ...] = ()

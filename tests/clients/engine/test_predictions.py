@@ -1,0 +1,73 @@
+"""Tasks of the usual kinds have predictions without code of their own."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import TensorDataset
+
+from murmur.clients.engine.predictions import predict
+from murmur.clients.engine.session import Session
+from murmur.clients.engine.state import write_model
+from murmur.clients.job import Job
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.recipe_sections import Train
+
+LOGITS = torch.randn(10, 3, 2, 2, generator=torch.Generator().manual_seed(0))
+ROWS, CLASSES = LOGITS[:, :, 0, 0], torch.arange(10) % 3
+ONE, LABELS, MASKS = ROWS[:, 0], CLASSES.clamp(max=1).float(), LOGITS.flip(0).argmax(1)
+
+
+def predicted(folder: Path, outputs: torch.Tensor, targets: torch.Tensor, **members: object) -> Predictions:
+    def model() -> nn.Module:
+        module = nn.Dropout()  # returns its inputs, but only in evaluation mode
+        module.weight = nn.Parameter(torch.zeros(1))
+        return module
+
+    task = SimpleNamespace(model=model, data=lambda split: TensorDataset(outputs, targets), **members)
+    write_model(model(), file := folder / "model")
+    same = {"mu": 0, "metrics": (), "seed": 0, "round": 1, "client": "a", "id": "1", "update": folder / "update"}
+    job, session = Job(kind="evaluate", model=file, train=Train(batch_size=3), **same), Session()
+    session.load(task, job)
+    return predict(session, job)
+
+
+@pytest.mark.parametrize(
+    ("criterion", "outputs", "targets", "expected"),
+    [
+        (nn.BCEWithLogitsLoss(), ONE, LABELS, ("binary", ONE, LABELS)),
+        (nn.BCELoss(), ONE.sigmoid(), LABELS, ("binary", ONE, LABELS)),
+        (lambda o, t: F.binary_cross_entropy(o.sigmoid(), t), ONE, LABELS, ("binary", ONE, LABELS)),
+        (nn.BCEWithLogitsLoss(), ROWS, (ROWS.flip(0) > 0).float(), ("binary", ROWS, ROWS.flip(0) > 0)),
+        (nn.CrossEntropyLoss(), ROWS[:, :2], LABELS.long(), ("binary", ROWS[:, 1] - ONE, LABELS)),
+        (nn.NLLLoss(), ROWS.log_softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
+        (lambda o, t: -o[range(len(t)), t].mean(), ROWS.softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
+        (nn.MSELoss(), ONE, LABELS, ("regression", ONE, LABELS)),
+        (nn.CrossEntropyLoss(), LOGITS, MASKS, ("segmentation", LOGITS, MASKS)),
+        (
+            lambda o, t: (o * t).mean(),
+            LOGITS.sigmoid(),
+            LOGITS.flip(0) > 0,
+            ("segmentation", LOGITS, LOGITS.flip(0) > 0),
+        ),
+    ],
+    ids=range(10),
+)
+def test_the_kind_follows_from_the_loss_and_the_shapes(tmp_path: Path, criterion, outputs, targets, expected):
+    got, wanted = predicted(tmp_path, outputs, targets, criterion=criterion), Predictions.of(*expected)
+    assert got.kind == wanted.kind
+    np.testing.assert_allclose([got.predicted, got.actual], [wanted.predicted, wanted.actual], atol=1e-5)
+
+
+def test_another_task_names_its_kind_and_its_people(tmp_path: Path):
+    own = {"criterion": lambda output, target: (output - target).exp().mean()}
+    with pytest.raises(OperatorError, match=r"give the task a method predictions\(output, target\)"):
+        predicted(tmp_path, ONE, LABELS, **own)
+    own |= {"predictions": lambda output, target: ("binary", -output, target), "groups": lambda _: [*"aabbbcdeea"]}
+    got = predicted(tmp_path, ONE, LABELS, **own)
+    assert (got.predicted[:, 0].tolist(), got.people.tolist()) == ((-ONE).tolist(), [0, 0, 1, 1, 1, 2, 3, 4, 4, 0])

@@ -1,0 +1,145 @@
+"""Each figure equals scikit-learn's on the pooled rows, and each interval a bootstrap's."""
+
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from scipy.special import expit, softmax
+from scipy.stats import rankdata
+from sklearn import metrics as sk
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.pooling import measure
+from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.evaluation.results import Estimate
+
+N = 400
+RANDOM = np.random.default_rng(0)
+LABELS = RANDOM.random(N) < 0.4
+LOGITS = 1.5 * LABELS + RANDOM.normal(size=N) - 1
+OTHER = LOGITS + RANDOM.normal(size=N) * 0.7
+
+
+def auc(labels: np.ndarray, scores: np.ndarray) -> float:
+    ill = labels.sum()
+    return (rankdata(scores)[labels].sum() - ill * (ill + 1) / 2) / ill / (len(labels) - ill)
+
+
+def like_a_bootstrap(estimate: Estimate, metric: Callable[[np.ndarray], float], people: int = N) -> None:
+    """metric: of the people with these numbers."""
+    drawn = [metric(rows) for rows in np.random.default_rng(1).integers(people, size=(600, people))]
+    low, high = np.quantile(drawn, [0.025, 0.975])
+    assert estimate.value == pytest.approx(metric(np.arange(people)), rel=1e-6, abs=1e-4 * (estimate.name == "auc"))
+    assert (estimate.low, estimate.high) == pytest.approx((low, high), abs=0.12 * (high - low))
+
+
+def test_a_binary_model_has_the_figures_of_scikit_learn():
+    scores, chosen = measure(Predictions.of("binary", LOGITS, LABELS)), LOGITS > 0
+    assert {one.name: one.value for one in scores.metrics} == pytest.approx(
+        {
+            "auc": sk.roc_auc_score(LABELS, LOGITS),
+            "accuracy": sk.accuracy_score(LABELS, chosen),
+            "brier": sk.brier_score_loss(LABELS, expit(LOGITS)),
+            "recall": sk.recall_score(LABELS, chosen),
+            "specificity": sk.recall_score(~LABELS, ~chosen),
+            "precision": sk.precision_score(LABELS, chosen),
+        },
+        abs=1e-4,
+    )
+    assert scores.confusion == sk.confusion_matrix(LABELS, chosen).tolist()
+    assert scores.outcomes == [N - LABELS.sum(), LABELS.sum()]
+    exact = np.stack(sk.roc_curve(LABELS, LOGITS, drop_intermediate=False)[:2], 1)
+    assert max(np.abs(exact - point).sum(1).min() for point in scores.roc[0]) < 2e-4
+    groups = np.split(np.argsort(LOGITS), np.cumsum([group.rows for group in scores.calibration])[:-1])
+    assert len(groups) == 10
+    for group, rows in zip(scores.calibration, groups, strict=True):
+        assert (group.expected, group.observed) == pytest.approx((expit(LOGITS[rows]).mean(), LABELS[rows].mean()))
+
+
+@pytest.mark.parametrize("logits", [LOGITS * 1e-4 + 3, LOGITS * 60, LOGITS + 40, LOGITS.round()], ids=range(4))
+def test_the_area_is_right_wherever_the_predictions_lie(logits: np.ndarray):
+    scores = measure(Predictions.of("binary", logits, LABELS))
+    assert scores.metrics[0].value == pytest.approx(sk.roc_auc_score(LABELS, logits), abs=2e-4)
+
+
+def test_intervals_and_paired_differences_are_those_of_a_bootstrap():
+    scores = measure(Predictions.of("binary", LOGITS, LABELS), Predictions.of("binary", OTHER, LABELS))
+    like_a_bootstrap(scores.metrics[0], lambda r: auc(LABELS[r], LOGITS[r]))
+    like_a_bootstrap(scores.metric("brier"), lambda r: ((expit(LOGITS[r]) - LABELS[r]) ** 2).mean())
+    like_a_bootstrap(scores.metric("precision"), lambda r: LABELS[r][LOGITS[r] > 0].mean())
+    like_a_bootstrap(scores.differences[0], lambda r: auc(LABELS[r], LOGITS[r]) - auc(LABELS[r], OTHER[r]))
+    assert [one.verdict for one in scores.differences[:3:2]] == ["better", "better"]  # a higher area, a lower error
+
+
+def test_copies_of_a_persons_examples_do_not_narrow_an_interval():
+    once = Predictions.of("binary", LOGITS, LABELS)
+    alone, copied = measure(once), measure(Predictions.joined([once] * 5, [f"p{n}" for n in range(N)] * 5))
+    assert (copied.examples, copied.people) == (5 * N, N)
+    for one, other in zip(alone.metrics, copied.metrics, strict=True):
+        assert (other.low, other.high) == pytest.approx((one.low, one.high), abs=3e-4)
+
+
+def test_one_outcome_has_no_area_and_a_perfect_model_has_an_interval():
+    assert measure(Predictions.of("binary", [1.0, -1], [1, 1])).metric("auc") is None
+    perfect = measure(Predictions.of("binary", [-1.0] * 3 + [1.0] * 30, [0] * 3 + [1] * 30)).metrics[0]
+    assert (perfect.value, perfect.low) == pytest.approx((1, 3 / (3 + 1.96**2)), abs=1e-3)
+
+
+def test_several_classes_have_the_figures_of_scikit_learn():
+    random = np.random.default_rng(2)
+    labels = random.integers(3, size=N)
+    logits = random.normal(size=(N, 3)) + 1.5 * np.eye(3)[labels]
+    scores, chosen, shares = measure(Predictions.of("classes", logits, labels)), logits.argmax(1), softmax(logits, 1)
+    like_a_bootstrap(scores.metrics[0], lambda r: np.mean([auc(labels[r] == c, shares[r, c]) for c in range(3)]))
+    assert scores.metrics[0].value == pytest.approx(sk.roc_auc_score(labels, shares, multi_class="ovr"), abs=1e-4)
+    assert scores.metric("brier").value == pytest.approx(((shares - np.eye(3)[labels]) ** 2).sum(1).mean())
+    assert scores.confusion == sk.confusion_matrix(labels, chosen).tolist()
+    for name, metric in (("recall", sk.recall_score), ("precision", sk.precision_score)):
+        assert [scores.metric(name, c).value for c in range(3)] == pytest.approx(metric(labels, chosen, average=None))
+    assert sum(group.rows * group.observed for group in scores.calibration) == pytest.approx((chosen == labels).sum())
+
+
+def test_many_classes_have_only_figures_of_the_whole_model():
+    scores = measure(Predictions.of("classes", np.eye(30) * 900, np.arange(30).clip(3)))
+    assert {one.name: one.value for one in scores.metrics} == pytest.approx({"accuracy": 0.9, "brier": 0.2})
+
+
+@pytest.mark.parametrize("unit", [1e-6, 1e7])
+def test_a_regression_has_the_errors_of_a_bootstrap(unit: float):
+    y, guess, worse = unit * (LOGITS + 100), unit * (OTHER + 100), unit * (LABELS + 99.0)
+    scores = measure(Predictions.of("regression", guess, y), Predictions.of("regression", worse, y))
+    like_a_bootstrap(scores.metric("rmse"), lambda r: ((y - guess)[r] ** 2).mean() ** 0.5)
+    like_a_bootstrap(scores.metric("mae"), lambda r: np.abs(y - guess)[r].mean())
+    like_a_bootstrap(scores.metric("r2"), lambda r: 1 - ((y - guess)[r] ** 2).mean() / y[r].var())
+    like_a_bootstrap(
+        scores.differences[0], lambda r: ((y - guess)[r] ** 2).mean() ** 0.5 - ((y - worse)[r] ** 2).mean() ** 0.5
+    )
+    assert scores.metric("r2").value == pytest.approx(sk.r2_score(y, guess))
+
+
+def test_dice_is_a_mean_over_cases_whose_slices_count_together():
+    random = np.random.default_rng(3)
+    masks = random.integers(3, size=(120, 4, 4))
+    logits = random.normal(size=(120, 3, 4, 4)) + 2 * np.eye(3)[masks].transpose(0, 3, 1, 2)
+    masks[:, 0, 0] = 255
+    scores = measure(Predictions.joined([Predictions.of("segmentation", logits, masks)], np.arange(120) // 2))
+    cases = zip(masks.reshape(60, -1), logits.argmax(1).reshape(60, -1), strict=True)
+    dice = np.array([sk.f1_score(a[a < 3], b[a < 3], labels=[1, 2], average=None) for a, b in cases])
+    assert [one.of for one in scores.metrics] == [None, 1, 2]
+    like_a_bootstrap(scores.metrics[0], lambda r: dice[r].mean(), 60)
+    like_a_bootstrap(scores.metrics[2], lambda r: dice[r, 1].mean(), 60)
+
+
+@pytest.mark.parametrize(
+    ("kind", "output", "target", "problem"),
+    [
+        ("binary", [np.nan], [1], "NaN"),
+        ("binary", [0.3], [0.9], "neither 0 nor 1"),
+        ("classes", [[0, 1, 2]], [3], "not the number of a class"),
+        ("regression", [[0, 1]], [[0, 1]], "one finite output"),
+        ("ranking", [0], [0], "must be binary"),
+    ],
+)
+def test_what_does_not_fit_is_refused(kind: str, output: list, target: list, problem: str):
+    with pytest.raises(OperatorError, match=problem):
+        Predictions.of(kind, output, target)
