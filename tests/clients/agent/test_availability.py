@@ -2,6 +2,8 @@
 
 import hashlib
 from contextlib import ExitStack
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,14 +11,19 @@ from murmur.clients.agent import agent as agent_module
 from murmur.clients.agent import availability, conversation
 from murmur.clients.agent.model_cache import KEPT, ModelCache
 from murmur.clients.agent.turns import Turns
+from murmur.clients.engine.state import initial_model
 from murmur.clients.site.record import Record, terms_of
 from murmur.clients.site.stop_switch import Switch
-from murmur.clients.trainer.trainer import TrainerFailed
+from murmur.clients.task import load_task
+from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.availability import Availability, OpenRuns, Wait
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import ContractViolated, OperatorError
+from murmur.protocol.recipe_sections import Train
+from murmur.protocol.tensors import read_layout
 
+from .. import coordinator_double
 from ..coordinator_double import CoordinatorDouble
 from ..running import Running, until
 from ..scripted import A
@@ -50,6 +57,66 @@ def test_training_pauses_outside_the_hours_and_frees_the_gpu(site, monkeypatch):
     monkeypatch.setattr(agent_module, "IDLE_S", 0.0)
     freed = trainer.freed
     until(lambda: trainer.freed > freed + 1, "the idle trainer")
+
+
+GATED = """
+import time
+from pathlib import Path
+
+import torch
+
+
+class Task:
+    def __init__(self, folder):
+        self.folder = Path(folder)
+
+    def model(self):
+        return torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.Linear(4, 1))
+
+    def data(self, split):
+        x = torch.arange(800.0).reshape(200, 4).sin()
+        return torch.utils.data.TensorDataset(x, x[:, :1]) if split == "train" else None
+
+    def loss(self, output, target):
+        with (self.folder / "batches").open("a") as batches:
+            batches.write(".")
+        while (self.folder / "batches").stat().st_size == 70 and not (self.folder / "go").exists():
+            time.sleep(0.01)
+        return (output - target).square().sum()
+"""
+
+
+@pytest.mark.integration
+def test_a_real_training_pauses_outside_the_hours_and_continues_to_the_same_update(tmp_path, monkeypatch):
+    (tmp_path / "gated.py").write_text(GATED)
+    (batches := tmp_path / "batches").touch()
+    reference, options = f"{tmp_path / 'gated.py'}:Task", {"folder": str(tmp_path)}
+    initial_model(load_task(reference, options), 0, tmp_path / "model")
+    monkeypatch.setattr(coordinator_double, "MODEL", read_layout(tmp_path / "model"))
+    monkeypatch.setattr(agent_module, "SWITCH_S", 0.02)
+    running = Running(tmp_path, ("alpha",), {"require_secure": False})
+    running.homes["alpha"] = running.homes["alpha"].model_copy(update={"checkpoint_s": 1e-9})
+    train = Train(batch_size=2, lr=0.1, optimizer="AdamW")  # 100 steps
+    coordinator = CoordinatorDouble(tmp_path / "coordinator", running.identities, masked=False, train=train)
+    coordinator.open_runs = OpenRuns()
+    with Trainer(reference, options, processes=1, workdir=tmp_path) as trainer, ExitStack() as stack:
+        running.trainers["alpha"] = spy = Mock(wraps=trainer)
+        stack.callback(running.stop)
+        running.start(coordinator)
+        until(lambda: batches.stat().st_size == 70, "the middle of the training", 120)
+        monkeypatch.setattr(availability, "next_start", lambda *_: "Mon 18:00 CET")
+        until(lambda: spy.cancel.call_count > 1, "the end of the hours")
+        (tmp_path / "go").touch()
+        ((paused, _),) = running.agents["alpha"]._conversations.values()
+        until(lambda: not paused._running, "the pause", 120)
+        before = batches.stat().st_size
+        assert not coordinator.counted()
+        monkeypatch.setattr(availability, "next_start", lambda *_: "")
+        until(coordinator.counted, "the update", 120)
+        assert 0 < batches.stat().st_size - before < 100  # it did not start again
+        job = spy.run.call_args.args[0]
+        trainer.run(replace(job, model=coordinator.model_file, update=tmp_path / "straight", checkpoint=None))
+    assert coordinator.parts["alpha"].received == (tmp_path / "straight").read_bytes()
 
 
 @pytest.mark.parametrize(
