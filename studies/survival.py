@@ -74,7 +74,7 @@ class Survival(Filtered):
     def begin(self, server: Server, census: Census) -> None:
         complete, remedy = census.require(COMPLETE, "complete rows", "use other columns"), "merge groups or use others"
         if complete.rows > complete.people:
-            raise OperatorError("a curve needs one row for each person: choose it with --where, or use study fit")
+            raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
         for at, (_, label) in enumerate(self._labels()):
             census.cells["groups"][at].require(f"the group {label}", remedy)
         for cell in ("events", "censored"):

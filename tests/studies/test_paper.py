@@ -119,7 +119,7 @@ def test_log_rank_test_adds_the_sites_own_comparisons(tmp_path: Path):
         ("died ~ arm", [], r"write Surv\(time, event\)"),
         ("Surv(days, died) ~ arm + stage", [], "with one group"),
         ("Surv(days, died) ~ age", [], r"cut\(age"),
-        ("Surv(age, days, died) ~ arm", [], "late entry"),
+        ("Surv(age, days, died) ~ arm", [], "count the time from entry with Surv.days - age, died"),
         (CURVES, [100], "100 is not one of them: use 98 or 105"),
     ],
 )

@@ -79,6 +79,7 @@ def _tables() -> Iterator[str]:
     yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *WITHOUT_VALUES.values())
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
+    yield from corrections.STUDY_LABELS.values()
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())

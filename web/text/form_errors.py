@@ -22,6 +22,27 @@ SAID = {
     r"String should have at most (\d+) characters?": "Use up to {n} characters.",
     r"Field required": "Required.",
 }
+# What the refusals of `murmur study` name, and its label on a study's page
+STUDY_LABELS = {
+    "--columns": "Columns",
+    "--event": "Event",
+    "--family": "Model",
+    "--site-effects": "Site effects",
+    "--time": "Follow-up time",
+    "--where": "Filter",
+    "murmur study release": "New release…",
+    "murmur study status": "Sites",
+}
+
+
+def with_study_labels(refusal: str) -> str:
+    """A study's refusal with the page's labels instead of flags and commands: “Model: linear” for --family linear."""
+    value = r"(?<=--family) ([a-z-]+)|(?<=--where) '([^']*)'|(?<=release) \S+|(?<=status) \S+"
+    return re.sub(
+        rf"(?<!\S)({'|'.join(STUDY_LABELS)})\b(?:{value})?",
+        lambda named: "“{}”".format(": ".join(filter(None, (_(STUDY_LABELS[named[1]]), named[2], named[3])))),
+        refusal,
+    )
 
 
 def corrected(said: str) -> str:

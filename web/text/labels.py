@@ -10,8 +10,10 @@ from typing import Any
 
 from murmur.protocol.reasons import EXCUSES, Why
 from murmur.protocol.recipe_sections import CLIPPED, Dp, clipped_tensors
+from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
+from .form_errors import with_study_labels
 from .language import Spoken, _, many
 from .reasons import told
 from .refusals import in_words
@@ -295,7 +297,7 @@ def reason_of(run: RunView) -> str:
     """Why a run is in its state, with consequences, for a note on its page; empty if there is nothing to explain."""
     why = told(run.why)
     if run.paused_by is None:
-        return why
+        return with_study_labels(why) if run.recipe.strategy.name.startswith(ANALYSIS) else why
     if run.paused_by:
         said = why[:1].upper() + why[1:]
         if run.simulation:

@@ -20,6 +20,7 @@ from murmur.studies import plan
 from murmur.study import Plan
 from murmur.tables.dictionaries import import_dictionary
 from murmur.tables.study import make_study, read_study
+from murmur.web.text.form_errors import STUDY_LABELS, with_study_labels
 
 from ..accessible import flaws
 from ..federation import Federation
@@ -185,6 +186,17 @@ def test_site_effects_are_on_and_a_refused_question_keeps_its_input(admin: TestC
     assert "site_effects" not in Fields(refused.text).values
     both = admin.post("/studies/trial/questions", data={"formula": "state ~ days", "columns": "smoker"})
     assert "Either choose columns or write a formula." in both.text
+
+
+def test_a_refusal_names_the_fields_of_the_form(admin: TestClient, trial: dict[str, Any]):
+    refused = admin.post("/studies/trial/questions", data={"formula": "state ~ days", "family": "poisson"})
+    assert "use “Model: risk-ratio”, or an offset" in text_of(refused.text)
+    assert with_study_labels("use --where 'w > 0'. See murmur study status a") == "use “Filter: w > 0”. See “Sites”"
+
+
+def test_each_flag_in_the_refusals_of_analyses_has_a_label():
+    code = "".join(path.read_text() for path in Path(plan.__file__).parent.rglob("*.py") if "xgboost" not in path.name)
+    assert {*re.findall(r"(?<=[ \"])--[a-z{][a-z-]*", code)} <= STUDY_LABELS.keys()
 
 
 def test_a_study_is_no_task_to_train(admin: TestClient, trial: dict[str, Any]):
