@@ -35,6 +35,7 @@ from murmur.studies.result import outcome_fields, read_dictionary
 # N = rows, P = terms
 
 LEAST_RESIDUALS = 1e-9  # sum of squared residuals of a scaled outcome, for results that are exact to 1e-6
+LEAST_VARIANCE = 1e-12  # of a sandwich estimate, relative to the model's own
 FEWEST_CLUSTERS = 10  # sites, if errors are clustered by them
 COMPLETE = "complete"
 MAIN, ADJUSTED = "weights", "adjusted"  # the model's weights, and those that it would have with site effects
@@ -290,6 +291,11 @@ class Regression(Filtered):
         covariance = inverse * scale
         if errors in SANDWICHES:
             covariance = inverse @ state["checks"][f"{fit}/meat"][places][:, places] @ inverse
+            if (covariance.diagonal() <= LEAST_VARIANCE * own["scale"] * inverse.diagonal()).any():
+                raise OperatorError(
+                    "a term has no standard error, because its residuals cancel within each person or site: "
+                    "check whether the outcome is repeated in a person's rows, or leave out the term"
+                )
             if self.design.family.gaussian:  # HC1, and its counterpart for clusters
                 clusters = facts[{"robust": "rows", "clustered": "people", "sites": "sites"}[errors]]
                 covariance *= clusters / (clusters - 1) * (facts["rows"] - 1) / self._freedom(state, fit)

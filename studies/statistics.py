@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from itertools import combinations
 
 import numpy as np
 import torch
@@ -16,7 +15,7 @@ from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import described
 from murmur.studies.design import Array, scaled
 from murmur.studies.disclosure.analysis import Analysis, Census
-from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated
+from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pairs
 
 # N = rows, K = columns, C = cells of a column, O = categories of the outcome, Q = quartiles
 
@@ -24,7 +23,6 @@ CELLS, BARS = 64, 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
 QUARTILES = (0.25, 0.5, 0.75)
 OCTAVES = 24  # of distances from a site's median, from the whole range down
-NEIGHBOURS = 7  # later categories whose people are compared with those of a category
 HIDDEN = -1.0
 ALL = "all rows"
 
@@ -64,7 +62,7 @@ class Statistics(Analysis):
             cells[name] = [*(rows & (lines == line) for line in range(size)), rows ^ data.rows[ALL]]
             cells["varied", name] = [data.unusual(name, rows, BARS)]
             if column.categories:
-                cells["apart", name] = [data.in_only_one(cells[name][a], cells[name][b]) for a, b in _pairs(size)]
+                cells["apart", name] = data.differing(cells[name][:size])
             else:
                 cells["far", name] = _by_distance(self._places(data, name), rows)
         return cells
@@ -79,9 +77,9 @@ class Statistics(Analysis):
                 continue
             counts, own = census.cells[name], census.rows[f"known {name}"]
             small = counts.small()
-            if column.categories and own.repeated:  # two visits of nearly the same people differ by the others' values
-                pairs = torch.tensor(_pairs(len(column.categories)), dtype=torch.int64).reshape(-1, 2)
-                small[pairs[census.cells["apart", name].small(1)]] = True
+            if column.categories and own.repeated:
+                compared = torch.tensor(pairs(len(column.categories)), dtype=torch.int64).reshape(-1, 2)
+                small[compared[census.cells["apart", name].small(1)]] = True
             hidden = counts.with_complements(small)
             shown = counts.rows.masked_fill(hidden, HIDDEN)
             lines_KC[at, : len(shown) - 1], lines_KC[at, -1], known[at] = shown[:-1], shown[-1], own.rows
@@ -144,7 +142,7 @@ class Statistics(Analysis):
         if not torch.equal(around := _cells_at(coarse, far), model["quartile_cells"]):
             model["quartile_cells"] = around
             return None
-        pairs = ((near_KQ2, 1 - weight), (_values_at(coarse, far, total["fine"]), weight))
+        sides = ((near_KQ2, 1 - weight), (_values_at(coarse, far, total["fine"]), weight))
         known = state["known"]
         mean = first["sum"] / known.clamp(min=1)
         published = Tensors(
@@ -154,7 +152,7 @@ class Statistics(Analysis):
             mean=mean,
             deviation=((first["squares"] - known * mean.square()) / (known - 1).clamp(min=1)).clamp(min=0).sqrt(),
             quartiles=model["window"][:, 1],
-            neighbours=torch.stack([torch.cat([values, share[..., None]], 2) for values, share in pairs], 2),
+            neighbours=torch.stack([torch.cat([values, share[..., None]], 2) for values, share in sides], 2),
         )
         return Summary(
             kind=self.kind,
@@ -189,10 +187,6 @@ class Statistics(Analysis):
         ]
         cells.append([*(one & (inside ^ data.rows[f"known {outcome}"]) for one in outcomes), nobody])
         return torch.stack([*map(data.count, cells)])
-
-
-def _pairs(categories: int) -> list[tuple[int, int]]:
-    return [(a, b) for a, b in combinations(range(categories), 2) if b - a <= NEIGHBOURS]
 
 
 def _by_distance(places: Array, rows: Array) -> list[Array]:

@@ -67,6 +67,9 @@ class Table(Filtered):
         cells = self.exclusion_cells(data, data.rows[TOTAL + ALL])
         for part in self.parts:
             cells |= {(part, key): masks for key, masks in self.statistics.cells(_data(data, part)).items()}
+        for name in self.statistics.about.columns:
+            groups = [data.rows[f"{part}known {name}"] for part in self.parts[1:]]
+            cells["apart", name] = data.differing(groups, data.columns[name])
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
@@ -150,13 +153,17 @@ def difference(groups: Sequence[ColumnSummary]) -> float | None:
 
 
 def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], names: Sequence[str]) -> None:
-    """Hide in all groups what is hidden in one part: the total minus the other groups would reveal it."""
+    """Hide in all groups what is hidden in one part: the total minus the other groups would reveal it.
+
+    Also hide a column in which two groups differ by too few people.
+    """
     state, model = server.state, server.model
     for at, name in enumerate(names):
         filled = [part for part in parts if census.rows[f"{part}known {name}"].people]
         lines = torch.stack([state[part + "lines"][at] == HIDDEN for part in filled or parts]).any(0)
+        apart = not census.cells["apart", name].small(1).any()
         for key, values in (("known", state), ("moments", model), ("window", model)):
-            shown = all(values[part + key][at].any() for part in filled)
+            shown = apart and all(values[part + key][at].any() for part in filled)
             for part in parts[1:]:
                 values[part + key][at] *= shown
                 state[part + "lines"][at, lines] = HIDDEN

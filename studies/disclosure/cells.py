@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import combinations
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from murmur.studies.design import Array
 MOST = 2.0**40  # rows at a site
 CELL_SITES = 2  # a group that only one site has would describe that site
 MOST_VARIATION = 0.9  # share of a number's sum of squares that too few people may have
+NEIGHBOURS = 7  # later categories whose people are compared with those of a category
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +57,19 @@ class SiteData:
         common = values[np.argsort(-np.bincount(places, self.shares(rows)), kind="stable")[:usual]]
         return rows & ~np.isin(self.columns[name], common)
 
-    def in_only_one(self, some: Array, others: Array) -> Array:
-        """(N,): the rows of the people who are in one of two masks, but not in both."""
-        one, other = (np.bincount(self.people[rows], minlength=len(rows)) > 0 for rows in (some, others))
-        return (some | others) & (one ^ other)[self.people]
+    def differing(self, groups: Sequence[Array], *values: Array) -> list[Array]:
+        """For each of the groups' `pairs`, the people whose numbers of rows or sums of values differ between the two.
+
+        If a value is the same at two visits, their sums differ only by the values of those who missed one.
+        """
+        columns = (np.ones(len(self.people)), *values)
+        sums = [np.stack([np.bincount(self.people[rows], x[rows], len(rows)) for x in columns]) for rows in groups]
+        return [(groups[a] | groups[b]) & (sums[a] != sums[b]).any(0)[self.people] for a, b in pairs(len(groups))]
+
+
+def pairs(groups: int) -> list[tuple[int, int]]:
+    """The groups whose people are compared: each with the next few."""
+    return [(a, b) for a, b in combinations(range(groups), 2) if b - a <= NEIGHBOURS]
 
 
 def is_dominated(people: Tensor, limit: int) -> bool:

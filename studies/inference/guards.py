@@ -16,7 +16,7 @@ from murmur.studies.disclosure.analysis import Census
 from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated
 from murmur.studies.formulas.expressions import Variable
 
-# N = rows, K = derived numbers
+# N = rows, K = numbers
 
 OCTAVES = 64  # of distances from a site's median, on each side of 1
 Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, and by category
@@ -34,8 +34,9 @@ def cells(design: Design, data: SiteData, rows: Array) -> dict[Hashable, list[Ar
     masks["events"] = [rows & outcome for outcome in _outcomes(design, data)]
     groups = _groups(design, data, rows)
     masks |= {("categories", name): [*group.values()] for name, group in groups.items()}
+    outcome = replace(data, columns={"": design.outcome.of(data.columns, len(rows))})
+    masks |= {("apart", name): data.differing([*groups[name].values()], outcome.columns[""]) for name in groups}
     if not design.family.binary and not design.family.timed:  # an estimate gives a category's sum of the outcome
-        outcome = replace(data, columns={"": design.outcome.of(data.columns, len(rows))})
         masks |= {("varied", name): [outcome.unusual("", one) for one in groups[name].values()] for name in groups}
     for (first, some), (second, others) in combinations(groups.items(), 2):
         pairs = [*product(some.values(), others.values())]
@@ -73,6 +74,9 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
             case ("varied", name):
                 group = f"the outcome is nearly constant in a category of {name}. The group with other values"
                 counts.require(group, _remedy(str(name)), 1)
+            case ("apart", name):
+                group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
+                counts.require(group, f"leave out {name}", 1)
             case ("knots", name):
                 counts.require(f"an interval between or beyond the knots of {name}", "move the knots", 1)
             case ("pair", first, second):
@@ -108,7 +112,7 @@ def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
 
 
 def distances(design: Design, data: SiteData, rows: Array) -> Tensor:
-    """(K, 2 * OCTAVES): for each derived number, the people by the logarithm of their distance from the median."""
+    """(K, 2 * OCTAVES): for each number, the people by the logarithm of their distance from the median."""
     shares, counts = data.shares(rows), list[Array]([np.zeros((0, 2 * OCTAVES))])
     for _, values in _numbers(design, data):
         known = np.isfinite(own := values[rows])
@@ -119,7 +123,7 @@ def distances(design: Design, data: SiteData, rows: Array) -> Tensor:
 
 
 def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) -> None:
-    """Raise OperatorError if a derived number, such as 1 / (age - 96.9), is about a few people."""
+    """Raise OperatorError if a few people dominate a number, such as an extreme cost or 1 / (age - 96.9)."""
     for (name, _), people in zip(_numbers(design, blank), total[:, 1:].flip(1), strict=True):
         if is_dominated(people, limit):
             raise OperatorError(
@@ -128,7 +132,7 @@ def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) 
 
 
 def _remedy(name: str) -> str:
-    return f"leave out {name}, or merge categories in the dictionary"
+    return f"leave out {name}, filter out the small category, or merge categories in the dictionary"
 
 
 def _described(design: Design) -> list[Variable]:
@@ -164,7 +168,7 @@ def _categories(variables: list[Variable], data: SiteData, rows: Array) -> dict[
 def _numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Array]]:
     timing = (design.formula.time, design.formula.entry)
     steps = dict.fromkeys(inner for one in design.variables if one not in timing for inner in (one, *one.inner))
-    yield from ((one.name, one.values(data.columns)) for one in steps if one.derived and not one.column.categories)
+    yield from ((one.name, one.values(data.columns)) for one in steps if not one.column.categories)
     for term in design.terms:
         if not term.categorical and (len(term.factors) > 1 or any(one.piece for one in term.factors)):
             yield term.name, term.of(data.columns, len(data.people))

@@ -113,6 +113,7 @@ def _person(name: str, rng: random.Random) -> Row:
 
 def faults(folder: Path, seed: int) -> Iterator[str]:
     """Run every analysis, and yield what its result discloses."""
+    yield from _of_visits(folder / "visits", random.Random(seed))
     study, limit = drawn(folder, seed)
     pads, everyone = bool(seed % 2), study.everyone
     results: list[tuple[Any, list[Row]]] = []
@@ -301,6 +302,34 @@ def _of_derived(study: Federation, too_few: Callable[..., bool]) -> Iterator[str
             yield "the calibration gives a small count of events"
 
 
+def _of_visits(folder: Path, rng: random.Random) -> Iterator[str]:
+    """Two visits, which a few people miss. A few have an extreme weight, and a few of the smokers a graft."""
+    people = [_person(f"{'abc'[n % 3]}{n}", rng) | {"weight": rng.uniform(60, 61)} for n in range(90)]
+    absent, heavy = (rng.sample(people, rng.randint(1, 4)) for _ in range(2))
+    for row in heavy:
+        row["weight"] = 160
+    for row in [row for row in people if row["smoker"] == "no"][:20] + [
+        row for row in people if row["smoker"] == "yes"
+    ][:2]:
+        row["grafts"] = rng.randint(1, 3)
+    rows = [row | {"stage": visit} for row in people for visit in ("I", "II") if visit == "I" or row not in absent]
+    tables = {site: [row for row in rows if row["id"][0] == site] for site in "abc"}
+    study = Federation(folder, DICTIONARY.format(differences="log"), tables)
+    columns = study.stats().columns
+    if columns["weight"].deviation is not None:
+        yield "a deviation gives a few extreme values"
+    if columns["stage"].by_outcome["II"]["yes"] is not None:
+        yield "statistics show those who missed a visit"
+    if any(
+        one.columns["age"].mean for one in study.run(plan.statistics(study.study, by="stage", columns=["age"])).groups
+    ):
+        yield "a table shows those who missed a visit"
+    for formula in ("age ~ stage", "age ~ weight", "grafts ~ smoker"):
+        with suppress(OperatorError):
+            study.fit(formula, "linear")
+            yield f"{formula} gives the values of a few people"
+
+
 def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
     result = study.run(model)
     histograms = [total["sums"] for total in study.sums if "sums" in total and total["sums"].shape[-3:-2] == (3,)]
@@ -348,8 +377,12 @@ def _judge(keep: int) -> Callable[..., Any]:
     return judge
 
 
-def _without_pairs(self: Regression, data: SiteData, cells: Any = Regression.cells) -> Any:
-    return {key: masks for key, masks in cells(self, data).items() if key[0] != "pair"}
+def _without(kind: str, cells: Any = Regression.cells) -> Callable[..., Any]:
+    return lambda self, data: {key: masks for key, masks in cells(self, data).items() if key[0] != kind}
+
+
+def _nobody_differs(self: SiteData, *arguments: Any, differing: Any = SiteData.differing) -> Any:
+    return [rows & False for rows in differing(self, *arguments)]
 
 
 def _unmerged(self: Network, model: Any, data: SiteData, compute: Any = Network.compute) -> Any:
@@ -366,7 +399,11 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
     "terms by outcome": (0, guards, "crossed", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", lambda *_: None),
-    "pairs of terms": (0, Regression, "cells", _without_pairs),
+    "pairs of terms": (0, Regression, "cells", _without("pair")),
+    "nearly constant outcomes": (0, Regression, "cells", _without("varied")),
+    "people at two visits": (0, SiteData, "differing", _nobody_differs),
+    "visits in a regression": (0, Regression, "cells", _without("apart")),
+    "extreme values": (0, statistics, "is_dominated", lambda *_: False),
     "leaf values": (0, tree_tensors, "blurred", lambda values, *_: values),
     "curve values": (0, curves, "blurred", lambda values, *_: values),
     "categories of a network": (0, Network, "compute", _unmerged),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from murmur.protocol.errors import OperatorError
+from murmur.studies import plan
 
 from .federation import Federation, Row
 
@@ -47,3 +49,32 @@ def test_two_visits_do_not_show_the_few_who_missed_one(tmp_path: Path, absent: i
     visits = [(n, "A") for n in range(60)] + [(n, "B") for n in range(absent, 60)]
     rows = [{"id": n, "group": visit, "ill": "yes" if n < 20 else "no"} for n, visit in visits]
     assert made(tmp_path, rows).stats().columns["group"].by_outcome["B"]["yes"] == ill
+
+
+@pytest.mark.parametrize("formula", ["cost ~ ill", "ill ~ cost"])
+def test_a_regression_does_not_describe_the_person_with_an_extreme_value(tmp_path: Path, formula: str):
+    rows = [{"id": n, "cost": 100 + 7 * n if n else 873456.78, "ill": ("no", "yes")[n % 2]} for n in range(120)]
+    study = made(tmp_path, rows)
+    with pytest.raises(OperatorError, match=r"nearly all variation of cost .* use its logarithm"):
+        study.fit(formula)
+    assert study.fit(formula.replace("cost", "cut(cost, [500])")).rows == 120
+
+
+@pytest.mark.parametrize(("absent", "change", "shown"), [(1, 0, False), (4, 0, False), (5, 0, True), (1, 3, True)])
+def test_tables_and_regressions_by_visit_do_not_show_the_few_who_missed_one(
+    tmp_path: Path, absent: int, change: int, shown: bool
+):
+    visits = [(n, "A") for n in range(60)] + [(n, "B") for n in range(absent, 60)]
+    rows = [{"id": n, "group": visit, "cost": 9000 * n + change * n * (visit == "B")} for n, visit in visits]
+    study = made(tmp_path, rows)
+    table = study.run(plan.statistics(study.study, by="group", columns=["cost"]))
+    assert [group.columns["cost"].mean is not None for group in table.groups] == [shown, shown]
+    assert table.columns["cost"].mean
+    with nullcontext() if shown else pytest.raises(OperatorError, match="same outcome in two categories of group"):
+        study.fit("cost ~ group")
+
+
+def test_an_outcome_that_is_copied_to_each_visit_has_no_standard_error(tmp_path: Path):
+    rows = [{"id": n, "group": visit, "cost": 9000 * n} for n in range(60) for visit in "AB"]
+    with pytest.raises(OperatorError, match="no standard error"):
+        made(tmp_path, rows).fit("cost ~ group")
