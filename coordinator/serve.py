@@ -73,8 +73,9 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     back_up_before_migration(settings)
     app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None, studies=studies)
     parts: Parts = app.state.parts
-    own = None if settings.insecure_http else SYSTEM
-    parts.service.address = (name, port, certificates.fingerprint if certificates else own)
+    public, system = settings.public, SYSTEM if settings.https else None
+    trusted = certificates.fingerprint if certificates and settings.pins_ca else system
+    parts.service.address = (name, public.port if public else port, trusted)
     config = uvicorn.Config(
         app,
         log_config=None,
@@ -84,7 +85,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         ssl_certfile=chain,
         ssl_keyfile=key,
         server_header=False,
-        proxy_headers=False,  # client addresses are not used for decisions
+        proxy_headers=False,  # the app reads them, from trusted proxies only
     )
     if chain and key:
         keeper = Keeper(chain, key, renew=(lambda now: renew(now=now)) if certificates else None)
@@ -95,6 +96,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         parts.service.watched = lambda: keeper.warning(dt.datetime.now(dt.UTC))
     scheme = "http" if settings.insecure_http else "https"
     url, local = f"{scheme}://{_netloc(name, port)}", f"{scheme}://{_netloc(_local(settings.host), port)}"
+    url = str(public) if public else url
     ca = str(certificates.ca.absolute()) if certificates else ""
     server = _Server(config, parts, lambda: started(_introduce(parts, settings, url, ca, local)))
     gc.collect()

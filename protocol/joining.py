@@ -4,6 +4,7 @@ murmur://TOKEN@host:port?ca=<SHA-256 of the CA certificate's DER, in hex>    ove
 murmur://TOKEN@host:port?ca=system                    over TLS, with a certificate that the machine's own CAs accept
 murmur+http://TOKEN@127.0.0.1:port                                          plain HTTP, on one machine only
 
+The port is followed by the path of the coordinator's public URL, if that has one.
 The CA's fingerprint lets the agent verify the coordinator at the first connection, as long as the line reaches the
 organization unchanged. The token is valid once, for one client.
 """
@@ -22,6 +23,7 @@ from .errors import OperatorError
 
 SYSTEM = "system"
 TOKEN = re.compile(r"[A-Za-z0-9_-]{16,128}")
+PREFIX = re.compile(r"(/(?!(v1|\.+)(/|$))[A-Za-z0-9._~-]+)*")  # a public path; `route` relies on its lack of v1
 _HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,252})")
 
 
@@ -33,6 +35,7 @@ class Join:
     host: str
     port: int
     ca: str | None
+    path: str = ""
 
     @property
     def pinned(self) -> bool:
@@ -42,7 +45,7 @@ class Join:
     @property
     def url(self) -> str:
         """The coordinator's address, without a trailing slash."""
-        return f"{'https' if self.ca else 'http'}://{self._netloc}"
+        return f"{'https' if self.ca else 'http'}://{self._netloc}{self.path}"
 
     @property
     def _netloc(self) -> str:
@@ -50,16 +53,16 @@ class Join:
 
     def __str__(self) -> str:
         if self.ca is None:
-            return f"murmur+http://{self.token}@{self._netloc}"
-        return f"murmur://{self.token}@{self._netloc}?ca={self.ca}"
+            return f"murmur+http://{self.token}@{self._netloc}{self.path}"
+        return f"murmur://{self.token}@{self._netloc}{self.path}?ca={self.ca}"
 
     def __repr__(self) -> str:
         return f"Join({self.url})"  # without the token, because reprs end up in logs
 
 
-def format_join(*, token: str, host: str, port: int, ca: str | None) -> str:
+def format_join(*, token: str, host: str, port: int, ca: str | None, path: str = "") -> str:
     """The join string of an invitation; raises OperatorError for invalid parts."""
-    text = str(Join(token=token, host=host, port=port, ca=ca))
+    text = str(Join(token=token, host=host, port=port, ca=ca, path=path))
     parse_join(text)
     return text
 
@@ -85,11 +88,11 @@ def parse_join(text: str) -> Join:
         raise OperatorError("the invitation's host, port or ca is invalid: copy all of it") from None
     if not TOKEN.fullmatch(token) or parts.password is not None:
         raise OperatorError("the invitation has no valid token before the @: copy all of it")
-    if not host or not (_is_address(host) or _HOST.fullmatch(host)):
+    if not host or not (is_address(host) or _HOST.fullmatch(host)):
         raise OperatorError("the invitation has no host after the @")
     if not port:
         raise OperatorError(f"the invitation has no port after the host {host}")
-    if parts.path not in {"", "/"} or parts.fragment:
+    if not PREFIX.fullmatch(path := parts.path.removesuffix("/")) or parts.fragment:
         raise OperatorError(f"the invitation has extra characters after {host}:{port}")
     if parts.scheme == "murmur+http":
         if query:
@@ -99,11 +102,16 @@ def parse_join(text: str) -> Join:
                 f"plain HTTP to {host} would show every request to the network: only 127.0.0.1, ::1 and localhost "
                 "are allowed. Ask for a join string that begins with murmur://"
             )
-        return Join(token=token, host=host, port=port, ca=None)
+        return Join(token=token, host=host, port=port, ca=None, path=path)
     fingerprints = query.pop("ca", [])
     if len(fingerprints) != 1 or not (fingerprints[0] == SYSTEM or DIGEST.fullmatch(fingerprints[0])) or query:
         raise OperatorError("the invitation must end with ?ca= and 64 hex digits: copy all of it")
-    return Join(token=token, host=host, port=port, ca=fingerprints[0])
+    return Join(token=token, host=host, port=port, ca=fingerprints[0], path=path)
+
+
+def route(path: str) -> str:
+    """The path of an agent's request without the path of the coordinator's public URL."""
+    return path[max(path.find("/v1/"), 0) :]
 
 
 def without_credentials(url: str) -> str:
@@ -121,7 +129,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def _is_address(host: str) -> bool:
+def is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

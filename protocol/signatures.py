@@ -1,8 +1,8 @@
 """Signed requests: RFC 9421 HTTP message signatures with Ed25519, over the method, path, query and body digest.
 
-The host is not signed: a proxy may change it, and a client's key is enrolled at only one coordinator. The signature
-covers its time (`created`) and a nonce. The coordinator must remember nonces for `MAX_AGE_S`, in which a request could
-be replayed.
+The host is not signed: a proxy may change it, and a client's key is enrolled at only one coordinator. Nor is the
+path of the public URL (`joining.route`). The signature covers its time (`created`) and a nonce. The coordinator must
+remember nonces for `MAX_AGE_S`, in which a request could be replayed.
 """
 
 from __future__ import annotations

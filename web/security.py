@@ -34,6 +34,7 @@ HEADERS = {
 }
 MAX_FORM_BYTES = 16 << 10  # the largest form has a name and a password
 SESSION_S = 12 * 3600.0  # a working day
+PREFIX_KEY = "murmur.prefix"  # in a request's ASGI scope: the path of the public URL
 
 
 class SecurityHeaders:
@@ -79,8 +80,13 @@ class OnlyHosts:
 
 
 def caller(request: Request) -> str:
-    """The client's network address; behind a reverse proxy, the proxy's."""
+    """The client's network address; behind a reverse proxy that is not trusted, the proxy's."""
     return request.client.host if request.client else "unknown"
+
+
+def base_url(request: Request) -> str:
+    """The dashboard's address without a trailing slash, for links that are sent to people."""
+    return f"{request.url.scheme}://{request.url.netloc}{request.scope.get(PREFIX_KEY, '')}"
 
 
 def check_form(headers: Headers, most_bytes: int = MAX_FORM_BYTES) -> None:
@@ -105,11 +111,12 @@ class SessionCookie:
     """The only cookie. With the prefix `__Host-`, browsers refuse it without Secure, or from another host or path.
 
     lifetime_s: the same as the session's; browsers limit it to 400 days.
+    path: of the public URL. Other paths of the host don't get the cookie, which rules out `__Host-`.
     """
 
-    def __init__(self, *, secure: bool, name: str = "murmur", lifetime_s: float = SESSION_S) -> None:
-        self.secure, self._lifetime_s = secure, lifetime_s
-        self.name = f"__Host-{name}" if secure else name
+    def __init__(self, *, secure: bool, name: str = "murmur", lifetime_s: float = SESSION_S, path: str = "") -> None:
+        self.secure, self._lifetime_s, self.path = secure, lifetime_s, path or "/"
+        self.name = f"{'__Secure' if path else '__Host'}-{name}" if secure else name
 
     def read(self, request: Request) -> str | None:
         return request.cookies.get(self.name)
@@ -119,14 +126,14 @@ class SessionCookie:
             self.name,
             token,
             max_age=math.ceil(self._lifetime_s),
-            path="/",
+            path=self.path,
             secure=self.secure,
             httponly=True,
             samesite="strict",
         )
 
     def clear(self, response: Response) -> None:
-        response.delete_cookie(self.name, path="/", secure=self.secure, httponly=True, samesite="strict")
+        response.delete_cookie(self.name, path=self.path, secure=self.secure, httponly=True, samesite="strict")
 
 
 def with_retry(response: Response, error: MurmurError) -> Response:

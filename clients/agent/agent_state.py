@@ -8,6 +8,7 @@ from typing import Protocol
 import httpx
 
 from murmur.protocol.availability import ROUTE
+from murmur.protocol.joining import route
 from murmur.protocol.messages import COMPARE, CREATE, Progress
 
 from ..identity import Identity
@@ -80,7 +81,8 @@ class AgentState:
 
     def before_sending(self, request: httpx.Request) -> None:
         """Record a message before it is sent. A stopped site only sends that it was stopped."""
-        if self.switch.stopped() and request.url.path != ROUTE and describe(request).kind not in {"failure", "token"}:
+        path = route(request.url.path)
+        if self.switch.stopped() and path != ROUTE and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.leaves(request)
 

@@ -36,6 +36,7 @@ from murmur.protocol.errors import (
     Unavailable,
     from_problem,
 )
+from murmur.protocol.joining import route
 from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Assignment, Message, Token
 from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
 from murmur.protocol.system.proxies import proxy_for, tls_hint
@@ -210,7 +211,7 @@ class Channel:
         request = self._http.build_request("POST", path, content=body, headers=headers)
         signature = sign(
             "POST",
-            request.url.raw_path.decode(),
+            route(request.url.raw_path.decode()),
             body,
             key=self._identity.key,
             keyid=self._name,

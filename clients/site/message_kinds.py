@@ -15,6 +15,7 @@ from typing import Any
 import httpx
 
 from murmur.protocol.availability import ROUTE
+from murmur.protocol.joining import route
 
 UPDATE, MODEL, PIECE, RESULT, INFO, OTHER = "update", "model", "piece", "result", "info", "other"
 
@@ -68,7 +69,7 @@ class Outgoing:
 
 def describe(request: httpx.Request) -> Outgoing:
     """Classify this request; unknown ones are `other` and recorded with their hash."""
-    path, body = request.url.path, _body(request)
+    path, body = route(request.url.path), _body(request)
     length = len(body) if body is not None else int(request.headers.get("Content-Length", "0"))
     found = _ASSIGNMENT.fullmatch(path)
     assignment = found["id"] if found else ""
@@ -120,7 +121,7 @@ def describe(request: httpx.Request) -> Outgoing:
 
 def info_of(request: httpx.Request) -> Outgoing | None:
     """The agent's description in a poll, or its availability, which are recorded when they change; otherwise None."""
-    kind = {"/v1/poll": INFO, ROUTE: "availability"}.get(request.url.path)
+    kind = {"/v1/poll": INFO, ROUTE: "availability"}.get(route(request.url.path))
     if kind is None or (body := _body(request)) is None:
         return None
     info = _json(body)["info"] if kind == INFO else {key: value for key, value in _json(body).items() if value}

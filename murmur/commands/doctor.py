@@ -104,7 +104,7 @@ def coordinator(settings: Settings) -> Iterator[CheckResult]:
         access = json.loads((settings.data / "operator.json").read_text())
     except (OSError, ValueError):
         return
-    yield from answers(access["url"], access.get("ca", ""))
+    yield from answers(access["url"], "" if settings.proxy_certificate else access.get("ca", ""))
 
 
 def _told(check: Callable[[], Iterator[CheckResult]]) -> Iterator[CheckResult]:

@@ -62,7 +62,7 @@ def test_a_join_string_goes_both_ways(text, join, url):
         (f"murmur://{TOKEN}@host:0?ca={CA}", "no port"),
         (f"murmur://{TOKEN}@host:70000?ca={CA}", "is invalid"),
         (f"murmur://{TOKEN}@host:x?ca={CA}", "is invalid"),
-        (f"murmur://{TOKEN}@host:1/path?ca={CA}", "extra characters"),
+        (f"murmur://{TOKEN}@host:1/a/v1?ca={CA}", "extra characters"),
         (f"murmur://{TOKEN}@host:1?ca={CA}#x", "extra characters"),
         (f"murmur://{TOKEN}@host:1", "copy all of it"),
         (f"murmur://{TOKEN}@host:1?ca={CA[:-1]}", "copy all of it"),

@@ -18,6 +18,7 @@ from murmur.protocol.views.notifications import TOPICS, Subscription, Topic
 from murmur.protocol.views.roles import Right
 
 from ..console import Console
+from ..security import base_url
 from ..text.language import _, spoken
 from .start_run import Fields
 
@@ -40,7 +41,7 @@ class NotificationsPage:
     def add(self, request: Request, given: Fields) -> Response:
         """Add a subscription once a test message has been delivered."""
         try:
-            wanted = _subscription(given, f"{request.url.scheme}://{request.url.netloc}")
+            wanted = _subscription(given, base_url(request))
             done = _send_test(wanted)
         except MurmurError as error:
             return self._page(request, given, error.detail, 422)

@@ -35,6 +35,8 @@ from .content import PAGES
 
 HERE = Path(__file__).parents[1]
 STATIC = HERE / "static"
+# The start of an attribute with an address on this host. User text never matches, because its quotes are escaped.
+_ADDRESS = re.compile(r"""(\s(?:(?:href|src|action|formaction|data-live)="|content="0;url=))(?=/(?!/))""")
 
 
 @cache
@@ -133,18 +135,24 @@ def environment() -> Environment:
 
 
 class Renderer:
-    """Renders whole pages, and fragments for the live stream."""
+    """Renders whole pages, and fragments for the live stream.
 
-    def __init__(self, console: Console) -> None:
-        self._console = console
+    Templates write addresses as if Murmur were at the root of its host; this adds `prefix`, the public URL's path.
+    """
+
+    def __init__(self, console: Console, prefix: str = "") -> None:
+        self._console, self._prefix = console, prefix
         self._env = environment()
 
     def page(self, template: str, **values: Any) -> str:
-        return self._env.get_template(template).render(**values)
+        return self._prefixed(self._env.get_template(template).render(**values))
 
     def fragments(self, page: str, run: str, names: Sequence[str], language: str = ENGLISH) -> dict[str, str]:
         """HTML of some fragments of a page in a language, all from one reading of the console."""
         macros = self._env.get_template(PAGES[page].macros).module
         with speaking(language):
             board = PAGES[page].read(self._console, run)
-            return {name: str(Markup(getattr(macros, name)(board))) for name in names}
+            return {name: self._prefixed(str(Markup(getattr(macros, name)(board)))) for name in names}
+
+    def _prefixed(self, html: str) -> str:
+        return _ADDRESS.sub(rf"\g<1>{self._prefix}", html) if self._prefix else html

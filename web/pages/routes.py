@@ -67,15 +67,18 @@ def pages(console: Console, *, secure_cookies: bool, session_s: float = SESSION_
 class Pages:
     """The routes with their shared objects: the console, its renderer, the live streams and the cookie."""
 
-    def __init__(self, console: Console, *, secure_cookies: bool, session_s: float = SESSION_S) -> None:
+    def __init__(
+        self, console: Console, *, secure_cookies: bool, session_s: float = SESSION_S, prefix: str = ""
+    ) -> None:
+        """prefix: the path of the public URL."""
         self.console = console
         self.manual = ""  # its address
-        self.renderer = Renderer(console)
+        self.renderer = Renderer(console, prefix)
         self.live = Live(console, self.renderer.fragments)
         self.listing = Listing(console, self._html, self._live_page)
         self.starting = Starting(console, self._html)
         self.studies = StudyPages(console, self._html, self._live_now)
-        self.cookie = SessionCookie(secure=secure_cookies, lifetime_s=session_s)
+        self.cookie = SessionCookie(secure=secure_cookies, lifetime_s=session_s, path=prefix)
         self.router = APIRouter(route_class=self._route_class(), include_in_schema=False)
         self._add_routes()
 

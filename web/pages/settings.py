@@ -14,7 +14,7 @@ from murmur.protocol.views.account_names import OPERATOR
 from murmur.protocol.views.roles import ROLES, Account, Right, Role
 
 from ..console import Console
-from ..security import caller, with_retry
+from ..security import base_url, caller, with_retry
 from ..text.language import _, many
 from ..text.reasons import told
 
@@ -105,7 +105,7 @@ class SettingsPage:
             name, token = self._console.add_user(name, role, request.state.account.name)
         except MurmurError as error:
             return self._page(request, status=error.status, wrong={"user": told(error.detail)})
-        link = f"{request.url.scheme}://{request.url.netloc}/login?link={token}"
+        link = f"{base_url(request)}/login?link={token}"
         return self._page(request, welcome={"name": name, "role": role, "link": link})
 
     def set_role(self, request: Request, user: str, role: Annotated[Role, Form()]) -> Response:

@@ -68,6 +68,9 @@ def serve(
         bool | None, typer.Option("--insecure-http", help="no TLS; works on loopback only")
     ] = None,
     json_: Json = False,
+    public_url: Annotated[
+        str | None, typer.Option(help="address behind a reverse proxy, for example https://host:8443/murmur/")
+    ] = None,
 ) -> None:
     """Start the coordinator and print a one-time sign-in link for the dashboard."""
     import logging
@@ -87,6 +90,7 @@ def serve(
         "host": host,
         "port": port,
         "public_host": tuple(public_host) if public_host else None,
+        "public_url": public_url,
         "tls_cert": tls_cert,
         "tls_key": tls_key,
         "insecure_http": insecure_http,

@@ -1,0 +1,92 @@
+"""The address at which people and agents reach a coordinator behind a reverse proxy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from starlette.datastructures import MutableHeaders
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.joining import PREFIX, is_address, is_loopback
+from murmur.protocol.system.host_names import host_name
+from murmur.web.security import PREFIX_KEY
+
+PORTS = {"https": 443, "http": 80}
+HSTS = "max-age=31536000"  # a year; without subdomains, which may belong to others
+
+
+@dataclass(frozen=True, slots=True)
+class PublicUrl:
+    """path: empty, or with a slash at the start and none at the end."""
+
+    scheme: str
+    host: str
+    port: int
+    path: str
+
+    @classmethod
+    def parse(cls, text: str) -> PublicUrl:
+        """Raises OperatorError for an address that can't work."""
+        invalid = OperatorError("public_url must be an address such as https://host:8443/murmur/")
+        try:
+            parts = urlsplit(text)
+            port, path = parts.port, parts.path.rstrip("/")
+        except ValueError:
+            raise invalid from None
+        if parts.scheme not in PORTS or port == 0 or parts.query or parts.fragment or "@" in parts.netloc:
+            raise invalid
+        if not PREFIX.fullmatch(path):
+            raise OperatorError("the path of public_url may have letters, digits and . _ ~ -, and no part named v1")
+        host = host_name(parts.hostname or "")
+        if parts.scheme == "http" and not is_loopback(host):
+            raise OperatorError(f"plain HTTP to {host} would show every request to the network: use https")
+        return cls(parts.scheme, host, port or PORTS[parts.scheme], path)
+
+    @property
+    def netloc(self) -> str:
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return host if self.port == PORTS[self.scheme] else f"{host}:{self.port}"
+
+    @property
+    def is_whole_host(self) -> bool:
+        """Whether Murmur is the host's own HTTPS site. HSTS applies to all paths and ports of a host."""
+        return (self.scheme, self.port, self.path) == ("https", 443, "") and not (
+            is_address(self.host) or is_loopback(self.host)
+        )
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.netloc}{self.path}"
+
+
+class AtPublicUrl:
+    """ASGI middleware that removes the public path from requests, and adds it to redirects.
+
+    The proxy may keep the path or remove it. Routes see the public host and scheme, whatever the request says.
+    """
+
+    def __init__(self, app: ASGIApp, url: PublicUrl, hsts: bool) -> None:
+        self.app, self._url, self._hsts = app, url, hsts
+        self._host, self._origin = (b"host", url.netloc.encode()), f"{url.scheme}://{url.netloc}"
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            return await self.app(scope, receive, send)
+        prefix = self._url.path
+        headers = [self._host, *(header for header in scope["headers"] if header[0] != b"host")]
+        scope = {**scope, "scheme": self._url.scheme, "headers": headers, PREFIX_KEY: prefix}
+        if f"{scope['path']}/".startswith(f"{prefix}/"):
+            scope["path"] = scope["path"].removeprefix(prefix) or "/"
+            scope["raw_path"] = scope["raw_path"].removeprefix(prefix.encode()) or b"/"
+
+        async def with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                if (target := headers.get("location", "").removeprefix(self._origin)).startswith("/"):
+                    headers["location"] = prefix + target
+                if self._hsts:
+                    headers["strict-transport-security"] = HSTS
+            await send(message)
+
+        await self.app(scope, receive, with_headers)
