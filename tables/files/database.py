@@ -24,7 +24,10 @@ def query_grid(url: str, query: str) -> Grid:
     try:
         shown = make_url(url).render_as_string(hide_password=True)
         engine = create_engine(url)
-    except (SQLAlchemyError, ImportError) as error:  # an ImportError names the missing driver
+    except ImportError as error:
+        driver = "'psycopg[binary]'" if error.name == "psycopg" else "DRIVER"
+        raise OperatorError(f"the database's driver is not installed ({error}): pip install {driver}") from None
+    except SQLAlchemyError as error:
         raise OperatorError(f"the URL of the database is not valid: {error}") from None
     try:
         with engine.connect() as connection:

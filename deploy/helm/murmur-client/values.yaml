@@ -1,7 +1,7 @@
 image:
   repository: murmur-client
-  tag: latest
-  pullPolicy: IfNotPresent
+  tag: latest  # better: a new tag for each image. With latest, every `helm upgrade` replaces the pod
+  pullPolicy: ""  # empty: Always for latest, otherwise IfNotPresent
   pullSecret: ""  # for a private registry
 
 # The client's name, as in its invitation. Required.
@@ -12,10 +12,11 @@ join:
   secret: ""
   value: ""
 
-# Where the site's data and tasks are, as a volume of a pod. The agent reads them in /site.
+# Where the site's data and tasks are, as a volume of a pod. It is mounted read-only in /site.
 # Empty: the claim murmur-site.
 data: {}
 #  nfs: {server: files.example, path: /exports/heart}
+dataGroups: []  # ids of groups that may read these files, if user 10001 may not
 
 # Keys of client.toml as variables: [tasks.heart] reference is TASKS__HEART__REFERENCE.
 settings: {}

@@ -1,14 +1,14 @@
 image:
   repository: murmur-coordinator
-  tag: latest
-  pullPolicy: IfNotPresent
+  tag: latest  # better: a new tag for each image. With latest, every `helm upgrade` replaces the pod
+  pullPolicy: ""  # empty: Always for latest, otherwise IfNotPresent
   pullSecret: ""  # for a private registry
 
 # The name by which agents reach the coordinator. Required.
 publicHost: ""
 port: 8443
 
-# More than one needs database.url, blobs.location and tls.secret.
+# More than one needs database.url, blobs.location and tls.secret. Set it to 0 before you change their image.
 replicas: 1
 
 database:

@@ -1,5 +1,13 @@
 {{- $name := required "set name: the client's name, as in its invitation" .Values.name }}
 {{- $secret := .Values.join.secret | default (printf "%s-join" .Release.Name) }}
+{{- $image := print .Values.image.repository ":" (toString .Values.image.tag) }}
+{{- $latest := hasSuffix ":latest" $image }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- /* Kubernetes applies fsGroup to the files of a volume unless the volume itself is readOnly; a mount's flag does not count. */}}
+{{- $site := .Values.data | default (dict "persistentVolumeClaim" (dict "claimName" "murmur-site")) | deepCopy }}
+{{- range $kind, $source := omit $site "hostPath" "configMap" "secret" "projected" "downwardAPI" "image" "emptyDir" "ephemeral" }}
+{{- $_ := set $source "readOnly" true }}
+{{- end }}
 {{- if not .Values.join.secret }}
 apiVersion: v1
 kind: Secret
@@ -19,11 +27,16 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: 1  # a client has one agent
+  # Only Parallel replaces a pod that never gets ready. Kubernetes refuses to change the policy later.
+  podManagementPolicy: {{ dig "spec" "podManagementPolicy" "Parallel" $installed }}
   selector:
     matchLabels: *labels
   template:
     metadata:
       labels: *labels
+      annotations:  # a change replaces the pod
+        murmur/invitation: {{ sha256sum .Values.join.value | trunc 16 | quote }}
+        murmur/revision: {{ ternary .Release.Revision 0 $latest | quote }}
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -39,11 +52,12 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        supplementalGroups: {{ .Values.dataGroups | default list | toJson }}
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: agent
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy | default (ternary "Always" "IfNotPresent" $latest) }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
@@ -76,7 +90,7 @@ spec:
             - {name: shm, mountPath: /dev/shm}
       volumes:
         - name: site
-          {{- .Values.data | default (dict "persistentVolumeClaim" (dict "claimName" "murmur-site")) | toYaml | nindent 10 }}
+          {{- toYaml $site | nindent 10 }}
         - {name: tmp, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}}
   volumeClaimTemplates:

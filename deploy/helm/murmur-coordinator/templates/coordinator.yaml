@@ -5,6 +5,16 @@
 {{- fail "several replicas need database.url, blobs.location and tls.secret" }}
 {{- end }}
 {{- end }}
+{{- $image := print .Values.image.repository ":" (toString .Values.image.tag) }}
+{{- $latest := hasSuffix ":latest" $image }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- /* A StatefulSet replaces its pods one by one, but an old release must not use a database that a new one migrates. */}}
+{{- $pods := dig "status" "replicas" 0 $installed | int }}
+{{- if and $pods (int .Values.replicas) (gt (max $pods .Values.replicas) 1) }}
+{{- if or $latest (ne $image (first $installed.spec.template.spec.containers).image) }}
+{{- fail (printf "stop all coordinators before their image may change: upgrade with --set replicas=0, wait until the %d pods have ended, and upgrade with --set replicas=%d" $pods (int .Values.replicas)) }}
+{{- end }}
+{{- end }}
 {{- $names := dict "app.kubernetes.io/name" "murmur-coordinator" "app.kubernetes.io/instance" .Release.Name }}
 {{- $labels := toJson $names }}
 apiVersion: apps/v1
@@ -21,6 +31,8 @@ spec:
   template:
     metadata:
       labels: {{ $labels }}
+      annotations:  # a change replaces the pod
+        murmur/revision: {{ ternary .Release.Revision 0 $latest | quote }}
     spec:
       enableServiceLinks: false  # variables such as MURMUR_PORT would be taken for settings
       automountServiceAccountToken: false
@@ -42,8 +54,8 @@ spec:
         {{- end }}
       containers:
         - name: coordinator
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy | default (ternary "Always" "IfNotPresent" $latest) }}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
