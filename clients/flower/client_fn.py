@@ -67,7 +67,8 @@ def as_list(arrays: ArrayRecord) -> ArrayRecord:
 
 
 def _numbers(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+    """Flower allows these clients a bool, but not a MetricRecord: it counts as 0 or 1."""
+    return {name: float(value) for name, value in metrics.items() if isinstance(value, int | float)}
 
 
 def _without_masks(app: ClientApp) -> Answer:

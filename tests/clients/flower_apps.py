@@ -127,10 +127,10 @@ def twelve():
 class Earlier(NumPyClient):
     def fit(self, parameters, config):
         (w,) = parameters
-        return [w - config["lr"] * 15 * (w - 2)], 4, {"train_loss": 1.0, "said": "text"}
+        return [w - config["lr"] * 15 * (w - 2)], 4, {"train_loss": 1.0, "said": "text", "slow": True}
 
     def evaluate(self, parameters, config):
-        return float(np.mean((X.numpy() @ parameters[0].T - 2 * X.numpy()) ** 2)), 2, {"accuracy": 0.5}
+        return float(np.mean((X.numpy() @ parameters[0].T - 2 * X.numpy()) ** 2)), 2, {"accuracy": 0.5, "ok": True}
 
 
 earlier = ClientApp(client_fn=lambda context: Earlier().to_client(), mods=[secaggplus_mod, message_size_mod])

@@ -223,6 +223,7 @@ def test_an_app_with_client_fn_trains_from_a_list_of_arrays(job: Job):
     assert result.metrics["train_loss"] == (4.0, 4.0)
     assert result.metrics["loss"] == (60.0, 2.0)
     assert result.metrics["accuracy"] == (1.0, 2.0)
+    assert result.metrics["ok"] == (2.0, 2.0)  # True
 
 
 def test_a_module_is_a_list_for_an_app_with_client_fn(tmp_path: Path):
