@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from murmur.protocol.errors import BadRequest, MurmurError, NotFound, Unavailable
+from murmur.protocol.errors import BadRequest, MurmurError, NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.system.files import write_json
 from murmur.protocol.views import OVER, EventView, RunDetail, RunView, VersionView
@@ -24,7 +24,12 @@ log = logging.getLogger(__name__)
 LOOK_S, LONGEST_S = 1.0, 60.0  # between two looks at the log; after failures that follow each other
 BATCH = 200  # events between two notes of how far a sink has come
 REJECTED_S = 3600.0  # between two events about what a tracker rejects
-AGAIN = 60  # failures after which one is said again: about an hour
+AGAIN = 60  # failures after which one is reported again: about an hour
+STUCK = 10  # failures after which later events no longer wait for the failing one: about six minutes
+
+
+class LeftOut(BadRequest):
+    """A sink has taken an event, except for a part that its server cannot take."""
 
 
 class Source(Protocol):
@@ -40,7 +45,8 @@ class Source(Protocol):
 class Sink(Protocol):
     """A tracker. Methods may raise; the events are then repeated, so handling must be idempotent.
 
-    BadRequest is for an event that will never be accepted: it is skipped. Unavailable may say `retry_after_s`.
+    BadRequest is for an event that will never be accepted: it is skipped. Unavailable may say `retry_after_s`, or
+    `unreachable` if no other event would be accepted either.
     model: writes the version's safetensors file to a path.
     """
 
@@ -68,9 +74,12 @@ class Say(Protocol):
     def __call__(self, sink: str, why: str, /, *, rejected: bool = False) -> object: ...
 
 
-def tell(sink: Sink, source: Source, pull: Pull, events: Sequence[EventView]) -> list[str]:
+def tell(
+    sink: Sink, source: Source, pull: Pull, events: Sequence[EventView], *, note: Callable[[str], None] | None = None
+) -> list[str]:
     """Send events with their metrics to a sink; returns why it rejected some of them permanently.
 
+    note: is told what the sink left out; without it, that counts as a rejection.
     Passes on other exceptions of the sink: then all of the events must be repeated.
     """
     known = _Runs(source, events)
@@ -79,7 +88,10 @@ def tell(sink: Sink, source: Source, pull: Pull, events: Sequence[EventView]) ->
         try:
             _tell(sink, source, pull, event, known)
         except (BadRequest, NotFound) as error:  # NotFound: the run or its file was deleted meanwhile
-            rejected.append(f"event {event.id}: {error.detail}")
+            if note and isinstance(error, LeftOut):
+                note(error.detail)
+            else:
+                rejected.append(f"event {event.id}: {error.detail}")
     sink.flush()
     return rejected
 
@@ -151,6 +163,7 @@ class _Told:
     open: Callable[[], Sink]
     sink: Sink | None = None
     after: int = 0
+    postponed: list[int] = field(default_factory=list[int])  # ids of events up to `after` that are still to be sent
     failures: int = 0
     rejects_until: float = 0.0  # monotonic time up to which rejected events are not announced again
     due: float = field(default=0.0)
@@ -159,7 +172,8 @@ class _Told:
 class Follower:
     """A thread that exports events, independently for each sink; positions are stored in `folder`.
 
-    A failing sink is retried from the failed event, less and less often, and logged once an hour.
+    A failing sink is retried from the failed event, less and less often, and logged once an hour. An event that keeps
+    failing is postponed, never dropped: an outage may look the same.
     """
 
     def __init__(
@@ -172,7 +186,7 @@ class Follower:
     ) -> None:
         """sinks: functions that open them, by name."""
         self._source, self._pull, self._folder, self._say = source, pull, folder, say
-        self._told = [_Told(name, opened, after=self._read(name)) for name, opened in sinks.items()]
+        self._told = [self._read(name, opened) for name, opened in sinks.items()]
         self._ended = threading.Event()
         self.leads: Callable[[], bool] = lambda: True  # of several coordinators, only the leader exports
         self._thread = threading.Thread(target=self._run, name="sinks", daemon=True)
@@ -212,26 +226,16 @@ class Follower:
 
     def _tell(self, told: _Told, now: float) -> None:
         try:
-            while events := self._source.events(told.after)[:BATCH]:
-                told.sink = told.sink or told.open()
-                rejected = tell(told.sink, self._source, self._pull, events)
-                for why in rejected:
-                    log.warning("a tracker rejected an event, which is skipped", extra={"sink": told.name, "why": why})
-                if rejected and now >= told.rejects_until:  # to say so is an event, which it may reject as well
-                    told.rejects_until = now + REJECTED_S
-                    with suppress(MurmurError):
-                        self._say(told.name, rejected[0], rejected=True)
-                told.after = events[-1].id
-                self._write(told)
+            failure = self._send_postponed(told, now)
+            self._send_new(told, now)
+            if failure:
+                raise failure
         except Exception as error:  # an error of any sink must not affect runs
             told.failures += 1
             asked_s = error.facts.get("retry_after_s", 0) if isinstance(error, Unavailable) else 0
             told.due = now + max(asked_s, min(LONGEST_S, LOOK_S * 2**told.failures))
             if told.failures % AGAIN == 1:
-                why = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
-                log.warning("tracker failed, retrying", extra={"sink": told.name, "why": why})
-                with suppress(MurmurError):  # the database itself may be unavailable
-                    self._say(told.name, why)
+                self._report(told, error)
             return
         if told.failures:
             log.info("a sink takes events again", extra={"sink": told.name})
@@ -239,12 +243,72 @@ class Follower:
                 self._say(told.name, "")
         told.failures = 0
 
-    def _read(self, name: str) -> int:
+    def _send_new(self, told: _Told, now: float) -> None:
+        stuck = told.failures >= STUCK  # then one by one, to find the failing event
+        while events := self._source.events(told.after)[:BATCH]:
+            for batch in [[event] for event in events] if stuck else [events]:
+                try:
+                    self._send(told, batch, now)
+                except Exception as error:
+                    if stuck and not _is_outage(error):
+                        told.after = batch[0].id
+                        told.postponed.append(told.after)
+                        self._write(told)
+                        if len(told.postponed) == 1:  # the report is an event, which may fail as well
+                            self._report(told, error)
+                    raise
+                told.after = batch[-1].id
+                self._write(told)
+
+    def _send_postponed(self, told: _Told, now: float) -> Exception | None:
+        """Retry in order up to the first failure, which is returned; all of them at the start and once an hour."""
+        failure = None
+        for id in [*told.postponed]:
+            try:
+                self._send(told, [event for event in self._source.events(id - 1) if event.id == id], now)
+            except Exception as error:
+                failure = failure or error
+                if _is_outage(error):
+                    raise
+                if told.failures % AGAIN:
+                    break
+            else:
+                told.postponed.remove(id)
+                self._write(told)
+        return failure
+
+    def _send(self, told: _Told, events: Sequence[EventView], now: float) -> None:
+        told.sink = told.sink or told.open()
+        rejected = tell(told.sink, self._source, self._pull, events)
+        for why in rejected:
+            log.warning("a tracker rejected an event, which is skipped", extra={"sink": told.name, "why": why})
+        if rejected and now >= told.rejects_until:  # to say so is an event, which it may reject as well
+            told.rejects_until = now + REJECTED_S
+            with suppress(MurmurError):
+                self._say(told.name, rejected[0], rejected=True)
+
+    def _report(self, told: _Told, error: Exception) -> None:
+        why = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
+        if told.postponed:
+            why += f". Event {told.postponed[0]} is retried, and later events no longer wait for it"
+        log.warning("tracker failed, retrying", extra={"sink": told.name, "why": why})
+        with suppress(MurmurError):  # the database itself may be unavailable
+            self._say(told.name, why)
+
+    def _read(self, name: str, opened: Callable[[], Sink]) -> _Told:
         try:
-            return int(json.loads((self._folder / f"{name}.json").read_text())["after"])
+            position = json.loads((self._folder / f"{name}.json").read_text())
         except FileNotFoundError:
-            return 0
+            return _Told(name, opened)
+        return _Told(name, opened, after=int(position["after"]), postponed=position.get("postponed", []))
 
     def _write(self, told: _Told) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
-        write_json(self._folder / f"{told.name}.json", {"after": told.after})
+        write_json(self._folder / f"{told.name}.json", {"after": told.after, "postponed": told.postponed})
+
+
+def _is_outage(error: Exception) -> bool:
+    """Whether any other event would fail too."""
+    if isinstance(error, Unavailable):
+        return bool(error.facts.get("unreachable") or error.facts.get("retry_after_s"))
+    return isinstance(error, OSError | OperatorError)  # a file that cannot be opened or written

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from murmur.protocol.views import EventView, RunView, VersionView
 from murmur.web.text import labels
 
 from .answers import check
+from .following import BATCH
 from .settings import WebhookSettings
 
 TONES = {"bad": ("bad",), "warn": ("bad", "warn")}
@@ -40,11 +42,11 @@ class WebhookSink:
         self._settings, self._now = settings, now
         self._http = httpx.Client(timeout=15, transport=transport, **proxy_options(settings.url))
         self._warned: set[str] = set()
-        self._heard = 0  # the last event that was sent, which is not repeated if a later one of its batch fails
+        self._heard = deque[int](maxlen=BATCH)  # sent events, not repeated if a later one of their batch fails
         self._planned: dict[str, int] = {}  # number of rounds by run, to recognize the final evaluation
 
     def event(self, event: EventView) -> None:
-        if event.id <= self._heard or event.at.timestamp() < self._now() - NEWS_S:
+        if event.id in self._heard or event.at.timestamp() < self._now() - NEWS_S:
             return
         sentence, tone = labels.event(event, self._planned)
         refusal = _refusal(event)
@@ -52,7 +54,7 @@ class WebhookSink:
             self._post(f"event-{event.id}", sentence, tone, event.run, event.model_dump(mode="json"))
             if refusal:
                 self._warned.add(refusal)
-        self._heard = event.id
+        self._heard.append(event.id)
 
     def began(self, run: RunView) -> None:
         self._planned[run.id] = run.rounds
@@ -80,7 +82,7 @@ class WebhookSink:
         try:
             response = self._http.post(**self._settings.request(notice, self._now()))
         except httpx.TransportError as error:
-            raise Unavailable(f"the webhook cannot be reached: {error}") from None
+            raise Unavailable(f"the webhook cannot be reached: {error}", unreachable=True) from None
         check(response, "the webhook")
 
 

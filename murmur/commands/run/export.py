@@ -8,6 +8,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from murmur.client import Client
 from murmur.coordinator.sinks import SinkSettings, open_sink, tell
+from murmur.output import err, plain
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import explain
 from murmur.protocol.views import OVER
@@ -28,9 +29,13 @@ def export(client: Client, run: str, to: str, where: str, *, follow: bool) -> No
     client.run(run)  # raises an error for an unknown run
     with closing(open_sink(settings)) as sink:
         known = list(client.history(run))  # all at once, because each call reads the run again and waits for the disk
-        rejected = tell(sink, client, client.pull, known)
+        rejected = tell(sink, client, client.pull, known, note=_note)
         if follow and not any(event.kind == "run" and event.data.get("state") in OVER for event in known):
             for event in client.watch(run, known[-1].id):
-                rejected += tell(sink, client, client.pull, [event])
+                rejected += tell(sink, client, client.pull, [event], note=_note)
     if rejected:
         raise OperatorError(f"exported; rejected: {'; '.join(rejected[:SHOWN])}")
+
+
+def _note(text: str) -> None:
+    err.print(f"[yellow]note[/]: {plain(text)}", soft_wrap=True)

@@ -239,7 +239,8 @@ def test_tensorboards_files_are_complete_during_the_run_and_closed(tmp_path: Pat
 class Mlflow:
     """A fake tracking server; received data is in `batches`, `files` and `models`."""
 
-    def __init__(self) -> None:
+    def __init__(self, artifacts: str = "mlflow-artifacts:/7/abc/artifacts") -> None:
+        self.artifacts = artifacts
         self.runs: list[dict[str, Any]] = []
         self.params: dict[str, str] = {}
         self.metrics: dict[tuple[str, str], float] = {}
@@ -267,10 +268,12 @@ class Mlflow:
                 found = {"runs": self.runs}
             case "runs/create":
                 self.made += 1
-                self.runs = [{"info": {"run_id": "abc"}, "tags": body["tags"]}]
+                self.runs = [{"info": {"run_id": "abc", "artifact_uri": self.artifacts}, "tags": body["tags"]}]
+                found = {"run": self.runs[0]}
+            case "runs/get":
                 found = {"run": self.runs[0]}
             case "runs/log-batch":
-                assert len(body.get("params", ())) <= 100  # the limit of a real server
+                assert len(body.get("params", ())) <= 100 and len(body.get("metrics", ())) <= 1000  # a server's limits
                 assert all(len(p["value"]) <= 500 for p in body.get("params", ()))
                 self.times |= {m["timestamp"] for m in body.get("metrics", ())}
                 self.params |= {p["key"]: p["value"] for p in body.get("params", ())}
@@ -317,6 +320,35 @@ def test_mlflow_is_given_no_model_of_a_run_that_did_not_finish_or_where_none_is_
     sink.ended(run, Coordinator().versions()[0], lambda to: pull("ab" * 32, to))
     assert (server.status, server.files, server.models) == (status, {}, [])
     assert server.params["train.optimizer_options.o99"] == "99.0" and server.tokens == {"Bearer secret"}
+
+
+def mlflow_sink(server: Callable[[httpx.Request], httpx.Response]) -> MlflowSink:
+    return MlflowSink(MlflowSettings(kind="mlflow", url="http://mlflow"), transport=httpx.MockTransport(server))
+
+
+@pytest.mark.parametrize(
+    "root", ["mlflow-artifacts:", "mlflow-artifacts://mlflow", "http://mlflow/api/2.0/mlflow-artifacts/artifacts"]
+)
+def test_the_model_goes_to_the_run_s_artifact_location(root: str):
+    server = Mlflow(f"{root}/team no. 1/abc/artifacts")
+    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS) == []
+    assert [*server.files] == ["mlflow-artifacts/artifacts/team no. 1/abc/artifacts/model/model.safetensors"]
+    assert server.models[0]["source"] == f"{server.artifacts}/model"
+
+
+@pytest.mark.parametrize("location", ["/srv/abc", "s3://bucket/abc", "mlflow-artifacts://other.example/abc"])
+def test_a_model_that_mlflow_s_server_cannot_take_is_left_out_with_a_note(location: str):
+    server, notes = Mlflow(location), list[str]()
+    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS, note=notes.append) == []
+    assert (server.status, server.metrics, server.files, server.models) == ("FINISHED", NUMBERS, {}, [])
+    assert len(notes) == 1 and location in notes[0] and "--serve-artifacts" in notes[0]
+    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS) == [f"event 7: {notes[0]}"]  # for the overview
+
+
+def test_more_metrics_than_mlflow_takes_at_once_all_arrive():
+    server = Mlflow()
+    mlflow_sink(server).measured(Coordinator().run("r").run, 1, AT, {f"m{n}": n for n in range(2001)})
+    assert server.metrics == {("1", f"m{n}"): n for n in range(2001)}
 
 
 def test_an_experiment_that_mlflow_refuses_is_not_a_fault_of_an_event():
@@ -444,6 +476,19 @@ def test_a_real_mlflow_server_has_the_run_its_numbers_and_its_model(mlflow: str,
     assert [(m["name"], len(m["latest_versions"])) for m in models] == [("heart", 1)]
     (file,) = (tmp_path / "art").rglob("model.safetensors")
     assert file.read_bytes() == b"ababa"
+
+
+@pytest.mark.slow
+def test_a_real_mlflow_server_with_other_artifact_locations_and_many_metrics(mlflow: str, tmp_path: Path):
+    for name, location, left_out in (("served", "mlflow-artifacts:/team a", 0), ("local", str(tmp_path / "own"), 1)):
+        experiment = {"name": name, "artifact_location": location}
+        httpx.post(f"{mlflow}/api/2.0/mlflow/experiments/create", json=experiment, timeout=60).raise_for_status()
+        sink, notes = MlflowSink(MlflowSettings(kind="mlflow", url=mlflow, experiment=name)), list[str]()
+        assert tell(sink, Coordinator(), pull, EVENTS, note=notes.append) == [] and len(notes) == left_out
+        sink.measured(Coordinator().run("r").run, 1, AT, {f"m{n}": n for n in range(1001)})
+        sink.close()
+    (file,) = tmp_path.rglob("model.safetensors")
+    assert file.is_relative_to(tmp_path / "art" / "team a")
 
 
 def webhook(
@@ -606,10 +651,12 @@ class Breaking:
 
     def __init__(self) -> None:
         self.whole, self.closed, self.heard = False, False, list[int]()
+        self.failures = 0
 
     def event(self, event: EventView) -> None:
         if event.id == 4 and not self.whole:
-            raise Unavailable("the server is away")
+            self.failures += 1
+            raise Unavailable("the server is away", unreachable=True)
         self.heard.append(event.id)
 
     def began(self, run: RunView) -> None: ...
@@ -651,12 +698,57 @@ def test_a_sink_that_fails_for_long_is_tried_every_minute(sink: Breaking, tmp_pa
     follower = Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink}, lambda name, why: said.append(why))
     for now in range(0, 1000, 2):
         follower.look(float(now))
-    # at 0, 2, 6, 14, 30 and 62 s, and then each minute until 962 s; three events are sent each time
-    assert len(sink.heard) == 3 * (6 + 15)
+    # at 0, 2, 6, 14, 30 and 62 s, and then each minute until 962 s; later events wait for a server that is away
+    assert sink.failures == 6 + 15 and max(sink.heard) == 3
     assert len(said) == 1
     for now in range(1000, 4000, 2):
         follower.look(float(now))
     assert len(said) == 2  # an hour later
+
+
+def test_an_event_that_keeps_failing_waits_while_later_ones_are_sent(tmp_path: Path):
+    failing, accepted, reasons = {"event-3", "event-5"}, list[str](), list[str]()
+
+    def server(request: httpx.Request) -> httpx.Response:
+        if request.headers["webhook-id"] in failing:
+            return httpx.Response(503)
+        accepted.append(request.headers["webhook-id"])
+        return httpx.Response(204)
+
+    def follow(until_s: int) -> list[int]:
+        """The events accepted during one life of the coordinator."""
+        accepted.clear()
+        settings = WebhookSettings(kind="webhook", url="http://chat", level="all")
+        sinks = {"a": lambda: WebhookSink(settings, transport=httpx.MockTransport(server), now=AT.timestamp)}
+        follower = Follower(Coordinator(), pull, tmp_path, sinks, lambda name, why: reasons.append(why))
+        for now in range(0, until_s, 20):
+            follower.look(float(now))
+        return [int(id.removeprefix("event-")) for id in accepted if id.startswith("event-")]
+
+    assert follow(600) == [1, 2, 4, 6, 7]
+    assert reasons[-1] == "the webhook answered 503. Event 3 is retried, and later events no longer wait for it"
+    failing.remove("event-5")
+    assert follow(3600) == [5] and "" not in reasons
+    failing.clear()
+    assert follow(20) == [3]
+    assert follow(20) == []
+
+
+def test_an_outage_with_error_pages_loses_no_event_and_keeps_their_order(tmp_path: Path):
+    now, accepted = 0, list[str]()
+
+    def server(request: httpx.Request) -> httpx.Response:
+        if now < 500:
+            return httpx.Response(502)
+        accepted.append(request.headers["webhook-id"])
+        return httpx.Response(204)
+
+    settings = WebhookSettings(kind="webhook", url="http://chat", level="all")
+    sinks = {"a": lambda: WebhookSink(settings, transport=httpx.MockTransport(server), now=AT.timestamp)}
+    follower = Follower(Coordinator(), pull, tmp_path, sinks)
+    while now < 600:
+        follower.look(now := now + 20)
+    assert [id for id in accepted if id.startswith("event-")] == [f"event-{n}" for n in range(1, 8)]
 
 
 def test_a_follower_that_ends_sends_pending_events_and_closes_its_sinks(sink: Breaking, tmp_path: Path):
