@@ -1,4 +1,4 @@
-"""Backups of a coordinator that may be running: its database, its blobs and the CA that its agents trust.
+"""Backups of a coordinator that may be running: its database, blobs and settings, and the CA that agents trust.
 
 A backup and a restored data folder get their names when they are complete and checked; a failure leaves neither.
 """
@@ -17,12 +17,15 @@ from pathlib import Path
 from sqlalchemy.exc import SQLAlchemyError
 
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull
+from murmur.protocol.system import toml
+from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.folders import is_empty
 
 from .blobs import Blobs, FolderBlobs, open_blobs
 from .blobs.disk import FULL, Disk, in_words
 from .blobs.folder import blob_file
 from .data_folder import LOCK, alone
-from .settings import Settings
+from .settings import FILE, TABLE, Settings
 from .store import Store
 from .store.sql.copying import copy_from_file, copy_to_file
 from .store.sql.engine import open_engine, wait_for_server
@@ -32,6 +35,14 @@ TRIES = 5
 DATABASE = "murmur.db"
 SMALL = ("tls", "sinks")  # folders with a few small files: the CA, and the position of each tracker
 LISTED = 5  # versions in an error message
+LAST_SETTINGS = "last-settings.toml"
+STORAGE = ("database", "blobs")  # a restored coordinator must not use those of the original
+
+
+def record_settings(settings: Settings) -> None:
+    """Keep the settings of this start for backups, whose process does not know the server's flags and variables."""
+    with whole_file(settings.data / LAST_SETTINGS, mode=0o600) as file:
+        file.write(_settings_file(settings))
 
 
 def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
@@ -48,6 +59,9 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
         raise OperatorError(f"{to} already exists: choose a new folder")
     with _complete_or_deleted(to.with_name(f"{to.name}.partial")) as new:
         _copy_small(settings.data, new)  # before the database: a tracker's position must not be ahead of the events
+        last = settings.data / LAST_SETTINGS
+        with whole_file(new / FILE, mode=0o600) as file:
+            file.write(last.read_bytes() if last.exists() else _settings_file(settings))
         blobs, copies = open_blobs(settings.blobs_location, settings.data / "cache"), FolderBlobs(new / "blobs")
         named, missing, versions = set[str](), set[str](), dict[str, str]()
         for _ in range(TRIES):
@@ -77,10 +91,12 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> No
     if not (source / DATABASE).exists():
         raise OperatorError(f"{source} is not a backup: it has no {DATABASE}")
     with alone(settings.data):
-        if any(path.name != LOCK for path in settings.data.iterdir()):
+        if not is_empty(settings.data, besides=[LOCK]):
             raise OperatorError(f"{settings.data} is not empty: restore to a new folder")
         with _complete_or_deleted(settings.data / "partial") as new:
             _copy_small(source, new)
+            if (source / FILE).exists():
+                shutil.copy(source / FILE, new)
             for name in (DATABASE, f"{DATABASE}-wal"):  # both exist after a coordinator was killed
                 if (source / name).exists():
                     shutil.copyfile(source / name, new / name)
@@ -96,6 +112,14 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> No
             for path in sorted(new.iterdir(), key=lambda path: path.name == DATABASE):  # the database last
                 path.rename(settings.data / path.name)
             Disk().sync_folder(settings.data)
+
+
+def _settings_file(settings: Settings) -> bytes:
+    """A murmur.toml without the storage and the secret settings, which a comment names."""
+    values = settings.model_dump(mode="json", exclude_defaults=True, exclude={"data"})
+    left_out = [name for name in values if name in STORAGE or not Settings.model_fields[name].repr]
+    head = f"# Not in a backup, so set them again: {', '.join(left_out)}\n" if left_out else ""
+    return (head + toml.document({TABLE: {name: values[name] for name in values if name not in left_out}})).encode()
 
 
 def _fill(url: str, file: Path) -> None:

@@ -5,19 +5,28 @@ from __future__ import annotations
 import errno
 import os
 import shlex
+from collections.abc import Collection
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from ..errors import OperatorError
+from .platforms import other_system
 
 SHARED_MEMORY = Path("/dev/shm")
 LOCKS = ("lock", "agent.lock")  # everyone can write to a new volume; these files show who has used it before
+OF_VOLUMES = ("lost+found", ".snapshot")  # a new ext4 or NetApp volume has these folders
+
+
+def is_empty(folder: Path, *, besides: Collection[str] = ()) -> bool:
+    """Whether a folder has only what a new volume has, and these names."""
+    return all(path.name in (*OF_VOLUMES, *besides) for path in folder.iterdir())
 
 
 def require_shared_memory(what: str, folder: Path = SHARED_MEMORY) -> None:
     """Raise OperatorError with what helps if processes cannot share memory here. what: needs it, in words."""
     if not folder.is_dir() or not os.access(folder, os.W_OK):
-        raise OperatorError(f"{folder} is missing or read-only, {what}: start the container with `--shm-size=2g`")
+        remedy = "use Linux" if other_system() else "start the container with `--shm-size=2g`"
+        raise OperatorError(f"{folder} is missing or read-only, {what}: {remedy}")
 
 
 def require_writable(folder: Path) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from sqlalchemy import select
 
-from murmur.coordinator.backup import backup, restore
+from murmur.coordinator.backup import backup, record_settings, restore
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.attempts import Key
@@ -69,6 +69,22 @@ def test_a_backup_and_a_restore_overwrite_nothing(world: World, tmp_path: Path):
     with pytest.raises(OperatorError, match="is not a backup"):
         restore(tmp_path, Settings(data=tmp_path / "new"))
     world.store.close()
+
+
+def test_a_new_volume_gets_the_data_and_the_server_s_settings(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    world.store.close()
+    sinks = [{"kind": "mlflow", "url": "https://mlflow.example", "models": False}]
+    kept = {"port": 9443, "public_host": ("a.example", "b"), "algorithms": {"mine": "mine.py"}, "sinks": sinks}
+    record_settings(Settings.read(data=tmp_path / "data", **kept, blobs="s3://old", database_password="hunter2"))
+    backup(Settings(data=tmp_path / "data"), tmp_path / "copy")
+    (tmp_path / "volume" / "lost+found").mkdir(parents=True)
+    restore(tmp_path / "copy", Settings(data=tmp_path / "volume"))
+    expected, file = Settings.read(**kept), tmp_path / "volume" / "murmur.toml"
+    monkeypatch.setenv("MURMUR_CONFIG", str(file))
+    assert Settings.read() == expected and file.stat().st_mode & 0o077 == 0
+    assert "set them again: database_password, blobs" in file.read_text() and "hunter2" not in file.read_text()
 
 
 def test_a_small_update_in_the_database_is_copied_with_it(world: World, tmp_path: Path):
@@ -176,4 +192,4 @@ def test_blobs_are_restored_to_where_the_settings_have_them(world: World, tmp_pa
     backup(Settings(data=tmp_path / "data", blobs=str(tmp_path / "elsewhere")), tmp_path / "copy")
     restore(tmp_path / "copy", Settings(data=tmp_path / "new", blobs=str(tmp_path / "other")))
     assert the_model(tmp_path / "copy").name == next((tmp_path / "other/sha256").glob("??/*")).name
-    assert sorted(os.listdir(tmp_path / "new")) == ["lock", "murmur.db"]
+    assert sorted(os.listdir(tmp_path / "new")) == ["lock", "murmur.db", "murmur.toml"]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from murmur.commands.recipe import explained
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
+from murmur.protocol.system.folders import is_empty
 
 if TYPE_CHECKING:
     from murmur.coordinator.settings import Settings
@@ -25,7 +26,7 @@ def found(folder: Path) -> tuple[Path, Path]:
     from murmur.coordinator.settings import FILE, Settings
 
     path, data = folder / FILE, folder / Settings.model_fields["data"].default
-    if data.exists() and (not data.is_dir() or any(data.iterdir())):
+    if data.exists() and (not data.is_dir() or not is_empty(data)):
         raise OperatorError(f"{data} is not empty: choose another folder")
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -1,0 +1,54 @@
+"""What needs Linux, and what to tell users of Windows and macOS instead of a traceback."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+
+from ..errors import OperatorError
+
+REMEDIES = {"Windows": "WSL 2 (`wsl --install`) or a Linux container", "macOS": "a Linux container or virtual machine"}
+UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios")
+_SERVING = ("demo", "up", "coordinator serve")
+NEED_LINUX = {  # commands and groups of commands
+    # They lock files, fork, or sync folders.
+    "Windows": (
+        *(*_SERVING, "simulate", "sweep", "tune", "bundle", "client", "audit privacy"),
+        *("coordinator backup", "coordinator restore", "coordinator migrate"),
+    ),
+    # They need /dev/shm, /proc/locks or systemd.
+    "macOS": (*_SERVING, "client status", "client health", "client service"),
+}
+
+
+def other_system() -> str | None:
+    """Windows or macOS; None on Linux."""
+    return {"win32": "Windows", "darwin": "macOS"}.get(sys.platform)
+
+
+def needs_linux(what: str, system: str) -> OperatorError:
+    return OperatorError(f"{what} does not work on {system}: use {REMEDIES[system]}")
+
+
+def check_command(arguments: Sequence[str]) -> None:
+    """Raise OperatorError if this system cannot run the command of these arguments. Help always works."""
+    if (system := other_system()) and "--help" not in arguments:
+        for command in NEED_LINUX[system]:
+            if [*arguments[: command.count(" ") + 1]] == command.split():
+                raise needs_linux(f"`murmur {command}`", system)
+
+
+@contextmanager
+def explain_missing_unix(what: str) -> Generator[None]:
+    """Raise OperatorError if the block needs a module or a function that this system lacks."""
+    try:
+        yield
+    except (ModuleNotFoundError, AttributeError) as error:
+        owner = getattr(error, "obj", None)
+        lacking = error.name in UNIX_MODULES or owner is os or owner is signal
+        if lacking and (system := other_system()):
+            raise needs_linux(f"{what} needs {error.name}, so it", system) from None
+        raise
