@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import csv
 import hashlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -23,6 +25,8 @@ from murmur.protocol.errors import OperatorError
 
 NOT_SOURCE = (".*", "__pycache__", "build", "dist", "*.egg-info", "tests", "benchmarks", "docs", "murmur-*")
 OF_THE_INSTALLER = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json"}
+# The C and C++ runtimes, which every Linux with glibc has.
+RUNTIME = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|util|pthread|resolv|z|gcc_s|stdc\+\+))\.so")
 
 
 def required(*names: str) -> list[Distribution]:
@@ -61,9 +65,17 @@ def installed_extras(name: str, wanted: Collection[str]) -> list[str]:
 
 
 def make_wheel(one: Distribution, folder: Path) -> Path:
-    """Write the wheel of an installed distribution; an editable one is built from its source. Returns its path."""
+    """Write the wheel of an installed distribution; an editable one is built from its source. Returns its path.
+
+    Raises OperatorError if it would not work on another machine.
+    """
     if source := _editable_source(one):
         return _build(source, folder)
+    if obstacle := _obstacle(one):
+        raise OperatorError(
+            f"{one.name} {obstacle}, so it would not work on another machine. Install Murmur with pip into a new "
+            "`python -m venv` and make the bundle there, or pack an image with --image"
+        )
     info, name = one.read_text("WHEEL") or "", one.metadata["Name"].replace("-", "_").replace(".", "_")
     path = folder / f"{name}-{one.version}-{_compressed(info)}.whl"
     own = PurePosixPath(f"{name}-{one.version}")
@@ -78,6 +90,26 @@ def make_wheel(one: Distribution, folder: Path) -> Path:
         name = next(top for top in tops if top.endswith(".dist-info")) + "/RECORD"
         wheel.writestr(name, "\n".join([*record, f"{name},,"]) + "\n")
     return path
+
+
+def _obstacle(one: Distribution) -> str | None:
+    tags, record = _compressed(one.read_text("WHEEL") or ""), one.read_text("RECORD")
+    installer = (one.read_text("INSTALLER") or "").strip()
+    if not record or tags == "--":
+        return "was not installed from a wheel"
+    if installer in ("conda", "debian", "rpm") and not tags.endswith("-any"):
+        return f"was installed by {installer}, which keeps its libraries outside the package"
+    root = Path(str(one.locate_file("")))
+    names = [row[0] for row in csv.reader(record.splitlines()) if row and not row[0].startswith("..")]
+    if missing := [name for name in names if name.endswith((".py", ".so")) and not (root / name).exists()]:
+        return f"lacks its file {missing[0]}"
+    compiled = [root / name for name in names if name.endswith(".so")]
+    if compiled and "-linux_" in tags and shutil.which("ldd"):  # built here; manylinux wheels bring their libraries
+        linked = subprocess.run(["ldd", *compiled], capture_output=True, text=True).stdout
+        for library in map(Path, re.findall(r"=> (/.*) \(0x", linked)):
+            if not RUNTIME.match(library.name) and not library.resolve().is_relative_to(root.resolve()):
+                return f"needs {library}"
+    return None
 
 
 def _files(one: Distribution, own: PurePosixPath) -> Iterator[tuple[str, Path]]:

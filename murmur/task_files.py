@@ -38,6 +38,13 @@ def copy_readable(files: Mapping[Path, Path], folder: Path) -> None:
         path.chmod(0o755 if path.is_dir() else 0o644)
 
 
+def required_modules(files: Mapping[Path, Path]) -> dict[str, Path]:
+    """Modules from elsewhere that these files import whenever they are loaded, each with one such file."""
+    own = {part.removesuffix(".py") for name in files for part in name.parts}
+    sources = {name: file for name, file in files.items() if file.suffix == ".py"}
+    return {module: name for name, file in sources.items() for module in _imports(file, nested=False) - own}
+
+
 def _visible(folder: Path, pattern: str) -> Iterator[Path]:
     for file in folder.rglob(pattern):
         if file.is_file() and not any(part.startswith((".", "__pycache__")) for part in file.relative_to(folder).parts):
@@ -56,12 +63,13 @@ def _with_imports(task: Path) -> set[Path]:
     return found
 
 
-def _imports(file: Path) -> set[str]:
-    """Top-level names that a file imports, except Murmur itself."""
+def _imports(file: Path, *, nested: bool = True) -> set[str]:
+    """Top-level names that a file imports, except Murmur itself. nested: also in functions, `if` and `try`."""
     try:
-        nodes = list(ast.walk(ast.parse(file.read_bytes(), file.name)))
+        tree = ast.parse(file.read_bytes(), file.name)
     except (SyntaxError, ValueError) as error:
         raise OperatorError(f"{file} is not valid Python: {error}") from None
+    nodes = list(ast.walk(tree)) if nested else tree.body
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module and not node.level]
     return {name.partition(".")[0] for name in names} - {"murmur"}

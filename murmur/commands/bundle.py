@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import shutil
 import subprocess
+import sys
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -15,9 +16,10 @@ import typer
 
 from murmur.output import err, exit_on_error, out, plain, shell_command
 from murmur.protocol.errors import OperatorError
-from murmur.task_files import copy_readable, task_files
+from murmur.protocol.system.platforms import needs_linux, other_system
+from murmur.task_files import copy_readable, required_modules, task_files
 
-EXTRAS = {"client": ("tables", "dp"), "coordinator": ("postgres", "s3")}
+EXTRAS = {"client": ("tables", "dp", "postgres"), "coordinator": ("postgres", "s3")}
 WEIGHTS = ["*.json", "*.txt", "*.model", "*.jinja", "*.safetensors"]  # of a model hub: no Python and no pickles
 
 
@@ -59,6 +61,7 @@ def pack(
 ) -> int:
     """Write the bundle; returns its size in bytes. Raises OperatorError if it exists, or a part is missing."""
     from murmur.commands.bundle_script import install_script
+    from murmur.package_list import image_component, package_list, wheel_component
 
     if to.exists():
         raise OperatorError(f"{to} already exists: delete it, or choose another name")
@@ -75,8 +78,11 @@ def pack(
                 _download_model(name, folder / "models" / "hub")
         if images:
             _save_images(images, folder / "images")
+            components = [image_component(name, folder / "images" / f"{n}.tar") for n, name in enumerate(images)]
         else:
-            _make_wheels(kind, packages, folder / "wheels")
+            wheels = _make_wheels(kind, packages, required_modules(parts["tasks"]), folder / "wheels")
+            components = [*map(wheel_component, wheels)]
+        (folder / "sbom.cdx.json").write_text(package_list(folder.name, components), encoding="utf-8")
         (folder / "install.sh").write_text(install_script(kind, images), encoding="utf-8")
         packed = sorted(path for path in folder.rglob("*") if path.is_file())
         sums = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in packed)
@@ -87,15 +93,26 @@ def pack(
     return to.stat().st_size
 
 
-def _make_wheels(kind: str, packages: Sequence[str], folder: Path) -> None:
+def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path], folder: Path) -> list[Path]:
+    """modules: those that the tasks import, each with such a file."""
+    from importlib.metadata import packages_distributions
+
     from murmur.installed_wheels import installed_extras, make_wheel, required
 
+    if system := other_system():
+        raise needs_linux("a bundle without --image", system)
     extras = installed_extras("murmur-fl", EXTRAS[kind])
     if missing := ",".join(extra for extra in EXTRAS[kind] if extra not in extras):
         err.print(plain(f"Left out, because they are not installed here: the extras {missing}"), style="yellow")
+    distributions = required(f"murmur-fl[{','.join(extras)}]", "pip", *packages)
+    providers = packages_distributions() if modules else {}
+    for module, file in sorted(modules.items()):
+        names = providers.get(module, ["NAME"])
+        if module not in sys.stdlib_module_names and not any(one.name in names for one in distributions):
+            remedy = "add" if module in providers else "add its file with --task, or install it and add"
+            raise OperatorError(f"{file} imports {module}, which the bundle would lack: {remedy} --package {names[0]}")
     folder.mkdir(parents=True)
-    for one in required(f"murmur-fl[{','.join(extras)}]", "pip", *packages):
-        make_wheel(one, folder)
+    return [make_wheel(one, folder) for one in distributions]
 
 
 def _save_images(images: Sequence[str], folder: Path) -> None:

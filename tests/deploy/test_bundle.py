@@ -1,13 +1,18 @@
 """`murmur bundle` and its install.sh."""
 
+import hashlib
+import io
+import json
 import shutil
 import subprocess
 import tarfile
+from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from murmur import installed_wheels
 from murmur.commands.bundle import pack
 from murmur.protocol.errors import OperatorError
 from murmur.task_files import task_files
@@ -15,11 +20,25 @@ from murmur.task_files import task_files
 HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals"
 ENGINE = """#!/bin/sh
 case $1 in
-save) [ "$5" = murmur-client:latest ] && echo layers > "$3" || { echo "image not known" >&2; exit 1; } ;;
+save) [ "$5" = murmur-client:latest ] && cp "${0%/*}/image.tar" "$3" || { echo "image not known" >&2; exit 1; } ;;
 load) echo "Loaded image: localhost/murmur-client:latest" ;;
 tag) echo "$@" ;;
 esac
 """
+METADATA = b"Name: Old_Name\nVersion: 1.0+cpu\nLicense-Expression: MIT OR Apache-2.0\n"
+LISTED = {"type": "library", "name": "Old_Name", "version": "1.0+cpu", "purl": "pkg:pypi/old-name@1.0%2Bcpu"} | {
+    "licenses": [{"expression": "MIT OR Apache-2.0"}]
+}
+
+
+def archive(files: dict[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            tar.addfile(member, io.BytesIO(data))
+    return buffer.getvalue()
 
 
 @pytest.fixture(autouse=True)
@@ -29,6 +48,8 @@ def engines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("docker", "podman"):
         (tmp_path / "bin" / name).write_text(ENGINE)
         (tmp_path / "bin" / name).chmod(0o755)
+    layer = archive({"opt/lib/Old_Name-1.0.dist-info/METADATA": METADATA, "etc/hostname": b""})
+    (tmp_path / "bin/image.tar").write_bytes(archive({"a.tar": layer, "manifest.json": b'[{"Layers": ["a.tar"]}]'}))
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
     monkeypatch.chdir(tmp_path)
 
@@ -84,6 +105,61 @@ def test_a_failed_bundle_leaves_nothing(given: dict[str, Any], words: str):
     with pytest.raises(OperatorError, match=words):
         pack(**{"to": Path("b.tar"), "kind": "client", "tasks": [], "models": []} | given)
     assert [path.name for path in Path().iterdir()] == ["bin"]
+
+
+def install(installer: str = "pip", tag: str = "py3-none-any", file: str = "old_name.py") -> Distribution:
+    """A package of one file, as an installer leaves it."""
+    info = "site/old_name-1.0.dist-info"
+    names = [file, *(f"old_name-1.0.dist-info/{name}" for name in ("METADATA", "WHEEL", "RECORD"))]
+    create(f"site/{file}")
+    create(f"{info}/RECORD", text="".join(f"{name},,\n" for name in names))
+    for name, text in {"METADATA": METADATA.decode(), "WHEEL": f"Tag: {tag}", "INSTALLER": installer}.items():
+        create(f"{info}/{name}", text=text)
+    return Distribution.at(Path(info).absolute())
+
+
+@pytest.mark.parametrize("images", [[], ["murmur-client"]])
+def test_a_bundle_lists_its_packages(images: list[str], monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(installed_wheels, "required", lambda *names: [install()])
+    pack(Path("b.tar"), "client", [], [], images=images)
+    shell("tar xf b.tar; grep sbom.cdx.json murmur-client/SHA256SUMS").check_returncode()
+    document = json.loads(Path("murmur-client/sbom.cdx.json").read_text())
+    (file,) = Path("murmur-client", "images" if images else "wheels").iterdir()
+    hashes = {"hashes": [{"alg": "SHA-256", "content": hashlib.sha256(file.read_bytes()).hexdigest()}]}
+    expected = {"type": "container", "name": "murmur-client", "components": [LISTED]} if images else LISTED
+    assert (document["bomFormat"], document["components"]) == ("CycloneDX", [expected | hashes])
+
+
+@pytest.mark.parametrize(
+    ("installer", "removed", "words"),
+    [
+        ("conda", "", "was installed by conda"),
+        ("pip", "old_name.so", "lacks its file old_name.so"),
+        ("pip", "old_name-1.0.dist-info/RECORD", "was not installed from a wheel"),
+        ("pip", "old_name-1.0.dist-info/WHEEL", "was not installed from a wheel"),
+        ("pip", "", "needs /opt/lib/libcblas.so.3"),
+    ],
+)
+def test_a_package_that_would_not_work_elsewhere_is_refused(installer: str, removed: str, words: str):
+    package = install(installer, "cp311-cp311-linux_x86_64", "old_name.so")
+    if removed:
+        Path("site", removed).unlink()
+    linked = "libc.so.6 => /lib/libc.so.6 (0x1)\nlibcblas.so.3 => /opt/lib/libcblas.so.3 (0x2)"
+    create("bin/ldd", text=f"#!/bin/sh\necho '{linked}'")
+    Path("bin/ldd").chmod(0o755)
+    with pytest.raises(OperatorError, match=f"Old_Name {words}.*python -m venv"):
+        installed_wheels.make_wheel(package, Path())
+
+
+def test_a_task_whose_import_would_be_missing_is_refused(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("importlib.metadata.packages_distributions", lambda: {"old": ["Old_Name"], "PIL": ["pillow"]})
+    monkeypatch.setattr(installed_wheels, "required", lambda *names: [install()])
+    create("a/task.py", text="import json, murmur, old, units\ndef plot(): import matplotlib")
+    create("a/units.py", text="from PIL import Image")
+    with pytest.raises(OperatorError, match=r"units\.py imports PIL, .* add --package pillow"):
+        pack(Path("b.tar"), "client", [Path("a/task.py")], [])
+    create("a/units.py")
+    assert pack(Path("b.tar"), "client", [Path("a/task.py")], [])
 
 
 def test_a_task_brings_the_code_that_it_imports_but_no_data():
