@@ -87,7 +87,7 @@ def tune(
         varied,
         backend,
         folder=Path(folder),
-        metric=chosen("metric", metric, "accuracy"),
+        metric=chosen("metric", metric, settled.selects_by or "accuracy"),
         trials=chosen("trials", trials, 0),
         seed=chosen("seed", seed, settled.seed),
         pruner=chosen("pruner", pruner, "median"),

@@ -12,6 +12,7 @@ from .errors import OperatorError
 Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
 Sites = tuple[str, ...]  # that measured a version, sorted; empty if they are unknown or too many
+VALIDATION = "validation."  # before the name of a metric that is measured on validation data instead of test data
 MOST_SITES = 100  # among more, one site hardly matters, and no two rounds have the same
 _FEWEST_SITES = 3  # behind a difference of two counts
 
@@ -44,7 +45,7 @@ def lower_is_better(metric: str, directions: Mapping[str, Direction] | None = No
     Its suffix ":min" or ":max" decides, otherwise its entry in a recipe's `directions`, otherwise its name.
     """
     name, direction = parse_metric(metric) if metric.endswith((":min", ":max")) else (metric, None)
-    if direction := direction or (directions or {}).get(name):
+    if direction := direction or _stated(name, directions or {}):
         return direction == "min"
     words = _words(name)
     return any(map(_LOWER.fullmatch, words)) and "neg" not in words
@@ -54,7 +55,18 @@ def is_guessed(metric: str, directions: Mapping[str, Direction] | None = None) -
     """Whether a metric counts as rising only because neither its direction nor its name says otherwise."""
     name, direction = parse_metric(metric)
     known = any(_LOWER.fullmatch(word) or _HIGHER.fullmatch(word) for word in _words(name))
-    return not (direction or name in (directions or {}) or known)
+    return not (direction or _stated(name, directions or {}) or known)
+
+
+def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:
+    """The task's names of the metrics that are measured on validation data."""
+    return tuple(name.removeprefix(VALIDATION) for name in metrics if name.startswith(VALIDATION))
+
+
+def selecting_metric(metrics: Iterable[str], stop_metric: str) -> str:
+    """The validation metric that selects a run's best version: that of early stopping, or the first; empty without."""
+    names, wanted = on_validation(metrics), stop_metric.removeprefix(VALIDATION)
+    return VALIDATION + (wanted if wanted in names else names[0]) if names else ""
 
 
 def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str, Direction]:
@@ -94,6 +106,10 @@ def like_newest(
     if not values or not usual_sites(sites, cohort_size):
         return values
     return [pair for pair in values if sites[pair[0]] == sites[values[-1][0]]]
+
+
+def _stated(name: str, directions: Mapping[str, Direction]) -> Direction | None:
+    return directions.get(name) or directions.get(name.removeprefix(VALIDATION))
 
 
 def _words(name: str) -> set[str]:

@@ -8,7 +8,8 @@ from typing import Any
 
 from sqlalchemy import Connection, func, insert, select, update
 
-from murmur.protocol.metrics import Direction, Sites, listed_sites, lower_is_better, usual_sites
+from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.metrics import Direction, Sites, listed_sites, lower_is_better, selecting_metric, usual_sites
 
 from .sql.database import Transaction
 from .tables import metric, result, run, version
@@ -53,6 +54,12 @@ def add_metrics(
         changed[row["name"]] = values = _with(before, row, lower=lower)
         if values["sites"] and values["sites"] != sites:
             values |= _best_at_usual_sites(t, row, recipe["cohort"]["size"], lower=lower)
+    selecting = selecting_metric(recipe.get("metrics", ()), recipe.get("stop", {}).get("metric", "loss"))
+    if selected := changed.get(selecting) or known.get(selecting):  # test data must not choose a version
+        at_best = select(metric).where(metric.c.run == run_id, metric.c.version == selected["best_version"])
+        for there in t.execute(at_best).all():
+            if there.name in changed and there.name not in OF_TRAINING:
+                changed[there.name] |= {"best_version": there.version, "best": there.value}
     for name, values in changed.items():
         if name in known:
             t.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))

@@ -94,17 +94,20 @@ def split(targets: Array, seed: int) -> tuple[Array, Array]:
     return np.flatnonzero(train), np.flatnonzero(~train)
 
 
-def prepare(path: Path, seed: int, scaling: Scaling = "agreed") -> dict[str, Rows]:
-    """The hospital's rows as "train" and "test"; all statistics come from this hospital's training rows."""
+def prepare(path: Path, seed: int, scaling: Scaling = "agreed", validation: bool = False) -> dict[str, Rows]:
+    """The hospital's rows by split; all statistics come from this hospital's training rows.
+
+    validation: set a third of the training rows aside as "validation".
+    """
     columns, targets = read(path)
     train, test = split(targets, seed)
     if not len(train) or not len(test):
         raise OperatorError(f"{path} has {len(targets)} rows: too few to train and to test")
-    inputs = _features(columns, train, scaling)
-    return {
-        "train": Rows(inputs=inputs[train], targets=targets[train]),
-        "test": Rows(inputs=inputs[test], targets=targets[test]),
-    }
+    splits = {"train": train, "test": test}
+    if validation:
+        splits["train"], splits["validation"] = (train[part] for part in split(targets[train], seed))
+    inputs = _features(columns, splits["train"], scaling)
+    return {name: Rows(inputs=inputs[rows], targets=targets[rows]) for name, rows in splits.items()}
 
 
 def _features(columns: Array, train: Array, scaling: Scaling) -> Array:

@@ -43,13 +43,16 @@ class Heart:
     seed: of the split into training (66 % of each diagnosis) and test rows.
     scaling: "agreed" scales measurements by constants that all hospitals share, "own" by the hospital's training rows.
     hidden: units of the hidden layer; 0 is a logistic regression.
+    validation: set a third of the training rows aside, for recipes with metrics such as validation.loss.
     All hospitals need the same `scaling` and `hidden`.
     """
 
     criterion = nn.BCEWithLogitsLoss()
 
-    def __init__(self, data: str, seed: int = 0, scaling: Scaling = "agreed", hidden: int = 16) -> None:
-        self._rows, self._hidden = prepare(Path(data).expanduser(), seed, scaling), hidden
+    def __init__(
+        self, data: str, seed: int = 0, scaling: Scaling = "agreed", hidden: int = 16, validation: bool = False
+    ) -> None:
+        self._rows, self._hidden = prepare(Path(data).expanduser(), seed, scaling, validation), hidden
 
     def model(self) -> nn.Module:
         return Perceptron(self._hidden) if self._hidden else LogisticRegression()
@@ -74,6 +77,8 @@ def hospital_file(name: str) -> Path:
     return Path(__file__).parent / "data" / f"processed.{name}.data"
 
 
-def federation(seed: int = 0, scaling: Scaling = "agreed", hidden: int = 16) -> dict[str, Callable[[], Heart]]:
+def federation(
+    seed: int = 0, scaling: Scaling = "agreed", hidden: int = 16, validation: bool = False
+) -> dict[str, Callable[[], Heart]]:
     """The four hospitals for a simulation: a function by name that creates each one's task."""
-    return {name: partial(Heart, str(hospital_file(name)), seed, scaling, hidden) for name in HOSPITALS}
+    return {name: partial(Heart, str(hospital_file(name)), seed, scaling, hidden, validation) for name in HOSPITALS}

@@ -247,6 +247,11 @@ def _show(history: History, *, ideal: bool) -> None:
     seconds = sum(r.seconds for r in history.rounds)
     why = f": {plain(history.unsuited)}" if history.unsuited else ""
     out.print(f"{len(history.rounds)} rounds in {seconds:.1f} s, {history.backend}{why}", soft_wrap=True)
+    if (best := history.best) is not None:
+        values = ", ".join(f"{name} {value:.4g}" for name, value in sorted(history.versions[best].items()))
+        out.print(f"best version by {history.recipe.selects_by}: {best}, with {values}", soft_wrap=True)
+    elif history.recipe.selects_by:
+        err.print(f'[yellow]no client measured {history.recipe.selects_by}[/]: give the task data("validation")')
     if world:
         show_world(world)
     if history.ended:

@@ -294,8 +294,10 @@ class RunView(Explained):
     def metric(self) -> str:
         """The metric that tells which version is best; empty if nothing is measured.
 
-        It is that of early stopping, if the run may end early; otherwise the accuracy, or the first one.
+        It is a validation metric; without one, that of early stopping; otherwise the accuracy, or the first one.
         """
+        if selecting := self.recipe.selects_by:
+            return selecting if selecting in self.best else ""
         if self.recipe.stop.patience and self.recipe.stop.metric in self.best:
             return self.recipe.stop.metric
         wanted = ("accuracy", *self.recipe.metrics, *sorted(self.best))

@@ -149,7 +149,7 @@ class _Columns:
             raise OperatorError(f"its splits are {', '.join(given)}: one has to be 'train'")
         if self.test and "test" in given:
             raise OperatorError("it has a split 'test' already: leave test= out")
-        return {split: self._tensors(given[split]) for split in ("train", "test") if split in given}
+        return {split: self._tensors(given[split]) for split in ("train", "validation", "test") if split in given}
 
     def _tensors(self, dataset: Any) -> TensorDataset:
         columns = _read(dataset, (*self.features, self.label))

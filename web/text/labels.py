@@ -431,7 +431,7 @@ def metric(name: str) -> str:
 
 
 def heading(name: str) -> str:
-    return name.replace("_", " ").capitalize()
+    return name.replace("_", " ").replace("validation.", "validation ").capitalize()
 
 
 def change(value: float) -> str:

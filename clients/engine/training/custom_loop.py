@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -18,12 +18,14 @@ from torch import nn
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
-from murmur.protocol.metrics import Totals
+from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipe_sections import OPTIMIZER_SETTINGS, Train
 
 from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional
+from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, write_own
+from ..progress_watch import Watch
 from ..randomness import derive_seed
 from ..session import Session
 from ..state import named_tensors, write_update
@@ -40,7 +42,7 @@ class TrainContext:
     """The argument of a task's `train(context)` and `evaluate(context)`, on every rank.
 
     model: with the round's version, on `device`, not wrapped; the update is the change of rank 0's model when `train`
-    returns. data: the task's own, of "train" or of "test". round: its number, from 1. rounds: of the run, 0 if an older
+    returns. data: the task's own, of one of its splits. round: its number, from 1. rounds: of the run, 0 if an older
     coordinator does not say. settings: the recipe's `train`; lr and steps, the number of optimizer steps for this data,
     are taken from it. seed: the job's, with which the global generators of torch, numpy and Python are seeded already.
     checkpoint: a folder for files with which a killed client can resume the same round.
@@ -130,6 +132,7 @@ def train_by_itself(
     found = measure_by_itself(session, job, reporter) if session.data("test") is not None else {}
     if measures_by_itself(task) is None and (optional(task, "loss") or optional(task, "criterion")):
         found = metrics()
+    found |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
     if job.kind != "train":
         return Result(update=None, examples=examples, steps=0, metrics=found, seconds=monotonic() - started)
     before = {name: t.shape for name, t in named_tensors(session.module).items()}
@@ -188,18 +191,33 @@ def measures_by_itself(task: Task) -> Callable[..., Any] | None:
     return measure if len(required) == 1 else None
 
 
-def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = None) -> Totals:
-    """The result of the task's `evaluate` for the test data; empty without one."""
+def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = None, split: str = "test") -> Totals:
+    """The result of the task's `evaluate` for a split; empty without one."""
     measure = measures_by_itself(session.task)
     if measure is None:
         return {}
-    context = _context(session, job, "test", reporter or Reporter(steps=0, report=None, stop=None, until=None))
+    context = _context(session, job, split, reporter or Reporter(steps=0, report=None, stop=None, until=None))
     context.model.eval()
     with torch.no_grad(), session.evaluating():
         given: Any = measure(context)
     if not isinstance(given, Mapping) or not all(isinstance(v, tuple) and len(v) == 2 for v in given.values()):
         raise OperatorError("the task's evaluate(context) must give a dict of pairs: {name: (sum, count)}")
     return {str(name): (float(total), float(count)) for name, (total, count) in given.items()}
+
+
+def validate(session: Session, job: Job, watch: Watch, reporter: Reporter | None = None) -> Totals:
+    """The job's validation metrics; empty if it has none, or the site has no validation data."""
+    names, totals = on_validation(job.metrics), Totals()
+    if not names or (dataset := session.data("validation")) is None:
+        return totals
+    own, job = measures_by_itself(session.task), replace(job, metrics=names)
+    has_loss = optional(session.task, "loss") or optional(session.task, "criterion")
+    if has_loss and not (own and trains_by_itself(session.task)):
+        watch.steps += evaluation_batches(job, dataset, session.mesh)
+        totals = evaluate(session, job, dataset, watch)
+    if own and not session.mesh.splits_model:
+        totals |= measure_by_itself(session, job, reporter, "validation")
+    return {VALIDATION + name: totals[name] for name in names if name in totals}
 
 
 def _folder(job: Job) -> Path | None:

@@ -15,7 +15,7 @@ from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need
-from murmur.protocol.metrics import parse_metric
+from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
 from murmur.protocol.views.registry import LineageView
@@ -136,6 +136,9 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
         out.print(plain(cause), soft_wrap=True)
     if best := run.best.get(run.metric):
         out.print(f"best {plain(run.metric)}: {best.value:.4g} at {run.id}@{best.version}", soft_wrap=True)
+        tested = [n for n in run.recipe.metrics if n in run.best and not n.startswith(VALIDATION)]
+        if run.recipe.selects_by and tested:
+            out.print("its test results: " + ", ".join(f"{name} {run.best[name].value:.4g}" for name in tested))
     if run.simulation:
         out.print(f"simulated: {many(run.simulation.clients, 'virtual client')}, {run.simulation.backend}")
     if run.privacy:

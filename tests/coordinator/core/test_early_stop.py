@@ -53,3 +53,11 @@ def test_a_run_without_rounds_only_measures(world: World, agents: list[Agent], m
     found = world.store.runs.detail(run)
     assert (found.run.state, [v.n for v in world.store.runs.versions(run)]) == ("finished", [0])
     assert [(m.version, m.name, m.value) for m in found.metrics] == [(0, "loss", 2.0)]
+
+
+def test_a_run_with_a_validation_metric_does_not_stop_on_test_data(world: World, agents: list[Agent]) -> None:
+    """These agents measure only the test loss, which never improves."""
+    run = world.start(**PLAIN, rounds=10, metrics=["loss", "validation.loss"], stop={"patience": 1})
+    for _ in range(4):
+        plain_round(world, agents, [1.0] * 4, [1] * 4)
+    assert agents[0].assignment.kind is Kind.TRAIN and world.store.runs.detail(run).run.metric == ""
