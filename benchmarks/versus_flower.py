@@ -55,6 +55,7 @@ def main() -> None:
             report.note(name := f"{size}_{mode}_{system}")
             rounds = 2 if options.quick else 11 if (system, size) == ("murmur", "tiny") else 3
             seconds[system] = _seconds(SYSTEMS[system], rounds, options.dir)
+            report.note(f"{seconds[system]:.3g} s per round, load {os.getloadavg()[0]:.1f}")
             figures.append(report.Figure(name=name, value=seconds[system], unit="s"))
             if system != "murmur" and "murmur" in seconds:
                 figures.append(report.Figure(name=f"{name}_ratio", value=seconds[system] / seconds["murmur"], unit="x"))
