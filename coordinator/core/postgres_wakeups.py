@@ -18,6 +18,8 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.exc import SQLAlchemyError
 
+from murmur.protocol.errors import Unavailable
+
 from ..store.sql.database import Database
 from .cloned_agents import ClonedAgents
 from .wakeups import ALL, Hub, Notice
@@ -27,6 +29,8 @@ log = logging.getLogger(__name__)
 CHANNEL = "murmur"
 NAMES = 100  # per notification, whose payload PostgreSQL limits to 8,000 bytes; for more, all are woken
 AGAIN_S = 1.0
+MOST_REST_S = 0.1
+REST = 4.0  # pause after a notification, relative to its duration; those that arrive meanwhile share the next one
 
 
 class Bus:
@@ -54,9 +58,10 @@ class Bus:
         news_at = 0.0
         while not (self._stopping and self._queue.empty()):
             if notices := self._gather():
-                names = {name for n in notices for name in n.wake}
+                began, names = time.monotonic(), {name for n in notices for name in n.wake}
                 wake = tuple(sorted(names)) if len(names) <= NAMES else (ALL,)
                 self._notify(Notice(wake, max(n.newest_event for n in notices), any(n.work for n in notices)), {})
+                time.sleep(min(MOST_REST_S, (time.monotonic() - began) * REST))
             if time.monotonic() >= news_at + AGAIN_S:
                 news_at, news = time.monotonic(), iter(self._cloned.news().items())
                 while polls := dict(islice(news, NAMES // 2)):
@@ -73,9 +78,8 @@ class Bus:
     def _notify(self, notice: Notice, polls: dict[str, str]) -> None:
         said = {"by": self._me, "wake": notice.wake, "event": notice.newest_event, "work": notice.work, "polls": polls}
         try:
-            with self._db.engine.begin() as connection:
-                connection.execute(select(func.pg_notify(CHANNEL, json.dumps(said))))
-        except SQLAlchemyError as error:  # includes an exhausted pool
+            self._db.at_once(select(func.pg_notify(CHANNEL, json.dumps(said))))
+        except (Unavailable, SQLAlchemyError) as error:
             log.warning("other coordinators not notified", extra={"why": str(getattr(error, "orig", error))})
 
     def _listen(self) -> None:

@@ -139,23 +139,18 @@ def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:
 
 def _see(t: Transaction, seen: dict[str, ClientSeen]) -> None:
     rows = {row.id: row for row in t.execute(_BEFORE, {"names": list(seen)})}
-    for name, row in rows.items():
-        if (row.expected_at or 0.0) < t.now:
-            t.append("client", client=name, online=True)
-            t.execute(update(client).where(client.c.id == name).values(online_at=t.now))
+    if back := [name for name, row in rows.items() if (row.expected_at or 0.0) < t.now]:
+        t.append_each("client", [{"client": name, "online": True} for name in back])
+        t.execute(_CHANGED, [{"_id": name, "online_at": t.now} for name in back])
     until = [{"_id": name, "_now": t.now, "_expected_at": t.now + seen[name].expected_s + ONLINE_S} for name in rows]
     if until:
         t.execute(_SEEN, until)
-    for name, row in rows.items():
-        if seen[name].info and row.info != seen[name].info:
-            t.execute(update(client).where(client.c.id == name).values(info=seen[name].info))
+    if changed := [name for name, row in rows.items() if seen[name].info and row.info != seen[name].info]:
+        t.execute(_CHANGED, [{"_id": name, "info": seen[name].info} for name in changed])
 
 
 _BEFORE = select(client.c.id, client.c.expected_at, client.c.info).where(
     client.c.id.in_(bindparam("names", expanding=True))
 )
-_SEEN = (
-    update(client)
-    .where(client.c.id == bindparam("_id"))
-    .values(seen_at=bindparam("_now"), expected_at=bindparam("_expected_at"))
-)
+_CHANGED = update(client).where(client.c.id == bindparam("_id"))  # the columns are those named at execution
+_SEEN = _CHANGED.values(seen_at=bindparam("_now"), expected_at=bindparam("_expected_at"))

@@ -4,6 +4,8 @@ The leader renews its lease regularly. If it is killed or suspended, the lease e
 over with a higher fence. If the old leader resumes during a write, the transaction checks the fence, so it can't change
 anything. (An advisory lock would not work, because a suspended process keeps it forever.) Times are the database's,
 because the clocks of several machines differ.
+
+Only a change of leader takes the write lock. In a large round, the queue for that lock can be longer than a lease.
 """
 
 from __future__ import annotations
@@ -34,11 +36,14 @@ class Lease:
         """Acquire or renew the lease; False if another process has it."""
         if not self._db.shared:
             return True
+        if self.renew():
+            return True
+        other = (lease.c.name == ROUNDS, lease.c.holder != self.holder, lease.c.until >= _NOW)
+        if self._db.at_once(select(lease.c.fence).where(*other)):
+            self._fence = 0
+            return False
         until = {"until": _NOW + LEASE_S}
-        own_lease = (lease.c.name == ROUNDS, lease.c.holder == self.holder, lease.c.fence == self._fence)
         with self._db.write() as t:
-            if t.execute(update(lease).where(*own_lease).values(**until)).rowcount:
-                return True
             row = {"name": ROUNDS, "holder": self.holder, "fence": 1, **until}
             t.execute(insert(lease).values(**row).on_conflict_do_nothing())
             over = (lease.c.name == ROUNDS, lease.c.until < _NOW)
@@ -47,6 +52,13 @@ class Lease:
             fence = select(lease.c.fence).where(lease.c.name == ROUNDS, lease.c.holder == self.holder)
             self._fence = t.scalar(fence) or 0
         return bool(self._fence)
+
+    def renew(self) -> bool:
+        """Extend the lease if this process has it; from any thread."""
+        if not self._fence:
+            return False
+        own_lease = update(lease).where(lease.c.name == ROUNDS, lease.c.fence == self._fence)
+        return bool(self._db.at_once(own_lease.values(until=_NOW + LEASE_S).returning(lease.c.fence)))
 
     def check(self, t: Transaction) -> None:
         """Raise LeaseLost unless this process is the leader; leadership can't change until this transaction ends."""

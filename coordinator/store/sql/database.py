@@ -49,9 +49,11 @@ class Database:
         self.shared = self.engine.dialect.name == "postgresql"  # other coordinators may write to it, too
         self._writer = self.engine.execution_options(murmur_write=True)
         self._reader = self.engine  # SQLite's transactions always have a consistent view
+        self._single = self._urgent = self.engine.execution_options(murmur_single=True)
         if self.shared:
             self._reader = self.engine.execution_options(isolation_level="REPEATABLE READ")
-        self._single = self.engine.execution_options(murmur_single=True)
+            self._single = self.engine.execution_options(isolation_level="AUTOCOMMIT")
+            self._urgent = open_engine(url).execution_options(isolation_level="AUTOCOMMIT")
         self._together = _Together()
         self._group = None if self.shared else GroupCommit(self._writer)
 
@@ -73,6 +75,11 @@ class Database:
         reader = self._together.reader
         with _in_words(), self._single.connect() if reader is None else nullcontext(reader) as connection:
             return connection.execute(query, values).all()
+
+    def at_once(self, statement: Executable) -> Any:
+        """The first value from a statement that queues neither for the write lock nor for the requests' connections."""
+        with _in_words(), self._urgent.connect() as connection:
+            return connection.scalar(statement)
 
     @contextmanager
     def write(self, *, durable: bool = True) -> Generator[Transaction]:
@@ -132,6 +139,7 @@ class Database:
         if self._group is not None:
             self._group.close()
         self.engine.dispose()
+        self._urgent.dispose()
 
 
 @contextmanager
@@ -178,6 +186,12 @@ class Transaction:
         assert self._alone, "only durable transactions append to the event log"
         row = {"at": self.now, "run": run, "kind": kind, "data": data}
         self.newest_event = int(self.scalar(_APPENDED, row) or 0)
+
+    def append_each(self, kind: str, entries: Sequence[Mapping[str, Any]]) -> None:
+        """Like `append` for each entry, with two statements for all."""
+        if earlier := [{"at": self.now, "run": None, "kind": kind, "data": data} for data in entries[:-1]]:
+            self.execute(insert(tables.event), earlier)
+        self.append(kind, **entries[-1])
 
 
 def _lock(connection: Connection) -> None:

@@ -46,12 +46,12 @@ def test_a_clone_at_another_coordinator_is_refused_and_the_first_agent_is_notifi
 
 
 def test_notifications_continue_after_an_exhausted_pool(pair: Pair, world: World, caplog: pytest.LogCaptureFixture):
-    def exhausted() -> None:
+    def exhausted(_: object) -> None:
         raise PoolTimeout
 
     (here, _), (there, _) = pair
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(world.store.db.engine, "begin", exhausted)
+        patch.setattr(world.store.db, "at_once", exhausted)
         here.committed(6)
         wait_until(lambda: "not notified" in caplog.text, 10, "a notification")
     here.committed(7)
