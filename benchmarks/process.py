@@ -13,10 +13,11 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import closing
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import Engine, NullPool, create_engine
 from sqlalchemy.engine import make_url
 
 from murmur.client import Client, find_access
@@ -50,6 +51,7 @@ class Coordinator:
     def __exit__(self, *_: object) -> None:
         self.stop()
         if self._postgres:
+            self._engine.dispose()
             self._on_server(f"DROP DATABASE {self._database} WITH (FORCE)")
 
     def another(self, folder: Path) -> Coordinator:
@@ -104,11 +106,14 @@ class Coordinator:
 
     def column(self, question: str, *values: object) -> list[Any]:
         if self._postgres:
-            engine = create_engine(self.url, poolclass=NullPool)
-            with engine.connect() as connection:
+            with self._engine.connect() as connection:
                 return [row[0] for row in connection.exec_driver_sql(question.replace("?", "%s"), values)]
         with closing(sqlite3.connect(f"file:{self.data / 'murmur.db'}?mode=ro", uri=True, timeout=30)) as connection:
             return [row[0] for row in connection.execute(question, values)]
+
+    @cached_property
+    def _engine(self) -> Engine:
+        return create_engine(self.url)
 
     def _on_server(self, statement: str) -> None:
         engine = create_engine(self._postgres, poolclass=NullPool, isolation_level="AUTOCOMMIT")

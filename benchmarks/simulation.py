@@ -43,6 +43,8 @@ REGISTERED = 1_000, 100_000  # total number of clients, of which each round sele
 
 def main(arguments: list[str] | None = None) -> None:
     options = _options(arguments)
+    if options.peers and "vectorized" not in options.backends:
+        raise SystemExit("--peers compares with the backend vectorized: add it to --backends")
     if options.part:
         print(json.dumps(part(json.loads(options.part))))
         return
@@ -75,29 +77,21 @@ def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
     def best(way: str) -> dict[str, Any]:
         return min((found[way, threads] for threads in THREADS), key=lambda f: min(f["seconds"]))
 
-    bare, fast = best("bare"), best("vectorized")
+    fastest_s = {way: min(best(way)["seconds"]) for way in there}
     steps = cohort * -(-IMAGES // BATCH)
-    said = f"fastest of {len(bare['seconds'])} rounds, each on the better of 1 and 2 threads"
-    alone = min(best("sequential")["seconds"])
-    name = work.name
-    others = peers(work, min(fast["seconds"]), data=options.data, cohort=cohort, rounds=rounds) if options.peers else []
+    said = f"fastest of {len(best('bare')['seconds'])} rounds, each on the better of 1 and 2 threads"
+    name, compared = work.name, list[Figure]()
+    if options.peers:
+        compared += peers(work, fastest_s["vectorized"], data=options.data, cohort=cohort, rounds=rounds)
+    if "vectorized" in there:
+        speed, unit = fastest_s["bare"] / fastest_s["vectorized"], "x the bare loop"
+        compared.append(Figure(name=f"{name}_vectorized", value=speed, unit=unit, at_least=work.at_least, note=said))
+    if "sequential" in there:
+        overhead = 100 * (fastest_s["sequential"] / fastest_s["bare"] - 1)
+        compared.append(Figure(name=f"{name}_sequential_overhead", value=overhead, unit="%", at_most=5, note=said))
     return [
-        *others,
-        Figure(
-            name=f"{name}_vectorized",
-            value=min(bare["seconds"]) / min(fast["seconds"]),
-            unit="x the bare loop",
-            at_least=work.at_least,
-            note=said,
-        ),
-        Figure(
-            name=f"{name}_sequential_overhead",
-            value=100 * (alone / min(bare["seconds"]) - 1),
-            unit="%",
-            at_most=5,
-            note=said,
-        ),
-        *(Figure(name=f"{name}_{way}_s", value=min(best(way)["seconds"]), unit="s") for way in there),
+        *compared,
+        *(Figure(name=f"{name}_{way}_s", value=seconds, unit="s") for way, seconds in fastest_s.items()),
         *(
             Figure(name=f"{name}_{way}_{threads}_{what}", value=value, unit=unit)
             for (way, threads), f in found.items()
