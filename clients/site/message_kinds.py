@@ -30,7 +30,11 @@ KINDS = {
     "reveal": ("Unmasking", "shares that unmask the sum and nothing else"),
     "failure": ("Refusal or error", "that this site does not deliver, with the reason that share_errors allows"),
     "enrolment": ("Enrolment", "this client's name and public key"),
-    INFO: ("About this agent", "release, task names, settings of Flower apps, GPUs and CPU cores"),
+    INFO: (
+        "About this agent",
+        "release, names of tasks and hashes of their code, which columns fit a study, settings of Flower apps, GPUs "
+        "and CPU cores",
+    ),
     "availability": ("Availability", "why this site is not working, and its answers to requests"),
     OTHER: ("Another message", "unknown to this release"),
     "poll": ("Polls for work", "requests for work, with the progress of current work"),

@@ -17,7 +17,7 @@ import typer
 from murmur.output import err, exit_on_error, out, plain, shell_command
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.platforms import needs_linux, other_system
-from murmur.task_files import copy_readable, required_modules, task_files
+from murmur.protocol.system.task_files import copy_readable, required_modules, task_files
 
 EXTRAS = {"client": ("tables", "dp", "postgres"), "coordinator": ("postgres", "s3")}
 WEIGHTS = ["*.json", "*.txt", "*.model", "*.jinja", "*.safetensors"]  # of a model hub: no Python and no pickles

@@ -372,6 +372,7 @@ class VersionView(View):
 
     who, missing: names of the clients that contributed, and of those that did not. Both are empty in a list of all
     runs' versions, to keep it short. aliases: the names that point to it now.
+    sites, examples: by metric, how many it was measured on; 0 if that is hidden or unknown.
     """
 
     run: str
@@ -385,6 +386,8 @@ class VersionView(View):
     missing: tuple[Missing, ...] = ()
     created_at: datetime
     metrics: dict[str, float] = {}
+    sites: dict[str, int] = {}
+    examples: dict[str, float] = {}
     aliases: tuple[str, ...] = ()
     deleted: bool = False
 

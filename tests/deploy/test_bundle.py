@@ -15,7 +15,7 @@ import pytest
 from murmur import installed_wheels
 from murmur.commands.bundle import pack
 from murmur.protocol.errors import OperatorError
-from murmur.task_files import task_files
+from murmur.protocol.system.task_files import task_files
 
 HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals"
 ENGINE = """#!/bin/sh

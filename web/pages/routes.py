@@ -16,12 +16,13 @@ from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
 
-from murmur.protocol.encoding import DIGEST
+from murmur.protocol.encoding import DIGEST, b64
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
 from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe_sections import Name
 from murmur.protocol.studies import site_statuses
+from murmur.protocol.system.client_folder import zipped_folder
 from murmur.protocol.views.accounts import Profile
 from murmur.protocol.views.roles import Account, Right
 from murmur.protocol.views.run_lists import RunQuery
@@ -419,6 +420,7 @@ class Pages:
             if display_name or contact:
                 self.console.describe_client(name, Profile(display_name=display_name, contact=contact), by)
             message = {"command": enroll_command(invited.join, name, *options), "next": "map" if study else "check"}
+            message["folder"] = b64(zipped_folder(invited, task if study else ""))
         except ValidationError:
             problem = _(
                 "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."

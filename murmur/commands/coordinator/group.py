@@ -130,9 +130,9 @@ def invite(
     contact: Annotated[str, typer.Option(help="whom to call at the organization")] = "",
 ) -> None:
     """Create an invitation. The organization runs the printed command once."""
-    from murmur.commands.coordinator.client_folder import ClientFolder
     from murmur.options import parse_pairs, parse_values
     from murmur.protocol.joining import enroll_command
+    from murmur.protocol.system.client_folder import ClientFolder
 
     if folder and not compose:
         raise typer.BadParameter("--to needs --compose")

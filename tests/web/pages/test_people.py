@@ -1,16 +1,21 @@
 """What the pages say about organizations and who contributed, and the forms for it."""
 
+import base64
 import html
+import io
 import re
+import zipfile
 
 import pytest
 
 from murmur.coordinator.service.client_models import run_request
+from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.errors import NotFound
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..federation import HOSPITALS, metrics, model_file
 from ..harness import ONLY_USERS
+from ..markup import Tags
 
 
 def words(response):
@@ -24,6 +29,17 @@ def test_an_invitation_is_a_message_with_a_command_for_the_task_or_study(admin, 
     assert f"--name lyon {flag} Tell us" in words(admin.post("/invitations", data=form))
     federation.add_client("lyon")
     assert "<b>CHU</b> Lyon Online lyon Dr. Roux" in words(admin.get("/clients/lyon"))
+
+
+def test_an_invitation_comes_with_a_compose_folder(admin, console):
+    console.publish_study("cardio", {"name": "cardio", "columns": {}}, "ada")
+    page = admin.post("/invitations", data={"name": "lyon", "task": "cardio"})
+    (link,) = (a for a in Tags(page.text).all("a") if a.get("download") == "lyon.zip")
+    folder = zipfile.ZipFile(io.BytesIO(base64.b64decode(link["href"].partition(",")[2], validate=True)))
+    assert {"lyon/compose.yaml", "lyon/site/", "lyon/tasks/", "lyon/models/"} < {*folder.namelist()}
+    lines = folder.read("lyon/.env").decode().splitlines()
+    settings = dict(line.split("=", 1) for line in lines if line.startswith("MURMUR"))
+    assert settings["MURMUR_CLIENT_STUDY"] == "cardio" and f"'{settings['MURMUR_CLIENT_JOIN']}'" in words(page)
 
 
 def test_a_site_learns_who_asks_why_and_with_whom(admin, console, federation):
@@ -73,10 +89,25 @@ def test_the_best_version_is_not_one_that_fewer_sites_measured(federation, conso
     assert model.best.value == pytest.approx(metrics(model.best.n, 1)["accuracy"][0])
 
 
+def test_the_versions_table_says_who_measured_each_metric(admin, federation):
+    federation.add_run("fewer", rounds=2)
+    for sites in (HOSPITALS, HOSPITALS[:3]):
+        federation.choose("fewer", *sites)
+        federation.commit_round("fewer")
+    last, first, _ = words(admin.get("/models?run=fewer")).split(" Version ")[-3:]
+    assert "4 sites, 920 examples" in first and "3 sites, " in last and "4 sites" not in last
+
+
 def test_only_the_result_of_a_study_is_listed_among_all_versions(console):
     console.publish_study("heart-disease", {"name": "heart-disease", "columns": {}}, "ada")
     versions, total = console.model_versions(50, 0)
     assert ([(v.run, v.n) for v in versions], total) == ([("heart-pilot", 12)], 1)
+
+
+@pytest.mark.parametrize("path", ["/", "/clients", "/runs/new"])
+def test_a_stopped_site_is_not_shown_as_online(admin, federation, path):
+    federation.store.sites.report("cleveland", Availability(site=Wait(code="stopped")))
+    assert re.search("cleveland [^A-Z]*Not available [^A-Z]*stopped by its staff", words(admin.get(path)))
 
 
 def test_a_task_file_that_differs_is_named(admin, federation):

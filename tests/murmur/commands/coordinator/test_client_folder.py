@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import yaml
 
-from murmur.commands.coordinator.client_folder import ClientFolder
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import environment
+from murmur.protocol.system.client_folder import ClientFolder
 from murmur.protocol.views import InvitationView
 
 ROOT = Path(__file__).parents[4]

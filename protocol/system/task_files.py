@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from murmur.protocol.errors import OperatorError
+from ..errors import OperatorError
 
 
 def task_files(paths: Iterable[Path]) -> dict[Path, Path]:

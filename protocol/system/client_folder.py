@@ -1,20 +1,22 @@
-"""`murmur coordinator invite NAME --compose`: a folder for an organization that runs its agent in a container."""
+"""An invitation as a folder for an organization that runs its agent in a container."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
+import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
-from murmur.protocol.errors import OperatorError
-from murmur.protocol.system import toml
-from murmur.protocol.system.folders import require_writable
-from murmur.protocol.views import InvitationView
-from murmur.task_files import copy_readable, task_files
+from ..errors import OperatorError
+from ..views import InvitationView
+from . import toml
+from .folders import require_writable
+from .task_files import copy_readable, task_files
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _IN_VARIABLES = re.compile(r"(?!(.*_)?file$)[a-z0-9]+(_[a-z0-9]+)*")  # …_FILE would be replaced by the file's text
@@ -140,6 +142,13 @@ class ClientFolder:
                 yield _line(f"MURMUR_CLIENT_TASKS__{name.upper()}__OPTIONS__{key.upper()}", text)
         if as_json:
             yield _line("MURMUR_CLIENT_TASKS", json.dumps(as_json, ensure_ascii=False, default=str))
+
+
+def zipped_folder(view: InvitationView, study: str) -> bytes:
+    """The folder of an invitation without tasks, as a ZIP file."""
+    with TemporaryDirectory() as temporary:
+        ClientFolder(path=Path(temporary, view.name), study=study).write(view)
+        return Path(shutil.make_archive(f"{temporary}/{view.name}", "zip", temporary, view.name)).read_bytes()
 
 
 def _inside(value: Any) -> Any:
