@@ -65,6 +65,7 @@ nav:
       - Clients: docs/client.md
       - Operations: docs/operations.md
       - Accounts and audit: docs/audit.md
+      - Sign-in: docs/sign-in.md
       - Trackers: docs/trackers.md
       - HTTP API and Python client: docs/api.md
       - Differential privacy: docs/privacy.md

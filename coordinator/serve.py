@@ -25,9 +25,11 @@ from murmur.protocol.system.host_names import valid
 from . import tls
 from .api.http import Parts
 from .app import Studies, create_app
+from .backup import record_settings
 from .certificates import Keeper
 from .data_folder import alone
 from .settings import Settings
+from .store.access.credentials import MACHINE_TOKEN
 from .upgrade import back_up_before_migration
 
 log = logging.getLogger(__name__)
@@ -41,7 +43,7 @@ GRACE_S = 5  # long polls return immediately at shutdown; this limits uploads
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Address:
-    """The address of a running coordinator. `login` is valid once, for 15 minutes."""
+    """The address of a running coordinator. `login` has a link for 15 minutes, unless a second factor is required."""
 
     url: str
     login: str
@@ -72,6 +74,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     chain, key = (certificates.chain, certificates.key) if certificates else (settings.tls_cert, settings.tls_key)
     back_up_before_migration(settings)
     app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None, studies=studies)
+    record_settings(settings)
     parts: Parts = app.state.parts
     public, system = settings.public, SYSTEM if settings.https else None
     trusted = certificates.fingerprint if certificates and settings.pins_ca else system
@@ -132,12 +135,13 @@ def _introduce(parts: Parts, settings: Settings, url: str, ca: str, local: str =
     if not parts.store.accounts.has_admin():
         parts.people.add(ADMIN, "admin")
     path = settings.data / "operator.json"
-    token = parts.people.api_token(None, lifetime_s=TOKEN_S, label="operator.json").token
+    token = parts.people.api_token(None, lifetime_s=TOKEN_S, label=MACHINE_TOKEN).token
     with suppress(FileNotFoundError, json.JSONDecodeError):  # earlier releases could leave it empty after a crash
         parts.people.replace(json.loads(path.read_text()).get("token", ""), token)
     with whole_file(path, mode=0o600) as file:  # commands may read it at any moment
         file.write(json.dumps({"url": url, "token": token, "ca": ca, "local": local}).encode())
-    return Address(url=url, login=f"{url}/login?link={parts.people.link(None)}", token_file=str(path))
+    link = "" if parts.service.sign_in_policy().second_factor else f"?link={parts.people.link(None)}"
+    return Address(url=url, login=f"{url}/login{link}", token_file=str(path))
 
 
 def _bind(settings: Settings) -> socket.socket:

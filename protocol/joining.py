@@ -129,6 +129,11 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_protected(url: str) -> bool:
+    """Whether requests to this URL use TLS or stay on this machine."""
+    return url.startswith("https://") or (url.startswith("http://") and is_loopback(urlsplit(url).hostname or ""))
+
+
 def is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)

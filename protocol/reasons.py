@@ -166,6 +166,28 @@ class Why(Enum):
     TOO_MANY_PASSWORDS = "too many wrong passwords for this name; try again in {s} s"
     PASSWORD_TOO_SHORT = "a password must have 12 characters or more"
     LAST_ADMIN = "this is the last admin: make another user an admin first"
+    # why a sign-in or an API token was refused
+    PASSWORDS_OFF = "passwords and sign-in links are switched off: sign in through the provider"
+    PROVIDER_ACCOUNT = "{user} signs in through the provider, which also decides the role"
+    NO_PROVIDER = "this coordinator has no sign-in provider"
+    PROVIDER_FAILED = "the sign-in provider can't be used: {detail}"
+    PROVIDER_REFUSED = "the provider did not sign you in: {detail}"
+    PROVIDER_LACKS_FACTOR = "the provider did not confirm a second factor ({acr}): set one up there and sign in again"
+    ID_TOKEN_INVALID = "the provider's ID token is invalid: {detail}"
+    SIGN_IN_EXPIRED = "this sign-in has expired or began in another browser or tab: start again"
+    NO_GROUP = "the provider lists {user} in none of Murmur's groups: ask its administrator to add you"
+    WRONG_CODE = "this code is wrong or was already used: enter the next one, and check your device's clock"
+    TOO_MANY_CODES = "too many wrong codes; try again in {s} s, or use a recovery code"
+    HAS_SECOND_FACTOR = "this account already has a second factor"
+    NO_SECOND_FACTOR = "{user} has no second factor"
+    OWN_RESET = "enter a code to remove your own second factor"
+    OWN_SECOND_FACTOR_FIRST = "first sign in with an account that has a second factor; this session would end"
+    LINK_LACKS_FACTOR = (
+        "the operator has no second factor, which is required: use `murmur coordinator user NAME --link`"
+    )
+    TOKEN_LACKS_FACTOR = "{user} needs a second factor: sign in with it, and create the token in Settings"
+    TOKEN_TOO_LONG = "API tokens may be valid for at most {days} days: choose fewer days"
+    OTHER_SECRET_KEY = "a stored secret has another key: all coordinators need the same tls/ folder or secret_key"
     # errors in an audit log
     ENTRY_MISPLACED = "entry {n} is in the place of entry {wanted}"
     ENTRY_UNLINKED = "entry {n} has a different hash for entry {before}"

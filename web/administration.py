@@ -28,6 +28,10 @@ class Administration(Protocol):
         """
         ...
 
+    def new_link(self, name: str, by: str) -> str:
+        """The token of a sign-in link that replaces the account's earlier ones. Raises NotFound and Conflict."""
+        ...
+
     def set_role(self, name: str, role: Role, by: str) -> None:
         """Change an account's role. Raises NotFound, and Conflict if no admin would be left."""
         ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from typing import Literal
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
@@ -108,7 +109,7 @@ def check_form(headers: Headers, most_bytes: int = MAX_FORM_BYTES) -> None:
 
 
 class SessionCookie:
-    """The only cookie. With the prefix `__Host-`, browsers refuse it without Secure, or from another host or path.
+    """A cookie with a secret. Browsers refuse a `__Host-` cookie without Secure, or from another host or path.
 
     lifetime_s: the same as the session's; browsers limit it to 400 days.
     path: of the public URL. Other paths of the host don't get the cookie, which rules out `__Host-`.
@@ -121,7 +122,7 @@ class SessionCookie:
     def read(self, request: Request) -> str | None:
         return request.cookies.get(self.name)
 
-    def put(self, response: Response, token: str) -> None:
+    def put(self, response: Response, token: str, samesite: Literal["strict", "lax"] = "strict") -> None:
         response.set_cookie(
             self.name,
             token,
@@ -129,7 +130,7 @@ class SessionCookie:
             path=self.path,
             secure=self.secure,
             httponly=True,
-            samesite="strict",
+            samesite=samesite,
         )
 
     def clear(self, response: Response) -> None:

@@ -9,13 +9,14 @@ import threading
 from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from murmur.protocol.errors import NotAuthenticated, OperatorError
+from murmur.protocol.errors import Conflict, NotAuthenticated, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.views.account_names import OPERATOR, account_name, normalized
 from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.roles import Account, Role
 
 from ..store import Store
+from ..store.access.accounts import Identity
 from ..store.access.credentials import Kind
 
 LINK_S = 15 * 60
@@ -28,8 +29,14 @@ _slots = threading.Semaphore(2)  # each check needs 19 MiB and tens of milliseco
 class People:
     """Accounts and their credentials. Where a name may be None, it means the operator of the coordinator's machine."""
 
-    def __init__(self, store: Store, *, session_s: float) -> None:
-        self._accounts, self._credentials, self._session_s = store.accounts, store.credentials, session_s
+    def __init__(self, store: Store, *, session_s: float, passwords: bool = True) -> None:
+        """passwords: False if only the provider and the operator's link sign in."""
+        self._accounts, self._credentials = store.accounts, store.credentials
+        self.session_s, self.passwords = session_s, passwords
+
+    def require_passwords(self) -> None:
+        if not self.passwords:
+            raise Conflict(Why.PASSWORDS_OFF())
 
     def add(self, name: str, role: Role, password: str | None = None, *, by: str = OPERATOR) -> str:
         """Add an account; returns its stored name. Without a password, only one-time links can sign it in.
@@ -65,6 +72,7 @@ class People:
 
     def reset_password(self, name: str, password: str, *, by: str = OPERATOR) -> None:
         """Set a password without knowing the current one; ends all sessions and one-time links of the account."""
+        self.require_passwords()
         self._accounts.set_password(name, _checked(password), by=by)
 
     def change_password(self, name: str, password: str, *, before: str, session: str) -> None:
@@ -73,6 +81,7 @@ class People:
         before: the current password, if there is one; raises NotAuthenticated if it is wrong. session: the
         `CredentialView.id` of the session to keep.
         """
+        self.require_passwords()
         known = self._accounts.password(name)
         if known is not None and not _fits(before, known):
             raise NotAuthenticated(Why.WRONG_PASSWORD())
@@ -80,19 +89,31 @@ class People:
 
     def login(self, name: str, password: str) -> str:
         """A session token; raises NotAuthenticated, after the same time for an unknown name as for a wrong password."""
+        self.require_passwords()
         known = self._accounts.password(name)
         if not _fits(password, known or _NO_PASSWORD) or known is None:
             raise NotAuthenticated()
-        return self._grant(name, "session", self._session_s)
+        self._credentials.sign_in(name, hash_token(session := new_token()), lifetime_s=self.session_s)
+        return session
 
-    def link(self, name: str | None, *, lifetime_s: float = LINK_S) -> str:
-        """A token for a single sign-in."""
-        return self._grant(name, "link", lifetime_s)
+    def provider_login(self, who: Identity) -> str:
+        """A session token; raises NotAuthenticated for someone without a role."""
+        self._accounts.sign_in(who, hash_token(session := new_token()), lifetime_s=self.session_s)
+        return session
+
+    def link(self, name: str | None, *, lifetime_s: float = LINK_S, by: str = OPERATOR) -> str:
+        """A token for a single sign-in. Raises NotFound, and Conflict if the account can't use links."""
+        if name is not None:
+            self.require_passwords()
+        self._credentials.grant(name, "link", hash_token(link := new_token()), lifetime_s=lifetime_s, by=by)
+        return link
 
     def redeem(self, link: str) -> str | None:
         """Exchange a one-time link for a session token; None if the link is not valid."""
         session = new_token()
-        fits = self._credentials.redeem(hash_token(link), hash_token(session), lifetime_s=self._session_s)
+        fits = self._credentials.redeem(
+            hash_token(link), hash_token(session), lifetime_s=self.session_s, only_operator=not self.passwords
+        )
         return session if fits else None
 
     def api_token(
@@ -104,14 +125,24 @@ class People:
         role: Role | None = None,
         by: str = OPERATOR,
         parent: str = "",
+        creator: str = "",
     ) -> CredentialView:
         """An API token of an account; the result includes `token`. role: its rights, if less than the account's.
 
         parent: `CredentialView.id` of the API token that creates it; the new one ends with it.
+        creator: the same of any session or token that creates it. Raises Conflict if the policy forbids the token.
         """
         token = new_token()
         made = self._credentials.grant(
-            name, "api", hash_token(token), lifetime_s=lifetime_s, label=label, role=role, by=by, parent=parent
+            name,
+            "api",
+            hash_token(token),
+            lifetime_s=lifetime_s,
+            label=label,
+            role=role,
+            by=by,
+            parent=parent,
+            creator=creator,
         )
         return made.model_copy(update={"token": token})
 
@@ -125,11 +156,6 @@ class People:
 
     def end(self, token: str) -> None:
         self._credentials.end(hash_token(token))
-
-    def _grant(self, name: str | None, kind: Kind, lifetime_s: float) -> str:
-        token = new_token()
-        self._credentials.grant(name, kind, hash_token(token), lifetime_s=lifetime_s)
-        return token
 
 
 def new_token() -> str:

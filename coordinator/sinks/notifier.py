@@ -66,6 +66,8 @@ class Notifier:
                 self._store.notifications.record(one.id, error=error.detail)
 
     def _deliver(self, one: NotificationView) -> None:
+        if not one.readable:
+            raise Unavailable(one.error)
         after = one.after
         while not self._ended.is_set() and (events := self._store.events.since(after)):
             wanted = [event for event in events if _topic(event) in one.settings.topics]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from .access.accounts import Accounts
 from .access.audit import Audit
 from .access.credentials import Credentials
+from .access.second_factors import SecondFactors
+from .access.vault import Vault
 from .assignments import Assignments
 from .clients import Clients
 from .deletion import Deletion
@@ -34,11 +36,13 @@ from .tallies import Tallies
 class Store:
     """The tables by subject, in one database whose schema is upgraded when it is opened."""
 
-    def __init__(self, url: str, *, clock: Callable[[], float]) -> None:
+    def __init__(self, url: str, *, clock: Callable[[], float], keys: Sequence[bytes] = ()) -> None:
+        """keys: for the secrets in the database, see `Vault`."""
         self.db = Database(url, clock=clock)
         migrate(self.db.engine)
         self.credentials = Credentials(self.db)
         self.accounts = Accounts(self.db, self.credentials)
+        self.second_factors = SecondFactors(self.db, self.credentials, Vault(keys))
         self.audit = Audit(self.db)
         self.clients = Clients(self.db)
         self.sites = Sites(self.db)
@@ -51,7 +55,7 @@ class Store:
         self.run_sites = RunSites(self.db)
         self.reopening = Reopening(self.db)
         self.manifests = Manifests(self.db)
-        self.notifications = Notifications(self.db)
+        self.notifications = Notifications(self.db, Vault(keys))
         self.registry = Registry(self.db)
         self.records = Records(self.db)
         self.tallies = Tallies(self.db)

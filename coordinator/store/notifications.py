@@ -2,32 +2,48 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 from sqlalchemy import delete, func, insert, select, update
 
 from murmur.protocol.encoding import sha256_hex
-from murmur.protocol.errors import NotFound
+from murmur.protocol.errors import NotFound, Unavailable
 from murmur.protocol.views.notifications import NotificationView, Subscription
 
 from .access.audit import note
+from .access.vault import Vault
 from .sql.database import Database
 from .tables import client, event, notification
 
 
 class Notifications:
-    def __init__(self, db: Database) -> None:
-        self._db = db
+    def __init__(self, db: Database, vault: Vault) -> None:
+        self._db, self._vault = db, vault
 
     def all(self) -> list[NotificationView]:
         with self._db.read() as c:
             rows = c.execute(select(notification).order_by(notification.c.id)).mappings()
-            return [NotificationView.model_validate({**row}) for row in rows]
+            return [self._view({**row}) for row in rows]
+
+    def _view(self, row: dict[str, Any]) -> NotificationView:
+        try:
+            if encrypted := row["settings"].get("encrypted"):  # earlier releases stored the destination as it is
+                row["settings"]["destination"] = json.loads(self._vault.decrypt(encrypted))
+        except Unavailable as error:
+            row |= {"readable": False, "error": error.detail}
+        return NotificationView.model_validate(row)
 
     def add(self, wanted: Subscription, *, by: str) -> None:
         """Subscribe to the events from now on. Replaces a subscription that differs at most in its secrets."""
         id = sha256_hex(wanted.model_dump_json(exclude={"destination": {"password", "secret"}}).encode())[:16]
+        settings = wanted.model_dump(mode="json", exclude={"destination": {"password", "secret"}})
+        settings["encrypted"] = self._vault.encrypt(wanted.destination.model_dump_json())
+        if "url" in settings["destination"]:  # its path is a secret
+            settings["destination"]["url"] = f"https://{wanted.destination.target}"
         with self._db.write() as t:
             t.execute(delete(notification).where(notification.c.id == id))
-            row = {"id": id, "settings": wanted.model_dump(mode="json"), "error": ""}
+            row = {"id": id, "settings": settings, "error": ""}
             t.execute(insert(notification).values(**row, after=t.scalar(select(func.max(event.c.id))) or 0))
             note(t, "notification added", wanted.destination.target[:200], by=by)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pydantic import Field
 
@@ -12,12 +12,31 @@ from .roles import Role
 
 
 class UserView(View):
-    """An account. password: whether it has one; otherwise its user signs in with one-time links and API tokens."""
+    """An account. password, second_factor: whether it has one. provider: the issuer, if it signs in through one."""
 
     name: str
     role: Role
     password: bool
     created_at: datetime
+    second_factor: bool = False
+    provider: str = ""
+
+
+class SignInPolicy(View):
+    """second_factor: every account needs one. token_days: the maximum age of API tokens; 0 for none."""
+
+    second_factor: bool = False
+    token_days: int = Field(default=0, ge=0, le=3650)
+
+
+class Challenge(NamedTuple):
+    """A request for a code. pending: the sign-in depends on it. secret, uri: for an app that is not set up yet."""
+
+    name: str
+    credential: str
+    pending: bool
+    secret: str = ""
+    uri: str = ""
 
 
 class CredentialView(View):

@@ -28,9 +28,13 @@ class Subscription(View):
 
 
 class NotificationView(View):
-    """after: the last event that it has handled. error: why its last message was not delivered."""
+    """after: the last event that it has handled. error: why its last message was not delivered.
+
+    readable: False if its secrets can't be decrypted; it must not be used then.
+    """
 
     id: str
     settings: Subscription
     after: int
     error: str
+    readable: bool = True

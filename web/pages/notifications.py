@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from murmur.protocol.errors import BadRequest, MurmurError, NotFound
+from murmur.protocol.errors import BadRequest, MurmurError, NotFound, Unavailable
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.system.delivery import Email, Notice, Webhook
 from murmur.protocol.views.notifications import TOPICS, Subscription, Topic
@@ -52,6 +52,8 @@ class NotificationsPage:
         one = next((n for n in self._console.notifications() if n.id == notification), None)
         if one is None:
             raise NotFound(_("This notification was removed."))
+        if not one.readable:
+            raise Unavailable(one.error)
         try:
             return self._page(request, {}, _send_test(one.settings))
         except MurmurError as error:

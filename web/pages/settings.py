@@ -1,4 +1,4 @@
-"""The settings page: users and roles, one's own API tokens, sessions and password."""
+"""The settings page: users and roles, one's own API tokens, sessions, password and second factor."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.errors import MurmurError, NotAuthenticated
 from murmur.protocol.views.account_names import OPERATOR
+from murmur.protocol.views.accounts import SignInPolicy
 from murmur.protocol.views.roles import ROLES, Account, Right, Role
 
 from ..console import Console
@@ -33,6 +34,10 @@ class SettingsPage:
         yield "/settings/tokens", self.make_token, Right.CREDENTIAL, "POST"
         yield "/settings/tokens/withdraw", self.withdraw_tokens, Right.CREDENTIAL, "POST"
         yield "/settings/credentials/{credential}/withdraw", self.withdraw, Right.CREDENTIAL, "POST"
+        yield "/settings/second-factor/remove", self.remove_second_factor, Right.CREDENTIAL, "POST"
+        yield "/settings/policy", self.set_policy, Right.ADMINISTER, "POST"
+        yield "/settings/users/{user}/link", self.new_link, Right.ADMINISTER, "POST"
+        yield "/settings/users/{user}/reset", self.reset_second_factor, Right.ADMINISTER, "POST"
         yield "/settings/users", self.add_user, Right.ADMINISTER, "POST"
         yield "/settings/users/{user}/role", self.set_role, Right.ADMINISTER, "POST"
         yield "/settings/users/{user}/remove", self.remove_user, Right.ADMINISTER, "POST"
@@ -46,6 +51,7 @@ class SettingsPage:
         everybody = account.may("ADMINISTER")
         held = self._console.credentials(None if everybody else account.name)
         values: dict[str, Any] = {"made": None, "welcome": None, "wrong": {}, "done": "", "changed": False} | said
+        policy = self._console.sign_in_policy()
         return self._html(
             request,
             "settings.html",
@@ -55,7 +61,9 @@ class SettingsPage:
             sessions=[c for c in held if c.kind == "session"],
             roles=ROLES,
             lesser=ROLES[: ROLES.index(account.role) + 1],
-            days=DAYS,
+            days=sorted({min(days, policy.token_days or days) for days in DAYS}),
+            policy=policy,
+            passwords=self._console.sign_in_ways()[0],
             everybody=everybody,
             operator=account.id == OPERATOR,
             **values,
@@ -105,8 +113,32 @@ class SettingsPage:
             name, token = self._console.add_user(name, role, request.state.account.name)
         except MurmurError as error:
             return self._page(request, status=error.status, wrong={"user": told(error.detail)})
-        link = f"{base_url(request)}/login?link={token}"
-        return self._page(request, welcome={"name": name, "role": role, "link": link})
+        return self._with_link(request, name, token)
+
+    def new_link(self, request: Request, user: str) -> Response:
+        return self._with_link(request, user, self._console.new_link(user, request.state.account.name))
+
+    def _with_link(self, request: Request, name: str, token: str) -> Response:
+        return self._page(request, welcome={"name": name, "link": f"{base_url(request)}/login?link={token}"})
+
+    def remove_second_factor(self, request: Request, code: Annotated[str, Form(max_length=64)]) -> Response:
+        try:
+            self._console.remove_second_factor(request.state.account, code, caller(request))
+        except MurmurError as error:
+            return with_retry(self._page(request, status=error.status, wrong={"factor": told(error.detail)}), error)
+        required = self._console.sign_in_policy().second_factor
+        return RedirectResponse("/login/code?next=/settings" if required else "/settings", 303)
+
+    def reset_second_factor(self, request: Request, user: str) -> Response:
+        self._console.reset_second_factor(user, request.state.account.name)
+        return RedirectResponse("/settings", 303)
+
+    def set_policy(self, request: Request, policy: Annotated[SignInPolicy, Form()]) -> Response:
+        try:
+            self._console.set_sign_in_policy(policy, request.state.account)
+        except MurmurError as error:
+            return self._page(request, status=error.status, wrong={"policy": told(error.detail)})
+        return self._page(request, done=_("The sign-in policy was saved."))
 
     def set_role(self, request: Request, user: str, role: Annotated[Role, Form()]) -> Response:
         self._console.set_role(user, role, request.state.account.name)

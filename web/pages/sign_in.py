@@ -1,20 +1,28 @@
-"""Signing in with a password or a one-time link, and signing out."""
+"""Signing in with a password, a one-time link or the provider, the second factor, and signing out."""
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any
+from urllib.parse import quote, unquote
 
+import segno
 from fastapi import Form
+from markupsafe import Markup
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from murmur.protocol.errors import BadRequest, TooManyTries, Unavailable
+from murmur.protocol.errors import BadRequest, NotAuthenticated, TooManyTries, Unavailable
 
 from ..console import Console
 from ..security import SessionCookie, caller, local_path, with_retry
 from ..text.language import _
 from ..text.reasons import told
+
+CALLBACK = "/login/callback"
+PROVIDER_S = 15 * 60  # to sign in at the provider
+Next = Annotated[str, Form(max_length=2000)]
 
 
 class SignInPage:
@@ -22,10 +30,16 @@ class SignInPage:
 
     def __init__(self, console: Console, html: Callable[..., Response], cookie: SessionCookie) -> None:
         self._console, self._html, self._cookie = console, html, cookie
+        path = cookie.path.rstrip("/")
+        self._state = SessionCookie(secure=cookie.secure, name="murmur-state", lifetime_s=PROVIDER_S, path=path)
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], str]]:
         yield "/login", self.page, "GET"
         yield "/login", self.login, "POST"
+        yield "/login/provider", self.to_provider, "GET"  # not a form: its policy forbids redirects to other hosts
+        yield CALLBACK, self.from_provider, "GET"
+        yield "/login/code", self.code_page, "GET"
+        yield "/login/code", self.enter_code, "POST"
         yield "/logout", self.logout, "POST"
 
     def page(self, request: Request, link: str = "", next: str = "/") -> Response:
@@ -34,7 +48,7 @@ class SignInPage:
         Opening a link has no effect, because mail scanners and other sites may open it.
         """
         if not link:
-            return self._html(request, "login.html", next=local_path(next), said="", whom="")
+            return self._form(request, next)
         found = self._console.link_account(link, caller(request))
         if found is None:
             return self._bad_link(request)
@@ -43,8 +57,7 @@ class SignInPage:
         if current is not None and current.id == found.id:
             return RedirectResponse(local_path(next), 303)
         before = current.name if current else ""
-        values = {"whom": found.name, "link": link, "before": before}
-        return self._html(request, "login.html", next=local_path(next), said="", **values)
+        return self._form(request, next, whom=found.name, link=link, before=before)
 
     def login(
         self,
@@ -52,7 +65,7 @@ class SignInPage:
         user: Annotated[str, Form(max_length=200)] = "",
         password: Annotated[str, Form(max_length=1000)] = "",
         link: Annotated[str, Form(max_length=200)] = "",
-        next: Annotated[str, Form(max_length=2000)] = "/",
+        next: Next = "/",
     ) -> Response:
         """Sign in with name and password, or with a one-time link; ends the browser's previous session."""
         if link:
@@ -60,25 +73,78 @@ class SignInPage:
             return self._bad_link(request) if token is None else self._signed_in(request, token, next)
         if not user or not password:
             raise BadRequest(_("Enter your name and password."))
-        values = {"next": local_path(next), "whom": ""}
         try:
             token = self._console.login(user, password, caller(request))
         except (TooManyTries, Unavailable) as error:
-            return with_retry(self._html(request, "login.html", error.status, said=told(error.detail), **values), error)
+            return with_retry(self._form(request, next, told(error.detail), error.status), error)
         if token is None:
-            return self._html(request, "login.html", 401, said=_("Name or password is wrong."), **values)
+            return self._form(request, next, _("Name or password is wrong."), 401)
         return self._signed_in(request, token, next)
+
+    def to_provider(self, request: Request, next: str = "/") -> Response:
+        secret = secrets.token_urlsafe(32)
+        try:
+            response = RedirectResponse(self._console.provider_address(secret), 303)
+        except Unavailable as error:
+            return self._form(request, next, told(error.detail), error.status)
+        # a strict cookie would not come back with the provider's redirect
+        self._state.put(response, f"{secret}.{quote(next, safe='')}", samesite="lax")
+        return response
+
+    def from_provider(self, request: Request) -> Response:
+        """Continue with a page: after a redirect from another site, the browser would not send the strict cookie."""
+        secret, _dot, next = unquote(self._state.read(request) or "").partition(".")
+        try:
+            token = self._console.provider_login(secret, request.query_params, caller(request))
+        except (NotAuthenticated, Unavailable) as error:
+            return self._form(request, next, told(error.detail), error.status)
+        response = self._html(request, "onward.html", target=self._target(token, next))
+        self._cookie.put(response, token)
+        self._state.clear(response)
+        return response
+
+    def code_page(self, request: Request, next: str = "/") -> Response:
+        """Ask for the second factor, or set it up."""
+        return self._challenge(request, next)
+
+    def enter_code(self, request: Request, code: Annotated[str, Form(max_length=64)], next: Next = "/") -> Response:
+        try:
+            token, codes = self._console.enter_code(self._cookie.read(request) or "", code, caller(request))
+        except (BadRequest, TooManyTries, Unavailable) as error:
+            return with_retry(self._challenge(request, next, told(error.detail), error.status), error)
+        if codes:
+            response = self._html(request, "second_factor.html", codes=codes, next=local_path(next))
+        else:
+            response = RedirectResponse(local_path(next), 303)
+        self._cookie.put(response, token)
+        return response
+
+    def _challenge(self, request: Request, next: str, problem: str = "", status: int = 200) -> Response:
+        challenge = self._console.challenge(self._cookie.read(request) or "")
+        if challenge is None:
+            return RedirectResponse(local_path(next), 303)
+        qr = Markup(segno.make(challenge.uri).svg_inline(scale=4, light="#fff")) if challenge.uri else ""
+        values = {"challenge": challenge, "qr": qr, "problem": problem, "codes": ()}
+        return self._html(request, "second_factor.html", status, next=local_path(next), **values)
+
+    def _form(self, request: Request, next: str, problem: str = "", status: int = 200, **link: str) -> Response:
+        passwords, provider = self._console.sign_in_ways()
+        values = {"passwords": passwords, "provider": provider, "problem": problem, "whom": ""} | link
+        return self._html(request, "login.html", status, next=local_path(next), **values)
+
+    def _target(self, token: str, next: str) -> str:
+        """The page after a sign-in: `next`, or first the second factor."""
+        return local_path(next) if self._console.account(token) else f"/login/code?next={quote(next, safe='')}"
 
     def _signed_in(self, request: Request, token: str, next: str) -> Response:
         if before := self._cookie.read(request):
             self._console.logout(before)
-        response = RedirectResponse(local_path(next), 303)
+        response = RedirectResponse(self._target(token, next), 303)
         self._cookie.put(response, token)
         return response
 
     def _bad_link(self, request: Request) -> Response:
-        said = _("This sign-in link was used or replaced, or has expired.")
-        return self._html(request, "login.html", 401, next="/", said=said, whom="")
+        return self._form(request, "/", _("This sign-in link was used or replaced, or has expired."), 401)
 
     def logout(self, request: Request) -> Response:
         token = self._cookie.read(request)

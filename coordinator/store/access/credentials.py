@@ -9,22 +9,27 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Literal
 
-from sqlalchemy import ColumnElement, RowMapping, delete, func, insert, select, update
+from sqlalchemy import ColumnElement, Connection, RowMapping, and_, delete, func, insert, select, update
 
-from murmur.protocol.errors import NotFound, Unavailable
+from murmur.protocol.errors import Conflict, NotFound, Unavailable
 from murmur.protocol.reasons import Why
 from murmur.protocol.views.account_names import OPERATOR
-from murmur.protocol.views.accounts import CredentialView
+from murmur.protocol.views.accounts import CredentialView, SignInPolicy
 from murmur.protocol.views.roles import Account, Owner, Role, least
 
 from ..sql.database import Database, Transaction
 from ..sql.times import utc
-from ..tables import account, credential
+from ..tables import account, credential, second_factor, sign_in_policy
 from .audit import note
 
-Kind = Literal["session", "link", "api"]
+Kind = Literal["session", "link", "api", "pending"]
 ID_DIGITS = 16  # of a token's hash as its id; 64 bits identify it but can't be used to sign in
 USED_S = 60.0  # interval for updating when a token was last used
+DAY_S = 86_400.0
+PENDING_S = 30 * 60.0  # to enter a code; enough to install an app first
+MACHINE_TOKEN = "operator.json"  # label of the token for commands on the coordinator's machine; it has no maximum age
+OF_MACHINE = and_(credential.c.account.is_(None), credential.c.name == MACHINE_TOKEN, credential.c.parent.is_(None))
+USABLE = credential.c.kind.in_(("session", "api"))
 
 _HELD = select(credential, account.c.role.label("own"), account.c.id.label("account_id")).join(
     account, account.c.name == credential.c.account, isouter=True
@@ -41,7 +46,7 @@ class Credentials:
     def grant(
         self,
         name: str | None,
-        kind: Kind,
+        kind: Literal["link", "api"],
         token_hash: str,
         *,
         lifetime_s: float,
@@ -49,12 +54,14 @@ class Credentials:
         role: Role | None = None,
         by: str = "",
         parent: str = "",
+        creator: str = "",
     ) -> CredentialView:
-        """Create a credential for the account until it expires; raises NotFound for an unknown account.
+        """Create a link or API token; raises NotFound for an unknown account, and Conflict if it may not have one.
 
         label, role: an API token's purpose, and its rights if less than the account's. by: its creator, for the audit
         log; by default the account itself. parent: id of the API token that creates it, and with which it ends. A new
-        one-time link ends the account's earlier ones.
+        one-time link ends the account's earlier ones. creator: id of the session or token that asks for it; empty for
+        commands on the coordinator's machine.
         """
         ended = list[str]()
         with self._db.write() as t:
@@ -68,17 +75,24 @@ class Credentials:
                 if until is None:
                     raise NotFound(Why.NO_CREDENTIAL())
                 expires_at = min(expires_at, until)
-            if kind == "link" and name is not None:
+            verified = bool(t.scalar(select(credential.c.verified).where(named(creator)))) if creator else name is None
+            if kind == "api":
+                of_machine = (name, label, creator) == (None, MACHINE_TOKEN, "")
+                _check_token(t, name, verified, 0 if of_machine else lifetime_s)
+            elif name is not None:
+                require_local(t, name)
                 ended += end(t, credential.c.account == name, credential.c.kind == "link")
+                note(t, "sign-in link created", name, by=by or OPERATOR)
+            elif policy_of(t).second_factor:
+                raise Conflict(Why.LINK_LACKS_FACTOR())
             row = {"token_hash": token_hash, "kind": kind, "account": name, "created_at": t.now, "name": label}
+            row |= {"verified": verified and kind == "api"}
             t.execute(insert(credential).values(**row, role=role, expires_at=expires_at, parent=parent or None))
             holder, acts_as = name or OPERATOR, least(own, role)
             if kind == "api":
                 t.append("audit", action="API token made", account=holder)
                 details = {"account": holder, "role": acts_as, "until": f"{utc(expires_at):%Y-%m-%d}", "name": label}
                 note(t, "token made", token_hash[:ID_DIGITS], by=by or holder, **details)
-            elif kind == "session":
-                note(t, "signed in", holder, by=holder)
         self.report_ended(ended)
         return CredentialView(
             id=token_hash[:ID_DIGITS],
@@ -90,6 +104,13 @@ class Credentials:
             expires_at=utc(expires_at),
         )
 
+    def sign_in(self, name: str, token_hash: str, *, lifetime_s: float) -> None:
+        """Open a session after a correct password."""
+        with self._db.write() as t:
+            if t.scalar(select(account.c.name).where(account.c.name == name)) is None:
+                raise NotFound(Why.NO_USER(user=name))
+            open_session(t, name, token_hash, lifetime_s)
+
     def holder(self, kind: Kind, token_hash: str) -> Account | None:
         """The account and rights of a token; None if it is unknown or expired. Records its use."""
         now = self._db.clock()
@@ -98,7 +119,7 @@ class Credentials:
             row = c.execute(_HELD.where(*fits)).mappings().first()
         if row is None:
             return None
-        if kind != "link":
+        if kind in ("session", "api"):
             self._note_use([row], now)
         owner = _owner(row)
         return Account(id=owner.id, name=owner.name, role=_role(row), credential=token_hash[:ID_DIGITS])
@@ -106,7 +127,7 @@ class Credentials:
     def owner(self, id: str) -> Owner:
         """The owner of a session or token. Raises NotFound."""
         with self._db.read() as c:
-            row = c.execute(_HELD.where(named(id), credential.c.kind != "link")).mappings().first()
+            row = c.execute(_HELD.where(named(id), USABLE)).mappings().first()
         if row is None:
             raise NotFound(Why.NO_CREDENTIAL())
         return _owner(row)
@@ -125,7 +146,7 @@ class Credentials:
 
         made_by: id of an API token; only return it and those that it created, directly or indirectly.
         """
-        query = _HELD.where(credential.c.kind != "link", credential.c.expires_at > self._db.clock())
+        query = _HELD.where(USABLE, credential.c.expires_at > self._db.clock())
         if name is not None:
             query = query.where(credential.c.account == name)
         if made_by:
@@ -150,30 +171,27 @@ class Credentials:
     def withdraw(self, id: str, *, by: str) -> None:
         """Revoke a token, with those that it created, or end a session, by its `CredentialView.id`. Raises NotFound."""
         with self._db.write() as t:
-            if not (ended := _withdraw(t, by, named(id), credential.c.kind != "link")):
+            if not (ended := withdraw(t, by, named(id), USABLE)):
                 raise NotFound(Why.NO_CREDENTIAL())
         self.report_ended(ended)
 
     def withdraw_tokens(self, name: str, *, by: str) -> int:
         """Revoke all API tokens of an account; returns their number."""
         with self._db.write() as t:
-            ended = _withdraw(t, by, credential.c.account == name, credential.c.kind == "api")
+            ended = withdraw(t, by, credential.c.account == name, credential.c.kind == "api")
         self.report_ended(ended)
         return len(ended)
 
-    def redeem(self, link_hash: str, session_hash: str, *, lifetime_s: float) -> bool:
+    def redeem(self, link_hash: str, session_hash: str, *, lifetime_s: float, only_operator: bool = False) -> bool:
         """Exchange a one-time link for a session; False if the link is unknown, used or expired."""
         with self._db.write() as t:
             fits = (credential.c.token_hash == link_hash, credential.c.kind == "link", credential.c.expires_at > t.now)
             row = t.execute(select(credential.c.account).where(*fits)).first()
-            if row is None:
+            if row is None or (only_operator and row.account is not None):
                 return False
             end(t, credential.c.token_hash == link_hash)
-            values = {"token_hash": session_hash, "kind": "session", "account": row.account, "created_at": t.now}
-            t.execute(insert(credential).values(**values, expires_at=t.now + lifetime_s))
-            name = row.account or OPERATOR
-            t.append("audit", action="logged in by link", account=name)
-            note(t, "signed in", name, by=name, how="one-time link")
+            t.append("audit", action="logged in by link", account=row.account or OPERATOR)
+            open_session(t, row.account, session_hash, lifetime_s, how="one-time link")
             return True
 
     def end(self, token_hash: str) -> None:
@@ -207,6 +225,41 @@ def named(id: str) -> ColumnElement[bool]:
     return func.substr(credential.c.token_hash, 1, ID_DIGITS) == id
 
 
+def open_session(
+    t: Transaction, name: str | None, token_hash: str, lifetime_s: float, *, how: str = "", factor: str = ""
+) -> None:
+    """Every sign-in ends here. Without a `factor`, the session is pending if the account needs one."""
+    pending = not factor and _needs_factor(t, name)
+    kind, expires_at = ("pending", t.now + PENDING_S) if pending else ("session", t.now + lifetime_s)
+    row = {"token_hash": token_hash, "kind": kind, "account": name, "created_at": t.now, "name": how if pending else ""}
+    t.execute(insert(credential).values(**row, expires_at=expires_at, verified=bool(factor)))
+    if not pending:
+        details = {key: value for key, value in (("how", how), ("factor", factor)) if value}
+        note(t, "signed in", name or OPERATOR, by=name or OPERATOR, **details)
+
+
+def policy_of(c: Connection | Transaction) -> SignInPolicy:
+    return SignInPolicy.model_validate(dict(c.execute(select(sign_in_policy)).mappings().first() or {}))
+
+
+def require_local(t: Transaction, name: str) -> None:
+    """Raise Conflict for an account of the provider. A password or link would outlast its removal there."""
+    if t.scalar(select(account.c.issuer).where(account.c.name == name)):
+        raise Conflict(Why.PROVIDER_ACCOUNT(user=name))
+
+
+def _needs_factor(t: Transaction, name: str | None) -> bool:
+    has_one = t.scalar(select(second_factor.c.account).where(second_factor.c.account == name)) is not None
+    return has_one or policy_of(t).second_factor
+
+
+def _check_token(t: Transaction, name: str | None, verified: bool, lifetime_s: float) -> None:
+    if not verified and _needs_factor(t, name):
+        raise Conflict(Why.TOKEN_LACKS_FACTOR(user=name or OPERATOR))
+    if (days := policy_of(t).token_days) and lifetime_s > days * DAY_S:
+        raise Conflict(Why.TOKEN_TOO_LONG(days=days))
+
+
 def _owner(row: RowMapping) -> Owner:
     return Owner(OPERATOR, OPERATOR) if row["account"] is None else Owner(row["account_id"], row["account"])
 
@@ -228,7 +281,7 @@ def end(t: Transaction, *fits: ColumnElement[bool]) -> list[str]:
     return list(t.execute(delete(credential).where(found).returning(credential.c.token_hash)).scalars())
 
 
-def _withdraw(t: Transaction, by: str, *fits: ColumnElement[bool]) -> list[str]:
+def withdraw(t: Transaction, by: str, *fits: ColumnElement[bool]) -> list[str]:
     """Like `end`, with an entry in the audit log for each."""
     rows = t.execute(select(credential).where(credential.c.token_hash.in_(_family(*fits)))).mappings().all()
     for row in rows:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
@@ -12,10 +12,17 @@ from murmur.client import find_access
 from murmur.coordinator.service.sign_in import LINK_S, People
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store
+from murmur.coordinator.store.access.second_factors import SecondFactors
 from murmur.coordinator.store.sql.database import Database
 from murmur.coordinator.store.sql.migrate import current, migrate
 from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
+
+
+@contextmanager
+def second_factors_of(data: Path | None) -> Generator[SecondFactors]:
+    with closing(Store(_there(data).database_url, clock=time.time)) as store:
+        yield store.second_factors
 
 
 @contextmanager
@@ -24,7 +31,7 @@ def people_of(data: Path | None) -> Generator[People]:
     settings = _there(data)
     store = Store(settings.database_url, clock=time.time)
     try:
-        yield People(store, session_s=settings.session_s)
+        yield People(store, session_s=settings.session_s, passwords=settings.passwords)
     finally:
         store.close()
 

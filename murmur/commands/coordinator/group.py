@@ -101,7 +101,8 @@ def serve(
             print_json({"url": address.url, "login": address.login})
         else:
             out.print(f"coordinator at [bold]{address.url}[/]")
-            out.print(f"sign in, once, within 15 minutes: [bold]{address.login}[/]", soft_wrap=True)
+            once = ", once, within 15 minutes" if "?link=" in address.login else ""
+            out.print(f"sign in{once}: [bold]{address.login}[/]", soft_wrap=True)
 
     with exit_on_error():
         serve_until_stopped(Settings.read(**given), started=started, studies=BrowserStudies)
@@ -334,6 +335,34 @@ def _print_link(data: Path | None, name: str | None) -> None:
     from murmur.commands.coordinator.accounts import sign_in_link
 
     out.print(plain(sign_in_link(data, name)), soft_wrap=True)
+
+
+@coordinator.command("sign-in")
+def sign_in_policy(
+    second_factor: Annotated[
+        bool | None, typer.Option("--require-second-factor/--optional-second-factor", help="for all accounts")
+    ] = None,
+    token_days: Annotated[int | None, typer.Option(min=0, max=3650, help="maximum age of API tokens; 0: none")] = None,
+    reset: Annotated[str, typer.Option(metavar="USER", help="remove a user's second factor")] = "",
+    data: Data = None,
+    json_: Json = False,
+) -> None:
+    """Show or change the sign-in policy. It also applies to existing sessions and API tokens."""
+    from murmur.commands.coordinator.accounts import second_factors_of
+    from murmur.protocol.views.account_names import OPERATOR
+
+    changes = {k: v for k, v in (("second_factor", second_factor), ("token_days", token_days)) if v is not None}
+    with exit_on_error(), second_factors_of(data) as factors:
+        if reset:
+            factors.remove(reset, by=OPERATOR)
+            err.print(f"the second factor of {plain(reset)} is removed")
+        policy = factors.policy().model_copy(update=changes)
+        if changes:
+            factors.set_policy(policy, by=OPERATOR)
+    if json_:
+        return print_json(policy.model_dump())
+    out.print(f"second factor: {'required' if policy.second_factor else 'optional'}")
+    out.print(f"maximum age of API tokens: {f'{policy.token_days} days' if policy.token_days else 'none'}")
 
 
 @coordinator.command("login")

@@ -18,6 +18,10 @@ from ..http_agents import BASE
 OPEN = {
     "GET /login",
     "POST /login",
+    "GET /login/provider",
+    "GET /login/callback",
+    "GET /login/code",
+    "POST /login/code",
     "POST /logout",
     "POST /language",
     "GET /live",
@@ -49,6 +53,7 @@ NEEDS = {
     },
     Right.CREDENTIAL: {
         "POST /settings/password",
+        "POST /settings/second-factor/remove",
         "POST /settings/tokens",
         "POST /settings/tokens/withdraw",
         "POST /settings/credentials/{credential}/withdraw",
@@ -79,6 +84,9 @@ NEEDS = {
         "POST /models/named/{name}/remove",
         "GET /settings/notifications",
         *(f"POST /settings/notifications{path}" for path in ("", "/{notification}/test", "/{notification}/remove")),
+        "POST /settings/policy",
+        "POST /settings/users/{user}/link",
+        "POST /settings/users/{user}/reset",
         "POST /settings/users",
         "POST /settings/users/{user}/role",
         "POST /settings/users/{user}/remove",
@@ -237,6 +245,7 @@ def test_users_are_added_changed_and_removed_over_the_api(app: FastAPI):
     lines = http.get("/v1/admin/audit/log?what=bo").text.splitlines()
     assert [line.split('"action":"')[1].split('"')[0] for line in lines] == [
         "user added",
+        "sign-in link created",
         "signed in",
         "user changed",
         "user removed",

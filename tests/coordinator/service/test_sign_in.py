@@ -101,6 +101,7 @@ def test_whatever_is_done_to_people_and_their_keys_is_in_the_log(store: Store, p
         ("ada", "user added", "rhea"),
         ("ada", "user changed", "rhea"),
         ("rhea", "token made", token.id),
+        ("operator", "sign-in link created", "rhea"),
         ("rhea", "signed in", "rhea"),
         ("ada", "token taken back", token.id),
         ("ada", "user removed", "rhea"),

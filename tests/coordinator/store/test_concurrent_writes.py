@@ -21,6 +21,7 @@ from sqlalchemy import delete, event, insert, select, text, update
 
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store import Store, tables
+from murmur.coordinator.store.access.accounts import Identity
 from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
 from murmur.coordinator.store.results import add_version
@@ -32,7 +33,7 @@ from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.system.delivery import Webhook
 from murmur.protocol.views import PrivacyView
-from murmur.protocol.views.accounts import Profile
+from murmur.protocol.views.accounts import Profile, SignInPolicy
 from murmur.protocol.views.notifications import Subscription
 from murmur.protocol.views.registry import Retention
 
@@ -57,6 +58,8 @@ def prepare(store: Store) -> None:
         store.accounts.add(name, "admin", "phc", by="operator")
     store.credentials.grant("ada", "link", "link", lifetime_s=DAY_S)
     store.credentials.grant("bob", "api", TOKEN, lifetime_s=DAY_S)
+    store.credentials.sign_in("ada", "adas", lifetime_s=DAY_S)
+    store.second_factors.add("ada", "secret", 1, [], session="adas")
     for n, name in enumerate(("a", "b", "c", "late")):
         store.clients.invite(name, f"invited-{name}", by="ada", lifetime_s=DAY_S)
         store.clients.enrol(name, f"invited-{name}", bytes([n]) * 32, {})
@@ -105,6 +108,14 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "accounts.remove ada": lambda s: s.accounts.remove("ada", by="bob"),
     "accounts.remove bob": lambda s: s.accounts.remove("bob", by="ada"),
     "credentials.grant": lambda s: s.credentials.grant("bob", "api", "child", lifetime_s=DAY_S, parent=TOKEN[:16]),
+    "credentials.sign_in": lambda s: s.credentials.sign_in("bob", "session", lifetime_s=DAY_S),
+    "accounts.sign_in": lambda s: s.accounts.sign_in(Identity("i", "s", "zoe", "admin", False), "new", lifetime_s=1),
+    "second_factors.add": lambda s: s.second_factors.add("bob", "secret", 1, [], session=TOKEN[:16]),
+    "second_factors.use": lambda s: s.second_factors.use("ada", "", lambda secret: 2, "10.0.0.1"),
+    "second_factors.use elsewhere": lambda s: s.second_factors.use("ada", "", lambda secret: 2, "10.0.0.2"),
+    "second_factors.complete": lambda s: s.second_factors.complete("adas", "verified", factor="app", lifetime_s=1),
+    "second_factors.remove": lambda s: s.second_factors.remove("ada", by="bob"),
+    "second_factors.set_policy": lambda s: s.second_factors.set_policy(SignInPolicy(second_factor=True), by="ada"),
     "credentials.holder": lambda s: s.credentials.holder("api", TOKEN),
     "credentials.valid": lambda s: s.credentials.valid([TOKEN]),
     "credentials.withdraw": lambda s: s.credentials.withdraw(TOKEN[:16], by="bob"),

@@ -23,7 +23,7 @@ def test_the_file_that_init_writes_says_every_setting_and_changes_none(tmp_path:
     assert Settings.read() == Settings.model_construct()
     spelled = re.sub(r"^# (\w+ = )", r"\1", path.read_text(), flags=re.MULTILINE)  # all settings uncommented
     assert re.findall(r"^(\w+) = ", spelled, flags=re.MULTILINE) == [*Settings.model_fields]
-    path.write_text(spelled.replace('"…"', '"pem"'))
+    path.write_text(spelled.replace('oidc = "…"', "").replace('"…"', '"pem"'))
     assert Settings.read() == Settings(tls_cert=Path("pem"), tls_key=Path("pem"))
 
 
