@@ -10,6 +10,11 @@ table = "{country}.csv"
 
 [columns]
 poor = {{ from = "OCCODE", values = {{ 1 = "yes", 2 = "yes", 3 = "no", 4 = "no" }} }}
+# Small countries lack a category of these columns. Their codes are right.
+RCONSC = {{ confirmed = true }}
+RATRIAL = {{ confirmed = true }}
+ID14 = {{ confirmed = true }}
+DIED = {{ confirmed = true }}
 """
 
 with Path(sys.argv[1]).open(encoding="latin-1", newline="") as file:

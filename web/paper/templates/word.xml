@@ -24,9 +24,9 @@
 <a:graphic><a:graphicData uri="{{ schemas }}/drawingml/2006/picture"><pic:pic><pic:nvPicPr><pic:cNvPr id="{{ n }}" name="{{ n }}.svg"/><pic:cNvPicPr/></pic:nvPicPr>
 <pic:blipFill><a:blip r:embed="image{{ n }}"><a:extLst><a:ext uri="{96DAC541-7B7A-43D3-8B79-37D633B846F1}"><svg:svgBlip xmlns:svg="http://schemas.microsoft.com/office/drawing/2016/SVG/main" r:embed="image{{ n }}"/></a:ext></a:extLst></a:blip><a:stretch><a:fillRect/></a:stretch></pic:blipFill>
 <pic:spPr><a:xfrm><a:off x="0" y="0"/><a:ext cx="{{ width }}" cy="{{ height }}"/></a:xfrm><a:prstGeom prst="rect"/></pic:spPr></pic:pic></a:graphicData></a:graphic></wp:inline></w:drawing></w:r></w:p>
-{% else %}{% set cells = part.rows[0]|length - 1 %}
+{% else %}{% set widths = [] %}{% for _ in part.rows[0] %}{% set _ = widths.append([12, part.rows[1:]|map(attribute=loop.index0)|map("length")|max|default(0)]|max) %}{% endfor %}
 <w:tbl><w:tblPr><w:tblW w:w="5000" w:type="pct"/><w:tblBorders><w:top w:val="single" w:sz="8"/><w:bottom w:val="single" w:sz="8"/></w:tblBorders></w:tblPr>
-<w:tblGrid><w:gridCol w:w="2300"/>{% for _ in range(cells) %}<w:gridCol w:w="{{ 7000 // cells }}"/>{% endfor %}</w:tblGrid>
+<w:tblGrid>{% for width in widths %}<w:gridCol w:w="{{ 9300 * width // widths|sum }}"/>{% endfor %}</w:tblGrid>
 {% for row in part.rows %}{% set header = loop.first %}<w:tr>{{ "<w:trPr><w:tblHeader/></w:trPr>"|safe if header }}
 {% for cell in row %}<w:tc>{{ '<w:tcPr><w:tcBorders><w:bottom w:val="single" w:sz="4"/></w:tcBorders></w:tcPr>'|safe if header }}{{ p(cell|trim, "Cell", '<w:jc w:val="right"/>' if not loop.first else '<w:ind w:left="200"/>' if cell.startswith(indent) else "") }}</w:tc>{% endfor %}</w:tr>
 {% endfor %}</w:tbl>
