@@ -33,7 +33,7 @@ TRIALS = {  # the column with the site, the outcome, and columns that are no ter
     "melanoma": ("nation", "deaths", set[str]()),
     "cnsim": ("study", "DIS_DIAB", set[str]()),
 }
-OTHER_REASONS = ("sites have 10 or more", "no estimate")
+OTHER_REASONS = ("counting at most 10", "no estimate")
 Case = tuple[Study, dict[str, list[Row]], str, set[str]]
 
 

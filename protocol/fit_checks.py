@@ -70,14 +70,17 @@ class Performance(_Values):
 
     Attributes:
         auc: The area under the ROC curve, with DeLong's 95 % interval from `auc_low` to `auc_high`.
+        auc_error: How far `auc` can be from the area of the unrounded risks.
         brier: The mean squared difference between outcome and risk.
         observed_to_expected: The number of events, divided by the sum of the risks.
-        calibration: Up to ten groups by rising risk; fewer if a group would show too few people.
+        calibration: Up to ten groups by rising risk; fewer if a group would show too few people. With site effects,
+            a group has the same tenth of each site.
     """
 
     auc: float
     auc_low: float
     auc_high: float
+    auc_error: float = 0.0
     brier: float
     observed_to_expected: float
     calibration: list[RiskGroup] = []

@@ -27,7 +27,7 @@ from murmur.studies.estimable import check_terms, spread
 from murmur.studies.families import SANDWICHES, family_named
 from murmur.studies.formulas.expressions import derived_columns
 from murmur.studies.formulas.selection import Filtered
-from murmur.studies.inference import guards, performance, sites
+from murmur.studies.inference import concordance, guards, performance, sites
 from murmur.studies.likelihood import Evaluation, Likelihood, Sample
 from murmur.studies.newton import MOST_STEPS, Newton, Verdict
 from murmur.studies.result import outcome_fields, read_dictionary
@@ -129,7 +129,7 @@ class Regression(Filtered):
         if CHECKED in model:
             return precise_sums.declare(shapes, self.most)
         if FITTED in model and design.family.timed:
-            shapes |= {"trend": (size,), "times": (2,)}
+            shapes |= {"trend": (size,), "times": (2,), "pairs": (2,)}
         for name, sends in self._assessments(model).items():
             plain |= {f"{name}/{key}": sent for key, sent in sends.items()}
         shapes |= {f"{fit}/{name}": shape for fit in _fits(model) for name, shape in own.items()}
@@ -158,6 +158,7 @@ class Regression(Filtered):
             if design.family.timed:
                 times = sample.time[sample.y > 0] / _longest(design)
                 sums |= {"trend": times @ own.residuals, "times": torch.stack([times.sum(), times @ times])}
+                sums["pairs"] = concordance.pairs(sample, own.means)
             elif fit == MAIN:
                 plain |= self._assessed(model, sample, own, torch.from_numpy(data.shares(rows)))
         return precise_sums.split(**sums) | plain
@@ -204,14 +205,14 @@ class Regression(Filtered):
         family = self.design.family
         if FITTED not in model or not family.binary or family.timed or self.weights:
             return {}
-        own = {"performance": performance.WITHIN if self.site_effects else performance.POOLED}
+        own = {"performance": performance.CALIBRATED if self.site_effects else performance.POOLED}
         return own | ({"validation": performance.WITHIN} if INFORMATION in model else {})
 
     def _assessed(self, model: Tensors, sample: Sample, own: Evaluation, shares: Tensor) -> Tensors:
         if not self._assessments(model):
             return Tensors()
         if self.site_effects:
-            return performance.within_sums(own.means, sample.y).prefixed("performance/")
+            return performance.calibrated_sums(own.means, sample.y, shares).prefixed("performance/")
         sums = performance.pooled_sums(own.means, sample.y, shares).prefixed("performance/")
         if INFORMATION in model:  # one Newton step from the estimate leads to nearly that of the other sites
             places = model[INFORMATION].diagonal().nonzero()[:, 0].tolist()
@@ -326,6 +327,8 @@ class Regression(Filtered):
         if design.family.timed and not self.weights:
             sums = checks["trend"][places[1:]], checks["times"], state["facts"]["events"]
             fields["proportional_hazards"] = report.hazard_tests(estimates, state[MAIN]["information"], *sums)
+            right, pairs = checks["pairs"].tolist()
+            fields["concordance"] = right / pairs if pairs else None
         for name in self._assessments(model):
             fields[name] = performance.performance(checks.under(f"{name}/"), limit_of(model))
         model |= {name: torch.zeros_like(one) for name, one in model.items() if name.startswith((ADJUSTED, FOR_SITES))}

@@ -135,7 +135,8 @@ class RiskModel(Analysis):
         used = torch.cat([census.cells["known", name].widespread for name in self.columns])
         if not used.any():
             raise OperatorError(
-                f"no column is known, with the outcome, for {ENOUGH_PEOPLE} or more people at {FEWEST_SITES} sites"
+                f"no column is known, with the outcome, for {FEWEST_SITES * ENOUGH_PEOPLE} or more people, counting at "
+                f"most {ENOUGH_PEOPLE} at each site"
             )
         outcomes, test, fewest = census.cells[TRAINING], census.cells[TEST], self.fewest_people(server.model)
         if outcomes.people.min() < fewest:

@@ -21,6 +21,7 @@ from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pair
 
 CELLS, BARS = 64, 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
+PARTS = 1024  # into which the next sum divides such a cell
 QUARTILES = (0.25, 0.5, 0.75)
 OCTAVES = 24  # of distances from a site's median, from the whole range down
 HIDDEN = -1.0
@@ -102,7 +103,7 @@ class Statistics(Analysis):
     def declare(self, model: Tensors) -> dict[str, Sent]:
         size = len(self.about.columns)
         if "quartile_cells" in model:
-            return {"fine": Sent((size, len(QUARTILES), CELLS), self.most)}
+            return {"fine": Sent((size, len(QUARTILES), PARTS), self.most)}
         sends = precise_sums.declare({"sum": (size,), "squares": (size,)}, self.most)
         for at, name in enumerate(self.crossed):
             shape = (len(self.about.columns[one].categories) + 1 for one in (name, self.about.outcome))
@@ -162,6 +163,7 @@ class Statistics(Analysis):
             rows=state["rows"],
             columns=described(self.about, published, state["by_outcome"], state["lacking"], BARS),
             quartile_type=7,
+            quartile_steps=CELLS * PARTS,
         )
 
     def _places(self, data: SiteData, name: str) -> Array:
@@ -210,7 +212,7 @@ def _fine(places: Array, around: Tensor) -> Tensor:
 
 
 def _divided(cell: int) -> Array:
-    return np.linspace(BORDERS[cell], BORDERS[cell + 1], CELLS + 1)
+    return np.linspace(BORDERS[cell], BORDERS[cell + 1], PARTS + 1)
 
 
 def _ranks(rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
@@ -234,7 +236,7 @@ def _values_at(coarse: Tensor, ranks: Tensor, fine: Tensor) -> Tensor:
     """(K, Q, 2): the value of each rank, from -1 to 1, and its largest error. fine: (K, Q, C), counts in its cell."""
     cells = _cells_at(coarse, ranks).long()
     inside = ranks - (coarse.cumsum(1) - coarse).gather(1, cells)
-    parts = torch.searchsorted(fine.cumsum(2), inside[..., None])[..., 0].clamp(max=CELLS - 1)
+    parts = torch.searchsorted(fine.cumsum(2), inside[..., None])[..., 0].clamp(max=PARTS - 1)
     borders = torch.from_numpy(BORDERS)
-    width = (borders[cells + 1] - borders[cells]) / CELLS
+    width = (borders[cells + 1] - borders[cells]) / PARTS
     return torch.stack([2 * (borders[cells] + (parts + 0.5) * width) - 1, width], 2)

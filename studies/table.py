@@ -117,6 +117,7 @@ class Table(Filtered):
             **server.state["selection"],
             columns=columns,
             quartile_type=summaries[TOTAL].quartile_type,
+            quartile_steps=summaries[TOTAL].quartile_steps,
             by=self.by,
             derived=derived_columns([by] if by else []),
             groups=groups,

@@ -40,7 +40,8 @@ def assessment(settings: Settings) -> Iterator[tuple[str, str]]:
     yield (
         "Thresholds",
         f"No number describes fewer than {policy.min_people} people, or more if another site demands it. A category "
-        f"must occur at two sites, and a column for {ENOUGH_PEOPLE} people at each of {FEWEST_SITES} sites. "
+        f"must occur at two sites, and a column for {FEWEST_SITES * ENOUGH_PEOPLE} people, counting at most "
+        f"{ENOUGH_PEOPLE} at each site. "
         + (
             "This site has agreed that results may reveal its totals."
             if settings.name in policy.totals_agreed

@@ -65,11 +65,11 @@ def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     """From a `histogram`. A group grows until it and the rest have `limit` people with each outcome."""
     running, ends = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0))), [0]
     rows, people = running[0].sum(0), running[1]
-    while ends[-1] < CELLS:
+    while ends[-1] < cells.shape[2]:
         enough = (np.minimum(people - people[:, ends[-1], None], people[:, -1:] - people) >= limit - 1e-3).all(0)
         enough &= (rows > rows[ends[-1]]) & (rows < rows[-1])
-        possible = np.flatnonzero(enough & (rows >= rows[-1] * len(ends) / GROUPS))
-        ends.append(int(possible[0]) if len(possible) else CELLS)
+        possible = np.flatnonzero(enough & (rows >= rows[-1] * len(ends) / GROUPS - 1e-3))
+        ends.append(int(possible[0]) if len(possible) else cells.shape[2])
     sizes, _, risks = np.diff(running[..., ends])
     groups = zip(sizes.sum(0).tolist(), sizes[1].tolist(), risks.sum(0).tolist(), strict=True)
     return [RiskGroup(rows=round(n), expected=expected / n, observed=events / n) for n, events, expected in groups]

@@ -83,6 +83,7 @@ class Fit(Model):
         site_warning: The terms whose conclusion would change with site effects; None if that was not checked.
         tests: Wald tests of the terms that have several coefficients, and of the curvature of splines.
         proportional_hazards: In a Cox regression without weights, a test for each estimate, and last one for all.
+        concordance: In a Cox regression without weights, Harrell's C over the pairs of rows within sites.
         heterogeneity: With site effects, how each estimate differs between sites, if four or more can fit the model.
         performance: How well a logistic regression or a model of risk ratios predicts its own rows.
         validation: How well it predicts each site's rows if that site is left out of the fit, over all sites.
@@ -106,6 +107,7 @@ class Fit(Model):
     site_warning: list[str] | None = None
     tests: list[JointTest] = []
     proportional_hazards: list[JointTest] = []
+    concordance: float | None = None
     heterogeneity: list[Heterogeneity] = []
     performance: Performance | None = None
     validation: Performance | None = None
@@ -127,8 +129,13 @@ class Fit(Model):
             yield "few_rows", {"few": FEW_ROWS}
         if changing := [test.term for test in self.proportional_hazards if test.p < 0.05]:
             yield "hazards", {"terms": "; ".join(changing)}
+        if self.concordance is not None:
+            yield "concordance", {"concordance": f"{self.concordance:.3f}"}
         if self.performance:
             yield "performance_within" if self.site_effects else "performance", self.performance.auc_texts
+            yield from _rounding(self.performance)
+            if self.site_effects and len(self.performance.calibration) > 1:
+                yield "tenths", {}
         if self.validation:
             yield "validation", self.validation.auc_texts
         yield from super().note_values()
@@ -190,6 +197,7 @@ class RiskFit(Model):
             yield "auc", {"auc": f"{self.auc:.3f}", "tested": self.tested}
         if test := self.performance:
             yield "auc_interval", {**test.auc_texts, "ratio": f"{test.observed_to_expected:.2f}"}
+            yield from _rounding(test)
         if self.untested:
             yield "untested", {}
         for key, columns in (("left_out", self.left_out), ("merged", self.merged)):
@@ -200,3 +208,8 @@ class RiskFit(Model):
 
 RiskKind = Literal["curves", "trees", "network"]
 RISK_TITLES = {"curves": "Additive curves", "trees": "Boosted trees", "network": "Neural network"}
+
+
+def _rounding(performance: Performance) -> Iterator[Note]:
+    if performance.auc_error:
+        yield "auc_error", {"error": f"{math.ceil(performance.auc_error * 1e4) / 1e4:.4f}"}

@@ -61,12 +61,14 @@ class Summary(Result):
     Attributes:
         columns: The statistics by column.
         quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
+        quartile_steps: Quartiles are exact to a column's range divided by this.
         by: The column or expression that divides the rows into `groups`; otherwise empty.
         differences: Each column's standardized difference between the groups; None if it needs a hidden number.
     """
 
     columns: dict[str, ColumnSummary]
     quartile_type: int
+    quartile_steps: int = 4096
     by: str = ""
     groups: list[Group] = []
     differences: dict[str, float | None] = {}
@@ -83,6 +85,6 @@ class Summary(Result):
         if self.by:
             yield "complete", {"columns": self.label(self.by)}
         if any(column.quartiles for column in self.columns.values()):
-            yield "quartiles", {"type": self.quartile_type}
+            yield "quartiles", {"type": self.quartile_type, "steps": self.quartile_steps}
         yield "hidden", {"limit": self.min_people}
         yield from super().note_values()

@@ -28,6 +28,9 @@ NOTES = {
     "hazards": "Hazard ratios may change with time (p < 0.05 in the test of proportional hazards): {terms}.",
     "performance": "On its own rows, the model has an area under the ROC curve of {auc} ({low} to {high}).",
     "performance_within": "Within sites, the model has an area under the ROC curve of {auc} ({low} to {high}).",
+    "auc_error": "Rounding of the risks changes this area by less than {error}.",
+    "tenths": "Each group of the calibration has the same tenth of every site's rows, by rising risk.",
+    "concordance": "Within sites, the model's concordance (Harrell's C) is {concordance}.",
     "validation": "With each site left out in turn (approximated by one Newton step), the mean area within sites is "
     "{auc} ({low} to {high}).",
     "auc_interval": "Its 95 % interval is {low} to {high}, and the ratio of observed to expected events is {ratio}.",
@@ -36,8 +39,8 @@ NOTES = {
     "unused": "Categories without usable rows have no estimate: {categories}.",
     "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
-    "left_out": "Left out, because fewer than three sites have ten values: {columns}.",
-    "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/4096 of a column's range.",
+    "left_out": "Left out, because too few people or sites have a value: {columns}.",
+    "quartiles": "Quartiles follow Hyndman and Fan's type {type}, to within 1/{steps} of a column's range.",
     "grid": "The curves and numbers at risk come from counts on a grid of times, rounded to multiples of {limit}. At "
     "these times, the curves are within {error} percentage points of the exact Kaplan-Meier estimate.",
     "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, {p}.",
@@ -56,7 +59,7 @@ NOTES = {
 }
 WARNINGS = ("site_warning", "hazards", "near", "waiting", "unfit", "to_check")  # notes that need someone's action
 HIDDEN_COLUMNS = {  # why a column has no statistics
-    "few": "fewer than three sites have ten or more values",
+    "few": "too few people or sites have a value",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",
     "groups": "too few people or sites have it in one of the groups",
 }

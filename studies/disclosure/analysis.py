@@ -56,7 +56,8 @@ class Census:
         if not (counts := self.rows[name]).widespread:
             in_all = f", or they are fewer than {counts.limit}" * (counts.limit > FEWEST_SITES * ENOUGH_PEOPLE)
             raise OperatorError(
-                f"fewer than {FEWEST_SITES} sites have {ENOUGH_PEOPLE} or more people with {having}{in_all}: {remedy}"
+                f"fewer than {FEWEST_SITES * ENOUGH_PEOPLE} people have {having}, counting at most {ENOUGH_PEOPLE} at "
+                f"each site{in_all}: {remedy}"
             )
         if name not in self.used:
             raise OperatorError(

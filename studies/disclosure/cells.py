@@ -44,7 +44,7 @@ class SiteData:
     def count(self, cells: Iterable[Array]) -> Tensor:
         """(C, 4): this site's part of the `Counts` of (N,) masks."""
         sizes = [(np.count_nonzero(np.bincount(self.people[cell])), int(cell.sum())) for cell in cells]
-        counts = np.array([(n, rows, n > 0, n >= ENOUGH_PEOPLE) for n, rows in sizes], np.float64)
+        counts = np.array([(n, rows, n > 0, min(n, ENOUGH_PEOPLE)) for n, rows in sizes], np.float64)
         return torch.from_numpy(counts.reshape(-1, 4))
 
     def shares(self, rows: Array) -> Array:
@@ -114,8 +114,8 @@ class Counts:
 
     @property
     def widespread(self) -> Tensor:
-        """Whether enough sites have enough people for a sum of values."""
-        return (self.total[..., 3] >= FEWEST_SITES) & (self.people >= self.limit)
+        """Whether there are enough people for a sum of values, even without those of any two sites."""
+        return (self.total[..., 3] >= FEWEST_SITES * ENOUGH_PEOPLE) & (self.people >= self.limit)
 
     def small(self, sites: int = CELL_SITES) -> Tensor:
         """The cells with too few people, or at fewer sites than this. An empty cell shows nobody."""

@@ -295,10 +295,11 @@ def _of_derived(study: Federation, too_few: Callable[..., bool]) -> Iterator[str
     fit = study.run(plan.regression(study.study, "ill ~ age", where="age < 75 & grafts == 0", site_effects=True))
     if too_few(row for row in everyone if row["age"] < 75 and row["grafts"]) and fit.exclusions[1].rows:
         yield "an exclusion counts a small group"
-    if fit.performance.calibration or any("performance/cells" in total for total in study.sums):
+    tenths = [total["performance/tenths"][0].sum(0) for total in study.sums if "performance/tenths" in total]
+    if tenths[0].std() > 1e-6 or any("performance/cells" in total for total in study.sums):
         yield "risks show the sites' intercepts"
-    for one in study.fit("ill ~ age").performance.calibration:
-        if one.rows * min(one.observed, 1 - one.observed) < limit - 1e-3:
+    for one in (*study.fit("ill ~ age").performance.calibration, *fit.performance.calibration):
+        if one.rows * min(one.observed, 1 - one.observed) < limit - 0.25:  # tenths have rounded numbers of rows
             yield "the calibration gives a small count of events"
 
 

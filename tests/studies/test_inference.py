@@ -13,7 +13,9 @@ import torch
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import question_text
 from murmur.studies import plan
-from murmur.studies.inference.performance import performance, pooled_sums
+from murmur.studies.inference.concordance import pairs
+from murmur.studies.inference.performance import calibrated_sums, performance, pooled_sums
+from murmur.studies.likelihood import Sample
 from murmur.study import LocalStudy
 
 from ..command import murmur
@@ -106,11 +108,46 @@ def test_a_pooled_fit_warns_if_site_effects_reverse_it(study: Federation):
 
 def test_performance_is_that_of_the_pooled_rows(study: Federation):
     result = fit(study, "ill ~ treated + age", FIRST)
-    assert result.performance.auc == pytest.approx(POOLED["performance"][0], abs=2e-4)
+    assert result.performance.auc == pytest.approx(POOLED["performance"][0], abs=result.performance.auc_error + 1e-12)
+    assert result.performance.auc_error < 1e-3
     assert result.performance.brier == pytest.approx(POOLED["performance"][1], rel=1e-6)
     assert result.validation.auc == pytest.approx(POOLED["validation"], abs=1e-3)
     groups = result.performance.calibration
     assert len(groups) == 10 and sum(group.rows * group.observed for group in groups) == pytest.approx(result.events)
+
+
+def test_a_model_with_site_effects_has_a_calibration_in_tenths_of_each_site(study: Federation):
+    result = fit(study, "ill ~ treated + age", FIRST | SITES)
+    groups = result.performance.calibration
+    assert [group.rows for group in groups] == [result.rows / 10] * 10
+    assert sum(group.rows * group.observed for group in groups) == pytest.approx(result.events)
+    assert [group.expected for group in groups] == sorted(group.expected for group in groups)
+
+
+def test_equal_risks_are_spread_over_their_tenths():
+    """The third tenth has one row with each risk."""
+    risks, outcomes = torch.tensor([0.2] * 5 + [0.6] * 15).double(), torch.tensor([1.0] + [0] * 10 + [1] * 9).double()
+    groups = performance(calibrated_sums(risks, outcomes, torch.ones(20).double()), 0).calibration
+    assert [group.observed for group in groups] == pytest.approx([0.2, 0.2, 0.4, *[0.6] * 7])
+    assert not calibrated_sums(risks[:0], outcomes[:0], risks[:0])["tenths"].any()
+
+
+def test_the_error_of_the_area_counts_only_ties_that_rounding_makes():
+    outcomes = torch.tensor([0.0, 1, 0, 1])
+    for last, error in ((0.9, 0), (0.89999, 1 / 8)):
+        sums = pooled_sums(torch.tensor([0.1, 0.1, 0.9, last]), outcomes, torch.ones(4))
+        assert performance(sums, 5).auc_error == error
+
+
+@pytest.mark.parametrize("size", [0, 1, 64, 77])
+def test_concordance_counts_the_pairs_at_risk(size: int):
+    entry, length, hazards, y = torch.randint(6, (4, size), generator=torch.Generator().manual_seed(1)).double()
+    time, y = entry + length + 1, y % 2
+    outlives = (time > time[:, None]) | (time == time[:, None]) & (y == 0)
+    compared = (y[:, None] == 1) & outlives & (entry < time[:, None])
+    right = ((hazards[:, None] - hazards).sign() + 1) / 2
+    counted = pairs(Sample(y, y, y, y, time, entry, y), hazards + 1)
+    assert counted.tolist() == [right[compared].sum(), compared.sum()]
 
 
 def test_the_area_and_its_interval_can_be_checked_by_hand():

@@ -113,6 +113,17 @@ def test_log_rank_test_adds_the_sites_own_comparisons(tmp_path: Path):
     assert study.run(plan.survival(study.study, "Surv(days, died) ~ 1")).log_rank is None
 
 
+def test_many_small_sites_can_be_compared_by_group(tmp_path: Path):
+    """No site has ten people in an arm. Four sites have 32 in each, and three have 24."""
+    rows = [{"arm": arm, "age": 40 + n} for arm in "ab" for n in range(8)]
+    dictionary = 'name = "small"\n[columns]\narm = { categories = ["a", "b"] }\nage = { range = [0, 100] }'
+    four, three = (Federation(tmp_path / f"{n}", dictionary, dict.fromkeys("wxyz"[:n], rows)) for n in (4, 3))
+    groups = four.run(plan.statistics(four.study, by="arm")).groups
+    assert [(group.rows, group.columns["age"].mean) for group in groups] == [(32, pytest.approx(43.5))] * 2
+    with pytest.raises(OperatorError, match="fewer than 30 people have arm = a"):
+        three.run(plan.statistics(three.study, by="arm"))
+
+
 @pytest.mark.parametrize(
     ("formula", "times", "message"),
     [

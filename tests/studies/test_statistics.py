@@ -51,7 +51,7 @@ def test_masked_sums_describe_all_rows(rows: np.ndarray):
     assert found["rows"] == 400 and found["columns"]["crp"]["known"] == 360
     for at, name in enumerate(("age", "crp")):
         known = rows[:, at][~np.isnan(rows[:, at])]
-        about, cell = found["columns"][name], (120, 2000)[at] / 4096
+        about, cell = found["columns"][name], (120, 2000)[at] / 65536
         assert about["mean"] == pytest.approx(known.mean(), rel=1e-9)
         assert about["deviation"] == pytest.approx(known.std(ddof=1), rel=1e-6)
         assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75]), abs=cell)
@@ -62,7 +62,7 @@ def test_values_that_fill_little_of_their_range_are_described_as_well(rows: np.n
     about = json.loads(murmur("study", "stats", "made.toml", *MAPS, "--json").out)["columns"]["crp"]
     known = rows[:, 1][~np.isnan(rows[:, 1])]
     assert (about["mean"], about["deviation"]) == pytest.approx((known.mean(), known.std(ddof=1)), rel=1e-6)
-    assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75]), rel=0.02)
+    assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75]), rel=0.001)
 
 
 def test_categories_are_counted_by_outcome(rows: np.ndarray):
