@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,6 +41,8 @@ def write_json(path: Path, values: Any) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Flush a folder's entries to disk; syncing a file does not cover its name."""
+    if sys.platform == "win32":  # it cannot open a folder
+        return
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -14,10 +14,10 @@ REMEDIES = {"Windows": "WSL 2 (`wsl --install`) or a Linux container", "macOS": 
 UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios")
 _SERVING = ("demo", "up", "coordinator serve")
 NEED_LINUX = {  # commands and groups of commands
-    # They lock files, fork, or sync folders.
+    # They lock files or fork.
     "Windows": (
-        *(*_SERVING, "simulate", "sweep", "tune", "bundle", "client", "audit privacy"),
-        *("coordinator backup", "coordinator restore", "coordinator migrate"),
+        *(*_SERVING, "simulate", "sweep", "tune", "bundle", "client", "data", "audit privacy"),
+        *(f"coordinator {name}" for name in ("backup", "restore", "migrate", "user", "token", "login", "openapi")),
     ),
     # They need /dev/shm, /proc/locks or systemd.
     "macOS": (*_SERVING, "client status", "client health", "client service"),

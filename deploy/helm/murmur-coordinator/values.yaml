@@ -47,8 +47,11 @@ ingress:
     nginx.ingress.kubernetes.io/proxy-next-upstream: "off"
 
 # Other settings as variables, for example MURMUR_SESSION_S: "3600"
+# Behind a proxy: MURMUR_PUBLIC_URL, MURMUR_PROXY_CERTIFICATE and MURMUR_TRUSTED_PROXIES.
 settings: {}
-settingsSecret: ""  # a secret with more variables, such as MURMUR_SINKS
+# A secret with more variables, such as MURMUR_SINKS and MURMUR_OIDC_SECRET. With database.url and tls.secret, it needs
+# MURMUR_SECRET_KEY, or secrets in the database stay unencrypted.
+settingsSecret: ""
 
 resources:
   requests: {cpu: 500m, memory: 1Gi}

@@ -395,13 +395,13 @@ Incomplete = Annotated[bool, typer.Option("--incomplete", help="accept that mode
 def back_up(
     to: Annotated[Path, typer.Argument(help="folder to create")], data: Data = None, incomplete: Incomplete = False
 ) -> None:
-    """Back up a coordinator while it runs: database, models and CA."""
+    """Back up a coordinator while it runs: database, models, settings and CA."""
     from murmur.coordinator.backup import backup
     from murmur.coordinator.settings import Settings
 
     with exit_on_error():
         count = backup(Settings.read(data=data), to, incomplete=incomplete)
-    said = f"backed up the database, the CA and {count} files to {plain(to)}"
+    said = f"backed up the database, the settings, the CA and {count} files to {plain(to)}"
     out.print(
         f"{said}; restore with `{shell_command('murmur', 'coordinator', 'restore', to)} --data …`", soft_wrap=True
     )
@@ -419,6 +419,9 @@ def restore_backup(
         settings = Settings.read(data=data)
         restore(source, settings, incomplete=incomplete)
     serve_it = shell_command("murmur", "coordinator", "serve", "--data", settings.data)
+    if (file := settings.data / "murmur.toml").exists():
+        serve_it = f"MURMUR_CONFIG={shell_command(file)} {serve_it}"
+        out.print(f"check the settings in {plain(file)}, which lacks passwords and keys", soft_wrap=True)
     out.print(f"restored: continue with `{serve_it}`", soft_wrap=True)
 
 
