@@ -79,6 +79,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     public, system = settings.public, SYSTEM if settings.https else None
     trusted = certificates.fingerprint if certificates and settings.pins_ca else system
     parts.service.address = (name, public.port if public else port, trusted)
+    if public and settings.pins_ca:
+        log.info("agents will trust only this coordinator's CA: if the proxy has its own, set proxy_certificate")
     config = uvicorn.Config(
         app,
         log_config=None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
+import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 
@@ -14,7 +15,7 @@ from starlette.testclient import TestClient
 from murmur.coordinator.service import totp
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.access.credentials import MACHINE_TOKEN
-from murmur.protocol.errors import Conflict, TooManyTries
+from murmur.protocol.errors import Conflict, OperatorError, TooManyTries
 from murmur.protocol.views.accounts import SignInPolicy
 
 from ...authenticator import code_at
@@ -83,6 +84,20 @@ def test_a_password_or_link_needs_a_code_which_works_once(federation: Federation
     newest = [entry.details for entry in federation.store.audit.entries(what="signed in")][-2:]
     assert newest == [{"factor": "authenticator app"}, {"how": "one-time link", "factor": "recovery code"}]
     assert actions(federation, "recovery code used") == [("vera", "vera")]
+
+
+def test_passwords_tokens_and_recovery_codes_are_stored_as_hashes(federation: Federation, browse: Browse):
+    people = federation.people
+    with pytest.raises(OperatorError, match="12 characters"):
+        people.reset_password("vera", PASSWORD[:11])
+    people.reset_password("vera", PASSWORD)
+    http = by_link(federation, browse, "vera")
+    codes = Phone(federation, http).recovery
+    tokens = http.cookies["murmur"], people.link("vera"), people.api_token("ada", lifetime_s=60).token
+    with closing(sqlite3.connect(federation.store.db.engine.url.database or "")) as database:
+        stored = "".join(database.iterdump())
+    assert not [secret for secret in (PASSWORD, *tokens, *codes, *map(totp.plain, codes)) if secret in stored]
+    assert (federation.store.accounts.password("vera") or "").startswith("$argon2id$v=19$m=19456,t=2,p=1$")
 
 
 def test_guesses_are_limited_across_coordinators(federation: Federation, browse: Browse):
