@@ -47,10 +47,13 @@ class BrowserStudies:
     def release(self, study: str, sites: Sequence[str], who: Account) -> None:
         _DirectClient(self.service, self.blobs, who).study(study).release(sites)
 
+    def plan(self, study: str, method: str, arguments: Mapping[str, Any], who: Account) -> Plan:
+        planner = Planner.of(_DirectClient(self.service, self.blobs, who).study(study))
+        return self.apart(planner.plan, method, arguments)
+
     def ask(self, study: str, method: str, arguments: Mapping[str, Any], purpose: str, who: Account) -> str:
         published = _DirectClient(self.service, self.blobs, who).study(study)
-        planner = _Planner(published.dictionary(), published.status(), published.unfit_columns())
-        return published.start(self.apart(planner.plan, method, arguments), description=purpose)
+        return published.start(self.plan(study, method, arguments, who), description=purpose)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +88,16 @@ class _Planned(Exception):
 
 
 @dataclass(frozen=True)
-class _Planner(Analyses):
+class Planner(Analyses):
+    """Makes the plan of an analysis instead of running it. It can be sent to another process."""
+
     study: Study
     sites: list[SiteStatus]
     unfit: set[str]
+
+    @classmethod
+    def of(cls, study: Analyses) -> Planner:
+        return cls(study.dictionary(), study.status(), study.unfit_columns())
 
     def plan(self, method: str, arguments: Mapping[str, Any]) -> Plan:
         try:

@@ -470,6 +470,10 @@ class Client:
         """Publish a study's dictionary. `values` has the contents of `study.toml`."""
         return PublishedStudy.of(self, self._json("PUT", f"/studies/{quote(name, safe='')}", json=values))
 
+    def plan_analysis(self, study: str, question: dict[str, Any]) -> dict[str, Any]:
+        """Check a question, written as in `questions.toml`, and return the fields of its `murmur.study.Plan`."""
+        return self._json("POST", f"/studies/{quote(study, safe='')}/plans", json=question)
+
     def release_study(self, name: str, sites: list[str]) -> StudyView:
         """Freeze the list of sites for a study's further runs."""
         return StudyView.model_validate(self._json("POST", f"/studies/{quote(name, safe='')}/releases", json=sites))

@@ -44,6 +44,10 @@ class StudyWork(Protocol):
         """Freeze these sites, or all that are ready."""
         ...
 
+    def plan(self, study: str, method: str, arguments: Mapping[str, Any], who: Account) -> tuple[Any, ...]:
+        """The `murmur.study.Plan` of what this method of `murmur.study.Analyses` runs."""
+        ...
+
     def ask(self, study: str, method: str, arguments: Mapping[str, Any], purpose: str, who: Account) -> str:
         """Start what this method of `murmur.study.Analyses` runs, and return the run's id."""
         ...

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable
 
 from murmur import Server
 from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
@@ -58,11 +58,6 @@ class Filtered(Analysis):
 def conditions(where: str, study: Study) -> list[Variable]:
     """The conditions that & joins, in their order. Raises OperatorError."""
     return [condition(variable_of(node, study)) for node in _joined(read(where))] if where else []
-
-
-def all_of(filters: Sequence[str]) -> str:
-    """Several filters as one."""
-    return " & ".join(f"({one})" if len(filters) > 1 and read(one).kind == "|" else one for one in filters)
 
 
 def where_columns(where: str, study: Study) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from murmur.protocol.errors import OperatorError
@@ -41,6 +42,11 @@ def read(text: str) -> Node:
     tree = parser.expression(0, 0)
     parser.expect("end")
     return tree
+
+
+def all_of(filters: Sequence[str]) -> str:
+    """Several filters as one."""
+    return " & ".join(f"({one})" if len(filters) > 1 and read(one).kind == "|" else one for one in filters)
 
 
 class _Parser:

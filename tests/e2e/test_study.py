@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import json
 import struct
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -57,6 +59,18 @@ def admit(sites: Sites, hospital: str) -> None:
     assert murmur("client", "map", "--dir", home).code == 0
     assert murmur("client", "check", "--dir", home).code == 0
     sites.join(hospital)
+
+
+@pytest.mark.integration
+def test_commands_that_only_ask_a_coordinator_import_no_torch(tmp_path: Path) -> None:
+    (tmp_path / "heart.toml").write_text(STUDY)
+    with begun(tmp_path, "") as sites:
+        sites.told("study", "publish", tmp_path / "heart.toml")
+        fit = ("study", "fit", "heart", "ill ~ age", "--where", "rate > 60")
+        for arguments, last_words in (("run", "list"), ""), (fit, "0 sites are ready"):  # refused after the planning
+            command = [sys.executable, "-X", "importtime", "-m", "murmur", *arguments, "--data", sites.data]
+            errors = subprocess.run(command, capture_output=True, text=True).stderr
+            assert last_words in errors and "| murmur.cli\n" in errors and " torch\n" not in errors
 
 
 @pytest.mark.slow

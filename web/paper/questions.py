@@ -60,10 +60,11 @@ def read_questions(path: Path) -> list[tuple[str, dict[str, Any]]]:
         raise OperatorError(f"{path} can't be read: {error}") from None
     if tables:
         raise OperatorError(f"{path} has {', '.join(tables)}: begin each question with [[question]]")
-    return [_checked(question, f"question {number} of {path}") for number, question in enumerate(questions, 1)]
+    return [checked(question, f"question {number} of {path}") for number, question in enumerate(questions, 1)]
 
 
-def _checked(question: dict[str, Any], place: str) -> tuple[str, dict[str, Any]]:
+def checked(question: dict[str, Any], place: str) -> tuple[str, dict[str, Any]]:
+    """The method and the arguments of a question. Raises OperatorError, which begins with `place`."""
     if (ask := str(question.pop("ask", ""))) not in ARGUMENTS:
         raise OperatorError(f"{place} needs ask = one of {', '.join(ARGUMENTS)}")
     if ask != "stats" and (needed := ARGUMENTS[ask][0]) not in question:

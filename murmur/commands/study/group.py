@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from contextlib import ExitStack
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -16,7 +17,6 @@ from murmur.options import Json
 from murmur.output import exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
-    from murmur.study import Analyses
     from murmur.tables.columns import Column
     from murmur.tables.study import Study
 
@@ -169,21 +169,24 @@ def stats(
     """Describe the columns of a study from masked sums over its sites, also by group."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
-    from murmur.studies.plan import Analysis, describable, statistics
     from murmur.study_results import check_files
 
-    def plan(study: Analyses) -> Analysis:
-        about, chosen = study.dictionary(), [name.strip() for name in columns.split(",") if columns]
-        if (others := sorted(about.columns.keys() - {*describable(about), about.person})) and not (json_ or chosen):
+    chosen = [name.strip() for name in columns.split(",") if columns]
+
+    def name_others(about: Study) -> None:
+        if json_ or chosen:
+            return
+        from murmur.studies.plan import describable
+
+        if others := sorted(about.columns.keys() - {*describable(about), about.person}):
             out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
-        return statistics(about, study.unfit_columns(), by=by, where=_all_of(where), columns=chosen)
 
     watch = watch or bool(csv)
     with exit_on_error():
         check_files("statistics", csv=csv)
-        if summary := answer(
-            target, plan, maps or (), description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_
-        ):
+        question = {"by": by, "where": _all_of(where), "columns": chosen}
+        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if summary := ask(target, "stats", question, maps or (), introduce=name_others):
             write_files(summary, csv=csv, plot=None, save=None)
             show_result(summary, as_json=json_)
 
@@ -207,7 +210,6 @@ def survival(
     """Estimate Kaplan-Meier curves with intervals and numbers at risk, and the log-rank test stratified by site."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
-    from murmur.studies.plan import Analysis, survival
     from murmur.study_results import check_files
 
     try:
@@ -215,15 +217,12 @@ def survival(
     except ValueError:
         fail("--times needs numbers with commas between them, as in 30,90,365")
 
-    def plan(study: Analyses) -> Analysis:
-        return survival(study.dictionary(), formula, where=_all_of(where), event=event, times=chosen)
-
     watch = watch or bool(csv or plot)
     with exit_on_error():
         check_files("survival", csv=csv, plot=plot)
-        if curves := answer(
-            target, plan, maps or (), description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_
-        ):
+        question = {"formula": formula, "where": _all_of(where), "event": event, "times": chosen}
+        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if curves := ask(target, "survival", question, maps or ()):
             write_files(curves, csv=csv, plot=plot, save=None)
             show_result(curves, as_json=json_)
 
@@ -265,7 +264,6 @@ def fit(
     """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
-    from murmur.studies.plan import Analysis, regression, risk_model
     from murmur.study_results import check_files
 
     if formula.endswith(".toml"):  # the formula was omitted
@@ -278,28 +276,17 @@ def fit(
     if not formula and not kinds:
         fail("give a formula, for example 'ill ~ age + sex', or use --curves, --trees or --network")
 
-    def plan(study: Analyses) -> Analysis:
-        about = study.dictionary()
-        if kinds:
-            return risk_model(about, kinds[0], formula, hold_out=hold_out, event=event, unfit=study.unfit_columns())
-        options = {"event": event, "time": time, "where": _all_of(where), "errors": errors, "weights": weights}
-        return regression(about, formula, family.value, site_effects=site_effects, **options)
-
     watch = watch or bool(csv or plot or save)
     with exit_on_error():
         check_files(kinds[0] if kinds else "regression", csv=csv, plot=plot, save=save)
-        model = answer(
-            target,
-            plan,
-            maps or (),
-            name=name,
-            description=description,
-            watch=watch,
-            timeout_s=timeout,
-            data=data,
-            as_json=json_,
-        )
-        if model:
+        question: dict[str, Any] = {"formula": formula, "event": event}
+        if kinds:
+            question |= {"kind": kinds[0], "hold_out": hold_out}
+        else:
+            question |= {"family": family.value, "time": time, "where": _all_of(where)}
+            question |= {"site_effects": site_effects, "errors": errors, "weights": weights}
+        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
+        if model := ask(target, "fit_risk_model" if kinds else "fit", question, maps or (), name=name):
             write_files(model, csv=csv, plot=plot, save=save)
             show_result(model, as_json=json_)
 
@@ -352,7 +339,7 @@ def report(
 
 
 def _all_of(filters: list[str] | None) -> str:
-    from murmur.studies.formulas.selection import all_of
+    from murmur.studies.formulas.syntax import all_of
 
     return all_of(filters or ())
 
