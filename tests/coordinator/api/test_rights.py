@@ -39,6 +39,7 @@ NEEDS = {
         "POST /studies/{name}/questions",
         "PUT /v1/admin/models",
         "PUT /v1/admin/studies/{name}",
+        "POST /v1/admin/studies/{name}/plans",
         "POST /v1/admin/studies/{name}/releases",
         "POST /v1/admin/runs",
         "PUT /v1/admin/runs/{key}",
