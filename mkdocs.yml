@@ -59,6 +59,7 @@ nav:
       - Training: docs/training.md
       - Parallel training: docs/parallel.md
       - Models: docs/models.md
+      - Evaluation: docs/evaluation.md
       - Simulation: docs/simulation.md
       - Algorithms: docs/algorithms.md
       - Flower: docs/flower.md

@@ -5,11 +5,13 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import secrets
 import ssl
+import tempfile
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -25,11 +27,13 @@ from murmur.protocol.errors import (
     MurmurError,
     NotAllowed,
     NotAuthenticated,
+    NotFound,
     OperatorError,
     TooLarge,
     Unavailable,
     from_problem,
 )
+from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.joining import without_credentials
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe import Recipe, changed, parse_recipe
@@ -567,6 +571,44 @@ class Client:
         params = {name: value for name, value in asked.items() if value is not None}
         return self._many(VersionView, "/models", params=params)
 
+    def version(self, wanted: str) -> VersionView:
+        """The version with this name, including its contributors.
+
+        `RUN@N`, `RUN` (its newest version), `NAME@ALIAS`, `NAME@N` (if only one run with the name has it), `NAME` (the
+        newest version of the newest run that has trained or finished), or the start of a SHA-256. Raises NotFound, and
+        OperatorError if several runs have a NAME@N or all runs with the NAME ended before they trained.
+        """
+        name, _, which = wanted.partition("@")
+        if which and not which.isdecimal():
+            found = next((a for a in self.aliases(name) if a.alias == which), None)
+            if found is None:
+                raise NotFound(f"{name!r} has no alias {which!r}: see `murmur model history {name}`")
+            name, which = found.version.run, str(found.version.n)
+        of_run = self.versions(name) or self._of_name(name, which)
+        for version in of_run:
+            if not which or str(version.n) == which:
+                return version
+        if not of_run and re.fullmatch("[0-9a-f]{8,64}", wanted):
+            for version in self.versions(sha256=wanted):
+                if version.sha256.startswith(wanted):
+                    return next(v for v in self.versions(version.run, n=version.n) if v.n == version.n)
+        raise NotFound(f"there is no version {wanted!r}: see `murmur model list`")
+
+    def _of_name(self, name: str, which: str) -> list[VersionView]:
+        """The versions of this name's newest run that has trained or finished, or of the one with version `which`."""
+        runs = [r for r in self.runs(name=name) if r.name == name and r.has_model]
+        ids = [r.id for r in runs if (int(which) <= r.version if which else r.version or r.state == "finished")]
+        if not ids and not which:  # a model whose first run has only just started
+            ids = [r.id for r in runs if not r.over]
+        if runs and not ids and not which:
+            raise OperatorError(
+                f"no run of {name!r} has trained a model: for the untrained first one, use {runs[0].id}@0"
+            )
+        if which and len(ids) > 1:
+            listed = ", ".join(f"{id}@{which}" for id in ids)
+            raise OperatorError(f"several runs have the name {name!r}: choose one of {listed}")
+        return self.versions(ids[0]) if ids else []
+
     def aliases(self, model: str | None = None) -> list[AliasView]:
         """The current version of each alias."""
         return self._many(AliasView, "/aliases", params={"model": model} if model else {})
@@ -605,6 +647,63 @@ class Client:
         """A version's model card, Markdown with a YAML header."""
         params = {"license": license} if license else {}
         return self._answer("GET", f"/runs/{run}/versions/{n}/card", params=params).text
+
+    def evaluate(self, model: str | Path, *, timeout_s: float | None = None, **options: Any) -> Evaluation:
+        """Measure a model at the sites and wait for the result. The options are those of `start_evaluation`."""
+        return self.evaluation(self.start_evaluation(model, **options), timeout_s=timeout_s)
+
+    def start_evaluation(
+        self,
+        model: str | Path,
+        *,
+        against: str | Path = "",
+        task: str = "",
+        sites: Sequence[str] | None = None,
+        external: Sequence[str] | None = None,
+    ) -> str:
+        """Start to measure a model on the sites' test data, and return the run's id. No version is created.
+
+        Args:
+            model: A version such as "heart@production", or a safetensors file.
+            against: Another one, for paired differences.
+            task: The task, if `model` is a file and the sites have several.
+            sites: The sites to pool; by default those that measured the version.
+            external: The sites that only report by name; by default those of the run's `cohort.hold_out`.
+        """
+        wanted: dict[str, Any] = {"task": task, "sites": sites, "external": external}
+        wanted["model"], wanted["name"] = self._model_named(model)
+        wanted["against"], wanted["against_name"] = self._model_named(against) if against else ("", "")
+        key = secrets.token_hex(16)
+        return until_done(lambda: self._answer("PUT", f"/evaluations/{key}", json=wanted)).json()["id"]
+
+    def _model_named(self, model: str | Path) -> tuple[str, str]:
+        """The SHA-256 and the name of a version, or of a file after its upload."""
+        path = Path(model)
+        if not (isinstance(model, Path) or path.suffix == ".safetensors" or path.is_file()):
+            version = self.version(model)
+            return version.sha256, f"{version.run}@{version.n}"
+        if not path.is_file():
+            raise NotFound(f"there is no file {path}")
+        from murmur.commands.run.initial_weights import as_model_file
+
+        with tempfile.TemporaryDirectory() as folder:
+            return send_model(self._answer, as_model_file(path, Path(folder, "model"))), path.name
+
+    def evaluation(self, run: str, *, timeout_s: float | None = None) -> Evaluation:
+        """Wait for an evaluation to end. Raises OperatorError if it failed or was stopped, and TimeoutError."""
+        from murmur.web.run.attention import failure, standing
+
+        if self._json("GET", f"/evaluations/{run}")["state"] == "running":
+            for _ in self.watch(run, timeout_s=timeout_s):
+                pass
+        if (result := Evaluation.model_validate(self._json("GET", f"/evaluations/{run}"))).state != "finished":
+            view = self.run(run, rounds=0).run
+            raise OperatorError(f"{run} failed. {failure(view)}" if failure(view) else f"{run} {standing(view)}")
+        return result
+
+    def evaluations(self, sha256: str) -> list[Evaluation]:
+        """The evaluations of a model's file, newest first."""
+        return self._many(Evaluation, "/evaluations", params={"sha256": sha256})
 
     def pull(self, sha256: str, path: Path) -> None:
         """Download a version to a file and check its hash."""

@@ -92,10 +92,16 @@ class Cohort(Section):
         exclude_if=lambda clients: not clients,  # programs of 0.1.0 refuse it
         description="Only these clients take part; empty: all",
     )
+    hold_out: tuple[Name, ...] = Field(
+        default=(),
+        max_length=100_000,
+        exclude_if=lambda clients: not clients,
+        description="These clients take no part; evaluations measure the model there as at external sites",
+    )
 
     def among(self, names: Sequence[str]) -> list[str]:
         """Those of these clients that may take part."""
-        return [name for name in names if not self.clients or name in self.clients]
+        return [name for name in names if (not self.clients or name in self.clients) and name not in self.hold_out]
 
     @property
     def asked(self) -> int:

@@ -36,7 +36,7 @@ def installed(files: Mapping[str, str]) -> dict[str, str]:
 def included_name(reference: str) -> str | None:
     """The recipe name of a file that is included in Murmur; None for any other file, also for a copy."""
     path = _path(reference)
-    names = (name for name in (path.stem, f"study.{path.stem}") if name in REVISIONS)
+    names = (name for name in (path.stem, f"study.{path.stem}", f"model.{path.stem}") if name in REVISIONS)
     return next((name for name in names if _included_file(name).resolve() == path.resolve()), None)
 
 
@@ -104,7 +104,7 @@ def _type(kind: type[Any], name: str) -> Any:
 
 
 def _included_file(name: str) -> Path:
-    return STUDIES / f"{name.removeprefix('study.')}.py" if name.startswith("study.") else PAGES / f"{name}.py"
+    return STUDIES / f"{name.partition('.')[2]}.py" if "." in name else PAGES / f"{name}.py"
 
 
 def _path(reference: str) -> Path:

@@ -22,6 +22,7 @@ REVISIONS = {
     "fedprox": 1,
     "fedrep": 1,
     "fedxgb": 1,
+    "model.evaluation": 1,
     "power_of_choice": 1,
     "scaffold": 1,
     "server_validation": 1,

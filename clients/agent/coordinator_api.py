@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from murmur.protocol.algorithms import ALGORITHMS_HEADER
 from murmur.protocol.errors import PeerError, Unavailable
+from murmur.protocol.evaluation.results import RunResults
 from murmur.protocol.messages import (
     CLONED_HEADER,
     FEATURES,
@@ -73,6 +74,10 @@ class Link(Transfers):
     def run_request(self, run: str) -> RunRequest:
         """Raises NotFound if the run can't select this client, or the coordinator is of an earlier release."""
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request", RunRequest, tries=1)
+
+    def run_results(self, run: str) -> RunResults:
+        """Raises NotFound if this client took no part, or the coordinator is of an earlier release."""
+        return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/results", RunResults, tries=1)
 
     def pull(self, version: str, to: Path) -> str:
         """Download a model that this client contributed to; returns its SHA-256."""

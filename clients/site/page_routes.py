@@ -66,6 +66,7 @@ class _Site:
             Route("/login", self._answer(self.login, signed_in=False)),
             Route("/", self._answer(self.first)),
             Route("/sent", self._answer(self.sent)),
+            Route("/results", self._answer(self.results), methods=["GET", "POST"]),
             Route("/policy", self._answer(self.policy), methods=["GET", "POST"]),
             Route("/studies/{study}/accept/{sha256}", self._answer(self.accept), methods=["POST"]),
             Route("/runs/{run}/result", self._answer(self.result)),
@@ -166,6 +167,19 @@ class _Site:
         return self._html(
             request, "site_sent.html", rows=rows, total=total, page=max(1, page), counted=self._boards.counted()
         )
+
+    def results(self, request: Request) -> Response:
+        from murmur.web.paper.report import section_html
+
+        from .results import own_results
+
+        record, asks = self._site.record, self._site.settings.policy.share_results == "ask"
+        if request.method == "POST":
+            record.release(str(from_thread.run(_form, request).get("model", ""))[:64])
+            return RedirectResponse("/results", 303)
+        results = own_results(record, self._site.link, request.query_params.get("run", ""))
+        values = {"results": results, "html": section_html, "asks": asks, "released": record.is_released}
+        return self._html(request, "site_results.html", 200, **values)
 
     def policy(self, request: Request) -> Response:
         given, problem = dict[str, str](), None

@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
+from murmur.protocol.evaluation.question import question_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
 from murmur.protocol.thresholds import holders
@@ -35,12 +36,17 @@ def check_assignment(
         raise PrivacyRefusal("policy_create", Why.CREATES_NO_MODELS())
     if not creates:  # a run's own algorithm is only known once it has seen the model
         _check_algorithm(assignment, policy, installed(algorithms or {}))
-    if (policy.require_dp or policy.epsilon) and assignment.dp.mode != "local":
+    question = None if creates or assignment.metrics else question_of(assignment.custom)
+    if question and (question.private or policy.require_dp or policy.epsilon) and not policy.share_metrics:
+        raise PrivacyRefusal(
+            "policy_dp", "no noise protects an evaluation: this site needs policy.share_metrics = true"
+        )
+    if (policy.require_dp or policy.epsilon) and assignment.dp.mode != "local" and not question:
         why = Why.DP_REQUIRED() if policy.require_dp else Why.EPSILON_LIMITED(epsilon=policy.epsilon)
         raise PrivacyRefusal("policy_dp", why)
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
-    elif policy.require_secure:
+    elif policy.require_secure and not (question and not question.pooled([me])):  # it only sends what it shares
         what = Why.SINGLE_METRICS() if assignment.kind is Kind.EVALUATE else Why.SINGLE_UPDATE()
         raise PrivacyRefusal("policy_plain", Why.SECURE_REQUIRED(what=what))
 

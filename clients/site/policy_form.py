@@ -17,7 +17,11 @@ from ..agent.agent_state import AT_START, AgentState
 from ..settings import SitePolicy, change_settings, load_settings, variables
 
 FIRST = ("ask", "require_secure", "min_clients", "hours", "timezone")
-WORDS = {"create_models": ("random", "true", "false"), "share_errors": ("place", "true", "false")}
+WORDS = {
+    "create_models": ("random", "true", "false"),
+    "share_errors": ("place", "true", "false"),
+    "share_results": ("false", "ask", "true"),
+}
 LABELS = {  # for lists, whose descriptions show TOML; pages translate these and the other descriptions
     "hours": "Hours for training, one period per line, such as mon-fri 18:00-07:00. Empty: always",
     "timezone": "Time zone of these hours, such as Europe/Paris. Empty: this machine's",

@@ -78,6 +78,13 @@ def in_words(policy: SitePolicy) -> list[str]:
         else _("The dashboard does not show its metrics next to those of other sites.")
     )
     said.append(
+        {
+            True: _("Evaluations may name its main metrics."),
+            "ask": _("Evaluations may name its main metrics for the models that you release."),
+            False: _("Evaluations do not name its metrics."),
+        }[p.share_results]
+    )
+    said.append(
         _("It may create the first model of a run from the task's code, and sends that model unmasked.")
         if p.create_models
         else _("It does not create the first model of a run.")

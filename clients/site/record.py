@@ -23,11 +23,13 @@ from pydantic import ValidationError
 from murmur.protocol.availability import Decision
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
-from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.evaluation.question import EVALUATION
+from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_sections import MAX_WEIGHT, NARROW_MAX_WEIGHT
 from murmur.protocol.studies import ANALYSIS
 
+from ..job import Result
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
 
 FILE = "record.sqlite"
@@ -70,6 +72,16 @@ CREATE TABLE IF NOT EXISTS counted (    -- what says nothing that is new
     messages INTEGER NOT NULL,
     bytes INTEGER NOT NULL,
     PRIMARY KEY (hour, kind)
+) STRICT;
+CREATE TABLE IF NOT EXISTS measured (   -- a version on this site's test data
+    run TEXT NOT NULL,
+    version INTEGER NOT NULL,
+    figures TEXT NOT NULL,              -- JSON: means by metric, or the scores of an evaluation
+    PRIMARY KEY (run, version)
+) STRICT;
+CREATE TABLE IF NOT EXISTS released (   -- of share_results = "ask"
+    model TEXT PRIMARY KEY,             -- SHA-256 of a model whose evaluations may name this site's metrics
+    at TEXT NOT NULL
 ) STRICT;
 """
 
@@ -137,7 +149,7 @@ def terms_of(assignment: Assignment) -> str:
     its options decide all of them.
     """
     settings = assignment.settings()
-    if assignment.custom and assignment.custom.name.startswith(ANALYSIS):
+    if assignment.custom and assignment.custom.name.startswith((ANALYSIS, EVALUATION)):
         question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
         question |= {"task": assignment.task, "masked": assignment.secure is not None, "dp": assignment.dp.mode}
         return sha256_hex(canonical_json(question))
@@ -244,6 +256,35 @@ class Record:
             ).rowcount
         if not changed:
             raise NotFound(Why.NO_CONSENT_ASKED(run=run))
+
+    # Own results
+
+    def measured(self, a: Assignment, result: Result) -> None:
+        """Keep the figures of the version that this assignment has started from, if it has any."""
+        means = {name: total / n for name, (total, n) in result.metrics.items() if n and name not in OF_TRAINING}
+        if figures := result.scores or (means and json.dumps(means)):
+            with self._write(durable=False) as sql:
+                sql.execute("INSERT OR REPLACE INTO measured VALUES (?, ?, ?)", (a.run, a.round - 1, figures))
+
+    def measurements(self, run: str) -> dict[int, dict[str, Any]]:
+        """By version."""
+        return {
+            n: json.loads(text) for n, text in self._read("SELECT version, figures FROM measured WHERE run = ?", run)
+        }
+
+    def measured_runs(self, limit: int) -> list[str]:
+        """The most recent one first."""
+        return [
+            run
+            for (run,) in self._read("SELECT run FROM measured GROUP BY run ORDER BY max(rowid) DESC LIMIT ?", limit)
+        ]
+
+    def release(self, model: str) -> None:
+        with self._write() as sql:
+            sql.execute("INSERT OR IGNORE INTO released VALUES (?, ?)", (model, _now()))
+
+    def is_released(self, model: str) -> bool:
+        return bool(self._read("SELECT 1 FROM released WHERE model = ?", model))
 
     # Sent messages
 

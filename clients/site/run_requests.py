@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from murmur.protocol.evaluation.question import question_of
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.studies import question_in_words
 from murmur.protocol.views.run_request import RunRequest
@@ -31,10 +32,13 @@ def request_in_words(a: Assignment, directory: Path, record: Record) -> list[tup
     more = request.site_count - len(request.sites)
     sites = ", ".join(request.sites or cohort) + (" " + _("and {n} more", n=more) if more > 0 else "")
     question = question_in_words(a.custom, _)
+    what = question or _("Train a model with this site's task {task}", task=a.task)
+    if evaluation := question_of(a.custom):
+        what = _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=a.task)
     rows = [
         (_("Who asks"), request.requested_by or unknown),
         (_("Why"), (request.description or unknown) + (f" ({', '.join(request.tags)})" if request.tags else "")),
-        (_("What"), question or _("Train a model with this site's task {task}", task=a.task)),
+        (_("What"), what),
         (_("With"), sites or unknown),
         (_("How long"), _duration(a, request.rounds or a.rounds, record) or unknown),
         (_("What leaves this site"), _leaves(a, study=bool(question))),
@@ -64,15 +68,22 @@ def _duration(a: Assignment, rounds: int, record: Record) -> str:
 
 
 def _leaves(a: Assignment, *, study: bool) -> str:
+    evaluation = question_of(a.custom)
+    named = _("The coordinator reads this site's main metrics only if share_results in its policy allows it.")
+    if evaluation and not evaluation.sites:
+        return named
     sentences = [
         _("Counts and sums over the rows of this site's table, but no rows.")
         if study
+        else _("Counts and sums of the model's predictions, but no examples.")
+        if evaluation
         else _("The results of the algorithm {name} (see Details), but no examples.", name=a.custom.name)
         if a.custom
         else _("Changes to the model and sums of its metrics, but no examples."),
         _("They are masked: the coordinator sees only the total of {n} or more sites.", n=a.secure.min_clients)
         if a.secure
         else _("They are not masked: the coordinator can read them."),
+        *([named] if evaluation else []),
     ]
     if a.dp.mode == "local":
         sentences.append(_("This site adds noise while it trains."))

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
+from murmur.protocol.evaluation.question import Request
+from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe_sections import Name
 from murmur.protocol.views.registry import Alias, AliasView, LineageView, Retention
 
-from .http import Admin, WithParts, person
+from .admin import Key
+from .http import Admin, Starter, WithParts, person
 
 router = APIRouter(prefix="/v1/admin", dependencies=[Depends(person)])
 Number = Annotated[int, Path(ge=0, lt=1 << 31)]
@@ -79,6 +83,27 @@ def card(run: str, n: Number, p: WithParts, license: Annotated[str, Query(max_le
 def delete_version(run: str, n: Number, who: Admin, p: WithParts) -> None:
     """Delete the file of a version. Its metrics and lineage stay."""
     p.service.delete_version(run, n, who.name)
+
+
+@router.put("/evaluations/{key}", status_code=201, responses={202: {"description": "Still working: ask again"}})
+def evaluate(key: Key, wanted: Request, who: Starter, p: WithParts, answer: Response) -> dict[str, str]:
+    """Start a run that measures a model at the sites. Repeat with the same random key until the response is 201."""
+    start = partial(p.service.evaluate, wanted, by=who.name, owner=who.id, key=key)
+    run = p.service.long_calls.result(f"evaluation {who.id} {key}", start)
+    answer.status_code = 201 if run else 202
+    return {"id": run} if run else {}
+
+
+@router.get("/evaluations")
+def evaluations(sha256: Annotated[str, Query(pattern="^[0-9a-f]{64}$")], p: WithParts) -> list[Evaluation]:
+    """The evaluations of a model's file, newest first."""
+    return p.service.evaluations(sha256)
+
+
+@router.get("/evaluations/{run}")
+def evaluation(run: str, p: WithParts) -> Evaluation:
+    """An evaluation, with its results if it has finished."""
+    return p.service.evaluation(run)
 
 
 @router.get("/retention")

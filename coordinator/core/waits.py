@@ -27,10 +27,13 @@ def before_round(
 
     record: also store which sites have other code than most.
     """
-    named, chosen = {*attempt.recipe.cohort.clients}, attempt.plan.clients
+    cohort, chosen = attempt.recipe.cohort, attempt.plan.clients
+    named, held_out = {*cohort.clients}, {*cohort.hold_out}
     unfit = store.run_sites.review(attempt.key.run, attempt.recipe, trains=attempt.kind == Kind.TRAIN, record=record)
     invited = (s for s in sites if (not named or s.name in named) and (chosen is None or s.name in chosen))
-    return {site.name: unfit.get(site.name) or _obstacle(attempt, site) for site in invited}
+    return {
+        site.name: unfit.get(site.name) or _obstacle(attempt, site) for site in invited if site.name not in held_out
+    }
 
 
 def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reason]:

@@ -13,6 +13,7 @@ from .access.vault import Vault
 from .assignments import Assignments
 from .clients import Clients
 from .deletion import Deletion
+from .evaluations import Evaluations
 from .events import Events
 from .heartbeats import HeartbeatStore
 from .leases import Lease
@@ -62,6 +63,7 @@ class Store:
         self.heartbeats = HeartbeatStore(self.db)
         self.deletion = Deletion(self.db)
         self.simulations = Simulations(self.db)
+        self.evaluations = Evaluations(self.db)
         self.studies = Studies(self.db)
 
     def close(self) -> None:

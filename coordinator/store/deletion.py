@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
+from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.reasons import Why
 from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views.registry import Retention
@@ -133,15 +134,16 @@ class Deletion:
     def steps_of(self, run_id: str) -> set[str]:
         """The blobs that `give_up_steps` has given up."""
         with self._db.read() as c:
-            if not is_analysis(c.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}):
+            recipe = c.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}
+            if not is_analysis(recipe, EVALUATION):
                 return set()
             query = select(version.c.sha256, version.c.optimizer).where(version.c.run == run_id, version.c.n > 0)
             return {blob for row in c.execute(query.where(version.c.deleted_at.is_not(None))) for blob in row if blob}
 
 
-def is_analysis(recipe: Mapping[str, Any]) -> bool:
-    """Whether a stored recipe is that of a study's analysis."""
-    return recipe.get("strategy", {}).get("name", "").startswith(ANALYSIS)
+def is_analysis(recipe: Mapping[str, Any], *others: str) -> bool:
+    """Whether a stored recipe is that of a study's analysis, or of one of these algorithms."""
+    return recipe.get("strategy", {}).get("name", "").startswith((ANALYSIS, *others))
 
 
 def give_up_steps(t: Transaction, run_id: str) -> None:
@@ -151,6 +153,8 @@ def give_up_steps(t: Transaction, run_id: str) -> None:
         newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
         spared = (0, newest) if ended.state == "finished" else (0,)
         _give_up(t, run_id, version.c.run == run_id, version.c.n.not_in(spared), by="coordinator")
+    elif is_analysis(ended.recipe, EVALUATION):  # its result is in the database
+        _give_up(t, run_id, version.c.run == run_id, by="coordinator")
 
 
 _later = version.alias("later")

@@ -14,7 +14,7 @@ from murmur.protocol.views.registry import Action, AliasView, VersionRef
 from .access.audit import note
 from .sql.database import Database, Transaction
 from .sql.times import utc
-from .tables import alias, assignment, event, manifest, run, version
+from .tables import alias, assignment, evaluation, event, manifest, run, version
 
 _under = alias.alias("under")
 _moves = (
@@ -57,7 +57,7 @@ class Registry:
         named = run.c.name.in_(select(alias.c.model))
         newest = func.max(run.c.created_at)
         query = select(run.c.name, func.count().label("runs"), newest.label("at")).group_by(run.c.name)
-        query = query.where(run.c.deleted_at.is_(None))
+        query = query.where(run.c.deleted_at.is_(None), run.c.id.not_in(select(evaluation.c.run)))
         if search:
             query = query.where(run.c.name.icontains(search, autoescape=True))
         with self._db.read() as c:

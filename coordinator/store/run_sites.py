@@ -23,6 +23,7 @@ class RunSites:
         code = client.c.info[("code", recipe.task)].as_string()
         online = [client.c.state == "active", client.c.expected_at > self._db.clock()]
         online += [client.c.id.in_(recipe.cohort.clients)] if recipe.cohort.clients else []
+        online += [client.c.id.not_in(recipe.cohort.hold_out)] if recipe.cohort.hold_out else []
         with self._db.read() as c:
             before, test_only = c.execute(select(run.c.task_code, run.c.test_only).where(run.c.id == run_id)).one()
             usual = recipe.task_sha256 or (before["code"] if before else "")

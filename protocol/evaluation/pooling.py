@@ -26,6 +26,7 @@ from .results import Estimate, Scores
 Key = tuple[str, int | None]  # a metric's name and class
 Ratio = tuple[Array, Array]  # numerators and denominators
 NORMAL_REACH = 1.959963984540054  # standard errors on each side of a 95 % interval
+COUNTED = ("accuracy", "recall", "specificity", "precision")
 LOCATION = (MOST_CLASSES + 1, 3)
 
 
@@ -116,7 +117,7 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
     products, sums, people = total[:-1], total[1], total[-1]
     if blank.kind == "regression":
         limit = max(limit, 2)
-    column, models = 2, list[dict[Key, tuple[Estimate, Array]]]()
+    column, models = 2, list[dict[Key, tuple[Estimate, Array, int]]]()
     for at in range(len(cells)):
         models.append(estimates := {})
         for (name, of), ratios in _ratios(blank, frame, at):
@@ -137,12 +138,13 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
             most = 2.0 if (name, blank.kind) == ("brier", "classes") else 1.0
             ends = _interval(name, value / most, math.sqrt(variance) / most, fewest)
             (value, low, high), slope = _reported(name, np.array([value, *ends * most]), frame.scales[at, 0, 1])
-            estimates[name, of] = Estimate(name=name, of=of, value=value, low=low, high=high), gradient * slope
+            estimates[name, of] = Estimate(name=name, of=of, value=value, low=low, high=high), gradient * slope, fewest
     differences = list[Estimate]()
-    for key, (one, gradient) in models[0].items():
-        for other, other_gradient in (model[key] for model in models[1:] if key in model):
+    for key, (one, gradient, fewest) in models[0].items():
+        for other, other_gradient, _ in (model[key] for model in models[1:] if key in model):
             value, reach = one.value - other.value, NORMAL_REACH * _variance(gradient - other_gradient, total) ** 0.5
             reach = reach if reach > 1e-6 * abs(value) else abs(value)  # without variation, no difference is shown
+            reach += (one.name in COUNTED) / fewest  # the continuity correction of McNemar's test
             differences.append(one.model_copy(update={"value": value, "low": value - reach, "high": value + reach}))
     single = blank.kind == "binary" and blank.width == 1
     has_area = ("auc", None) in models[0]
@@ -153,8 +155,8 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
         kind=blank.kind,
         examples=round(sums[0]),
         people=round(products[1, 1]),
-        metrics=[one for one, _ in models[0].values()],
-        against=[one for model in models[1:] for one, _ in model.values()],
+        metrics=[one for one, *_ in models[0].values()],
+        against=[one for model in models[1:] for one, *_ in model.values()],
         differences=differences,
         outcomes=[round(people[at]) for at in (3, 5)] if single and (has_area or not limit) else [],
         roc=[curves.roc(one[0], _step(one, limit)) for one in drawn] if has_area else [],

@@ -1,4 +1,4 @@
-"""What an evaluation asks and what it finds. Commands, pages and model cards share these types."""
+"""What an evaluation finds. Commands, pages and model cards share these types."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict
 
 from ..fit_checks import RiskGroup
+from .question import Request
 
 Kind = Literal["binary", "classes", "regression", "segmentation"]
 
@@ -90,24 +91,20 @@ class Findings(_Values):
     min_people: int = 1
 
 
-class Evaluation(Findings):
-    """A measurement of a model at the sites.
+class Evaluation(Findings, Request):
+    """A measurement of a model at the sites: what was asked, and what was found.
 
     Attributes:
         run: The id of the run that measures it, which is in the state `state`.
-        model: The SHA-256 of the model's file; `against` is that of the other model, or empty.
-        name: The model's version as RUN@N, or the name of its file; `against_name` is the other's.
-        sites: The sites whose test data is pooled.
-        external: The sites that only report by name.
     """
 
     run: str
     state: str
     created_at: datetime
-    task: str
-    model: str
-    name: str
-    against: str = ""
-    against_name: str = ""
-    sites: tuple[str, ...] = ()
-    external: tuple[str, ...] = ()
+
+
+class RunResults(_Values):
+    """What a site learns of a run that it took part in: the means by version, or an evaluation's pooled figures."""
+
+    metrics: dict[int, dict[str, float]] = {}
+    pooled: Scores | None = None

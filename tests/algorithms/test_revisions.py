@@ -25,11 +25,13 @@ from murmur.aggregation.algorithm.installed import installed, make
 from murmur.aggregation.algorithm.revisions import REVISIONS
 from murmur.aggregation.strategies import fedavgm
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.predictions import Predictions
 from murmur.rounds.algorithms import check_server_optimizer
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.partitioning import by_group
 from murmur.studies.site import StudySite
 from murmur.tables.study import load_study
+from tests.studies.evaluating import evaluate
 
 RESULTS = Path(__file__).with_name("results.json")
 OPTIONS: dict[str, list[dict[str, Any]]] = {  # one run for each; by default one run with the default options
@@ -81,6 +83,7 @@ def checksums(name: str) -> dict[str, float]:
     sums: dict[str, float] = {}
     for run, options in enumerate(OPTIONS.get(name, [{}])):
         compute = analysed if name.startswith("study.") else boosted if name == "fedxgb" else trained
+        compute = evaluated if name.startswith("model.") else compute
         for key, tensor in compute(name, options).items():
             is_json = key in ("result", "trees_json")
             fields = json.loads(tensor.numpy().tobytes()) if is_json else {"": tensor.double().tolist()}
@@ -140,6 +143,14 @@ def analysed(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
     version = simulate(sites, algorithm=analysis, rounds=40, seed=1).state_dict()
     assert "result" in version
     return version
+
+
+def evaluated(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
+    rows = np.arange(300.0)
+    logits, labels = 2 * np.sin(rows), np.sin(rows) + np.cos(rows**2) > 0
+    sites = {site: [Predictions.of("binary", logits[at::3], labels[at::3])] for at, site in enumerate("abc")}
+    text = evaluate(sites, sharing="abc").model_dump_json()
+    return {"result": torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)}
 
 
 def boosted(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:

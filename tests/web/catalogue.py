@@ -26,6 +26,7 @@ from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
 from murmur.protocol.views.notifications import TOPICS
 from murmur.web.pages import compare, models, recipe_form
+from murmur.web.paper import evaluation
 from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
 from murmur.web.text import form_errors as corrections
@@ -36,7 +37,7 @@ WEB = Path(__file__).parents[2] / "web"
 SITE = [
     WEB.parent / "clients" / f"{name}.py"
     for name in ("site/policy_text", "site/policy_form", "site/run_requests", "site/page_routes", "site/page_content")
-]  # the site's own page
+] + [WEB.parent / "clients/site/results.py"]  # the site's own page
 MADE = datetime(2026, 1, 1, tzinfo=UTC)  # constant, because a header that changes would be in every diff
 Message = str | tuple[str, str]  # with its plural
 
@@ -82,6 +83,7 @@ def _tables() -> Iterator[str]:
     yield from corrections.STUDY_LABELS.values()
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
+    yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())
     for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
         yield from (section.title, section.help)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 from urllib.parse import quote
 
@@ -12,12 +13,16 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.errors import BadRequest, NotFound
+from murmur.protocol.evaluation.question import Request as Wanted
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..console import Console
+from ..paper.evaluation import current, evaluation_section, versions_table
+from ..paper.report import section_html
 from ..run import summary
+from ..run.model_card import FIGURES
 from ..text.language import _
 from . import recipe_form
 from .start_run import Fields
@@ -60,12 +65,15 @@ class Registry:
         lineage = self._console.lineage(id, _number(id, n))
         older = self._console.versions(id, n=n - 1, most=ANCESTORS) if n else []
         aliases = self._console.aliases(lineage.run.name)
+        evaluations = self._console.evaluations(lineage.version.sha256)
         values: dict[str, Any] = {
+            "evaluations": evaluations[:ANCESTORS],
+            "evaluated": [section_html(evaluation_section(one)) for one in current(evaluations)],
             "v": lineage.version,
             "lineage": lineage,
             "ancestors": older,
             "more": older[-1].n if older else 0,
-            "card": self._console.card(id, n).partition("\n---\n\n")[2],  # without the header, which is for programs
+            "card": self._console.card(id, n).partition("\n---\n\n")[2].partition(FIGURES)[0],  # only the text
             "names": sorted({*USUAL, *(a.alias for a in aliases)}),
             "others": [a for a in aliases if (a.version.run, a.version.n) != (id, n)],
         }
@@ -76,6 +84,27 @@ class Registry:
         headers = {"content-disposition": "attachment"}
         card = self._console.card(id, _number(id, n))
         return Response(card, media_type="text/markdown; charset=utf-8", headers=headers)
+
+    def evaluate(
+        self, request: Request, id: str, n: int, against: Annotated[str, Form(max_length=64)] = ""
+    ) -> Response:
+        model, other = self._console.lineage(id, _number(id, n)), against and self._lineage(against).version.sha256
+        wanted = Wanted(model=model.version.sha256, name=f"{id}@{n}", against=other, against_name=against)
+        run = self._console.evaluate(wanted, by=request.state.account.name, owner=request.state.account.id)
+        return RedirectResponse(f"/runs/{run}", 303)
+
+    def evaluation(self, request: Request, id: str) -> Response:
+        """The results of a finished evaluation."""
+        section = evaluation_section(evaluation := self._console.evaluation(id))
+        values: dict[str, Any] = {
+            "e": evaluation,
+            "title": section.title,
+            "shown": section_html(section),
+            "v": None,
+        }
+        with suppress(BadRequest, NotFound):  # a file
+            values["v"] = self._lineage(evaluation.name).version
+        return self._html(request, "evaluation.html", **values)
 
     def promote(self, request: Request, id: str, n: int, alias: Named) -> Response:
         try:
@@ -114,7 +143,9 @@ class Registry:
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
         moves, runs = self._console.alias_history(name), self._console.run_page(RunQuery(name=name))
+        by_site = versions_table(self._console.model_evaluations(name))
         values: dict[str, Any] = {
+            "by_site": by_site and section_html(by_site),
             "name": name,
             "aliases": self._console.aliases(name),
             "moves": moves,

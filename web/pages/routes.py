@@ -18,6 +18,7 @@ from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Re
 
 from murmur.protocol.encoding import DIGEST, b64
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
+from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe_sections import Name
@@ -121,6 +122,7 @@ class Pages:
         add("/alerts/dismiss", self.dismiss_alerts, admin, "POST")
         add("/invitations", self.invite, admin, "POST")
         add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
+        add("/runs/{id}/versions/{n:int}/evaluate", models.Registry(self.console, self._html).evaluate, starter, "POST")
         for path, endpoint, method in models.routes(self.console, self._html):
             add(path, endpoint, admin if method == "POST" else viewer, method)
         add("/privacy", self.privacy, viewer)
@@ -257,6 +259,10 @@ class Pages:
     ) -> Response:
         at, log = self._at(), scale == "log"
         board = content.run(self.console, id, log_scale=log)
+        if board.run.recipe.strategy.name == EVALUATION and not (details or scale):
+            if board.run.state == "finished":
+                return models.Registry(self.console, self._html).evaluation(request, id)
+            return self._live_page(request, "run", "evaluation.html", board, at, run_id=id, shown=None)
         if study_results.is_analysis(board.run) and not (details or scale):
             answer = study_results.answer(self.console, board.run)
             return self._live_page(request, "run", "study_run.html", board, at, run_id=id, answer=answer)

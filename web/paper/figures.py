@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from markupsafe import Markup
 
+from murmur.protocol.evaluation.results import Estimate
 from murmur.protocol.fit_checks import RiskGroup
 from murmur.protocol.study_results import Result, Summary, SurvivalCurves, p_text
 
@@ -66,6 +67,45 @@ def calibration_plot(groups: Sequence[RiskGroup]) -> Markup:
     parts += [dot.format(70 + group.expected * scale, 294 - group.observed * scale, COLOURS[0]) for group in groups]
     parts += [_text(210, 334, _("Predicted risk, %"), "middle"), _upright(24, 154, _("Observed risk, %"))]
     return _svg(_("Calibration"), 370, 346, parts)
+
+
+def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Markup:
+    """Named curves of points (1 - specificity, recall), with the line of a model that guesses."""
+    parts = [_path("M70 14v280h280"), _path("M70 294l280 -280", "#777777", 1, "4 3")]
+    for tick in range(0, 101, 20):
+        x, y = 70 + 2.8 * tick, 294 - 2.8 * tick
+        parts += [
+            _path(f"M{x} 294v5M70 {y}h-5"),
+            _text(x, 314, f"{tick}", "middle"),
+            _text(61, y + 4, f"{tick}", "end"),
+        ]
+    for at, (name, points) in enumerate(curves):
+        line, row = "M" + "L".join(f"{70 + 280 * x:.1f} {294 - 280 * y:.1f}" for x, y in points), 358 + LINE * at
+        key = f"M70 {row - 4}h24" * bool(name)
+        parts += [_path(line + key, COLOURS[at % 8], 1.8, DASHES[(at + at // 8) % 4]), _text(100, row, name)]
+    parts += [_text(210, 334, _("1 − specificity, %"), "middle"), _upright(24, 154, _("Recall, %"))]
+    return _svg(_("ROC curve"), 370, 346 + LINE * sum(bool(name) for name, _points in curves), parts)
+
+
+def interval_plot(rows: Sequence[tuple[str, Estimate, str]]) -> Markup:
+    """A forest plot of one metric. rows: a name, its estimate, and that as text."""
+    low, high = min(row[1].low for row in rows), max(row[1].high for row in rows)
+    ticks, bottom, parts = axis(low, max(high, low + 1e-3), want=4)[0], 10 + 42 * len(rows), list[Markup]()
+    low, high = min(low, ticks[0]), max(high, ticks[-1])
+
+    def x(value: float) -> float:
+        return round(24 + 322 * (value - low) / (high - low), 1)
+
+    for tick in ticks:
+        parts += [_path(f"M{x(tick)} {bottom}v5"), _text(x(tick), bottom + 20, f"{tick:g}", "middle")]
+    for at, (name, one, numbers) in enumerate(rows):
+        top = 20 + 42 * at
+        parts += [_text(8, top, name if len(name) < 30 else name[:28] + "…"), _text(362, top, numbers, "end")]
+        parts += [
+            _path(f"M{x(one.low)} {top + 13}H{x(one.high)}", COLOURS[0], 2),
+            _path(f"M{x(one.value)} {top + 9}v8", COLOURS[0], 8),
+        ]
+    return _svg(_("Forest plot"), 370, bottom + 30, [_path(f"M24 {bottom}h322"), *parts])
 
 
 def flow_chart(result: Result) -> Markup:

@@ -42,7 +42,12 @@ METHODS = {
 
 def result_html(result: Result) -> Markup:
     """A result's warnings, tables, figures and notes for a page or a notebook, without heading, scripts or styles."""
-    return Markup(_render("result.html", section=section(result)))
+    return section_html(section(result))
+
+
+def section_html(of: Section) -> Markup:
+    """The same for any section."""
+    return Markup(_render("result.html", section=of))
 
 
 def report_files(study: str, results: Sequence[Result]) -> dict[str, bytes]:

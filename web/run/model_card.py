@@ -2,30 +2,39 @@
 
 from __future__ import annotations
 
+import base64
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views.registry import LineageView
 
+from ..paper.evaluation import current, evaluation_section
+from ..paper.sections import Figure
 from ..text import labels
+from ..text.language import ENGLISH, speaking
 
 UNKNOWN = "unknown"  # model hubs' identifier for an unknown license
 MOST_LICENCE = 64
+FIGURES = "\n<!-- figures -->\n"  # before the images, which end the card
 
 
-def model_card(lineage: LineageView, *, licence: str = "") -> str:
+def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = ()) -> str:
     """The model card of a version, from the coordinator's data.
 
     licence: an identifier such as apache-2.0, chosen by whoever releases the model. Raises OperatorError for an invalid
-    one.
+    one. evaluations: of its file, newest first.
     """
     if licence and (len(licence) > MOST_LICENCE or not licence.replace("-", "").replace(".", "").isalnum()):
         raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
-    parts = (_head(lineage, licence), _what(lineage), _lineage(lineage), _metrics(lineage), _privacy(lineage))
-    return "\n".join([*(line for part in parts for line in part), *_limits(lineage), *_licence(licence)]) + "\n"
+    shown, images = current(evaluations), list[str]()
+    parts = [_head(lineage, licence), _what(lineage), _lineage(lineage), _metrics(lineage, shown)]
+    parts += [_evaluations(shown, images), _privacy(lineage), _limits(lineage, shown), _licence(licence)]
+    text = "\n".join(line for part in parts for line in part) + "\n"
+    return text + (FIGURES + "\n" + "".join(images) if images else "")
 
 
 def _head(of: LineageView, licence: str) -> Iterator[str]:
@@ -128,7 +137,7 @@ def _code(of: LineageView) -> str:
     )
 
 
-def _metrics(of: LineageView) -> Iterator[str]:
+def _metrics(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
     yield "## Metrics"
     yield ""
     if of.metrics:
@@ -143,11 +152,30 @@ def _metrics(of: LineageView) -> Iterator[str]:
     else:
         yield "None were reported for this version."
     yield ""
+    unknown = "" if any(one.by_site for one in evaluations) else "single organizations or "
     yield (
-        "Fairness: no figures for single organizations or groups of people are known here. A mean can hide that the "
+        f"Fairness: no figures for {unknown}groups of people are known here. A mean can hide that the "
         "model is worse for some of them: each organization should measure that on its own data."
     )
     yield ""
+
+
+def _evaluations(evaluations: Sequence[Evaluation], images: list[str]) -> Iterator[str]:
+    """Adds the figures to `images`. Sites get numbers instead of their names."""
+    sites = dict.fromkeys(site for one in evaluations for site in one.cohort)
+    for one in evaluations:
+        with speaking(ENGLISH):
+            other = {"against_name": f"model {one.against[:12]}"}
+            section = evaluation_section(one.model_copy(update=other), {s: f"site {n}" for n, s in enumerate(sites, 1)})
+        yield from (f"## Evaluation of {labels.date(one.created_at)} UTC", "")
+        for part in section.parts:
+            if isinstance(part, Figure):
+                key = f"figure-{len(images) + 1}"
+                images.append(f"[{key}]: data:image/svg+xml;base64,{base64.b64encode(part.svg.encode()).decode()}\n")
+                yield from (f"![{part.caption}][{key}]", "")
+            else:
+                yield from (f"{part.caption}:", "", *_table(tuple(part.rows[0]), [*map(tuple, part.rows[1:])]))
+        yield from (" ".join([*section.notes, *section.warnings, "No noise protects these figures."]), "")
 
 
 def _privacy(of: LineageView) -> Iterator[str]:
@@ -182,7 +210,7 @@ def _privacy(of: LineageView) -> Iterator[str]:
     yield ""
 
 
-def _limits(of: LineageView) -> Iterator[str]:
+def _limits(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
     yield "## Limits"
     yield ""
     if of.version.n and not of.run.over:
@@ -191,7 +219,10 @@ def _limits(of: LineageView) -> Iterator[str]:
         yield f"- The run was not brought to its end: it {'failed' if of.run.state == 'failed' else 'was stopped'}."
     if gone := len(of.version.missing):
         yield f"- {labels.many(gone, 'organization')} asked for this round {'is' if gone == 1 else 'are'} not in it."
-    yield "- It was measured on data of the organizations that trained it. What it does elsewhere is not known."
+    if outside := {site for one in evaluations for site in one.by_site} & {*of.run.recipe.cohort.hold_out}:
+        yield f"- It was measured at {labels.many(len(outside), 'organization')} that its run held out of training."
+    else:
+        yield "- It was measured on data of the organizations that trained it. What it does elsewhere is not known."
     yield "- For what it may be used, and for what not, is stated by whoever releases it, not here."
     yield ""
 

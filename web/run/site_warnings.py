@@ -24,6 +24,8 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
             )
     if old := sorted(site for site, of in run.other_code.items() if not of):
         yield _("Left out until their agents are upgraded, as the recipe needs: {clients}.", clients=names(old))
+    if held_out := run.recipe.cohort.hold_out:
+        yield _("Held out of training: {clients}. An evaluation measures the model there.", clients=names(held_out))
     if run.test_only:
         yield _(
             "No training data at {clients}: only the final version is measured there.", clients=names(run.test_only)

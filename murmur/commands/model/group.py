@@ -9,6 +9,7 @@ import typer
 
 from murmur import completion
 from murmur.commands.coordinator.group import Data, connected, knowing
+from murmur.commands.model.evaluate import evaluate
 from murmur.commands.model.export import export
 from murmur.options import Json
 from murmur.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
@@ -245,3 +246,6 @@ def _tell(moved: Any, as_json: bool) -> None:
         return print_json(moved.model_dump(mode="json"))
     name = plain(f"{moved.model}@{moved.alias}")
     out.print(f"[bold]{name}[/] is now {moved.version}, {plain(moved.sha256)}", soft_wrap=True)
+
+
+model.command()(evaluate)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
@@ -13,7 +12,7 @@ from murmur.client import Client
 from murmur.commands.run.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
-from murmur.protocol.errors import NotFound, OperatorError
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need
 from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.recipe import Recipe
@@ -81,42 +80,7 @@ def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
     err.print(plain(f"with {need.setting}, the coordinator holds the whole model: plan {amount}"), soft_wrap=True)
 
 
-def find_version(client: Client, wanted: str) -> VersionView:
-    """The version with this name, including its contributors.
-
-    `RUN@N`, `RUN` (its newest version), `NAME@ALIAS`, `NAME@N` (if only one run with the name has it), `NAME` (the
-    newest version of the newest run that has trained or finished), or the start of a SHA-256. Raises NotFound, and
-    OperatorError if several runs have a NAME@N or all runs with the NAME ended before they trained.
-    """
-    name, _, which = wanted.partition("@")
-    if which and not which.isdecimal():
-        found = next((a for a in client.aliases(name) if a.alias == which), None)
-        if found is None:
-            raise NotFound(f"{name!r} has no alias {which!r}: see `murmur model history {name}`")
-        name, which = found.version.run, str(found.version.n)
-    of_run = client.versions(name) or _of_name(client, name, which)
-    for version in of_run:
-        if not which or str(version.n) == which:
-            return version
-    if not of_run and re.fullmatch("[0-9a-f]{8,64}", wanted):
-        for version in client.versions(sha256=wanted):
-            if version.sha256.startswith(wanted):
-                return next(v for v in client.versions(version.run, n=version.n) if v.n == version.n)
-    raise NotFound(f"there is no version {wanted!r}: see `murmur model list`")
-
-
-def _of_name(client: Client, name: str, which: str) -> list[VersionView]:
-    """The versions of this name's newest run that has trained or finished, or of the one with version `which`."""
-    runs = [r for r in client.runs(name=name) if r.name == name and r.has_model]
-    ids = [r.id for r in runs if (int(which) <= r.version if which else r.version or r.state == "finished")]
-    if not ids and not which:  # a model whose first run has only just started
-        ids = [r.id for r in runs if not r.over]
-    if runs and not ids and not which:
-        raise OperatorError(f"no run of {name!r} has trained a model: for the untrained first one, use {runs[0].id}@0")
-    if which and len(ids) > 1:
-        listed = ", ".join(f"{id}@{which}" for id in ids)
-        raise OperatorError(f"several runs have the name {name!r}: choose one of {listed}")
-    return client.versions(ids[0]) if ids else []
+find_version = Client.version
 
 
 def show(detail: RunDetail, newest: VersionView | None) -> None:

@@ -8,6 +8,7 @@ from murmur.clients.settings import SitePolicy
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, sha256_hex
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
+from murmur.protocol.evaluation.question import EVALUATION, Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipe_sections import Train
 
@@ -237,3 +238,19 @@ def test_a_clone_without_one_site_needs_its_consent(tmp_path):
     PeerJournal(tmp_path).check_sum(clone, "abcd")
     PeerJournal(tmp_path).check_sum(clone, "abcdefg")
     PeerJournal(tmp_path).check_sum(clone.model_copy(update={"model": "f" * 64}), "abc")
+
+
+def test_evaluations_of_a_task_pool_the_same_sites_and_external_ones_do_not_count(tmp_path):
+    def evaluation(run, external=""):
+        options = {"question": Question(model=run * 64, external=[*external]).model_dump_json()}
+        return assignment(run=run, custom=CustomAlgorithm(name=EVALUATION, sha256="a" * 64, model=(), options=options))
+
+    memory = PeerJournal(tmp_path)
+    with pytest.raises(PrivacyRefusal, match="2"):
+        memory.check_sum(evaluation("1", external="cd"), "abcd")
+    memory.remember_sum(evaluation("1", external="d"), "abcd")
+    memory.check_sum(evaluation("2"), "abc")
+    memory.check_sum(evaluation("2"), "abcdef")
+    with pytest.raises(PrivacyRefusal, match=r"would reveal d: pool the same sites as before \(a, b, c\)"):
+        memory.check_sum(evaluation("2"), "abcd")
+    PeerJournal(tmp_path, totals_agreed=["d"]).check_sum(evaluation("2"), "abcd")

@@ -6,6 +6,7 @@ from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
+from murmur.protocol.evaluation.question import EVALUATION, Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipe_sections import Train
 from murmur.protocol.refusals import REASONS
@@ -91,3 +92,24 @@ def test_the_policy_says_which_algorithms_run_here():
         with pytest.raises(NotAllowed, match=r"does not run the algorithm '\w+' \(allowed: fedavg, fedp\*\)") as no:
             check(other, only)
         assert describe(no.value, share="place")[1] == no.value.detail
+
+
+def evaluation(*, masked=True, **question):
+    options = {"question": Question(model="a" * 64, **question).model_dump_json()}
+    custom = CustomAlgorithm(name=EVALUATION, sha256=digest(installed({})[EVALUATION]), options=options)
+    return assignment().model_copy(update={"custom": custom} | ({} if masked else {"secure": None}))
+
+
+def test_only_an_external_site_takes_an_evaluation_without_masks():
+    check(evaluation(masked=False, external=["a"]))
+    with_metrics = evaluation(masked=False, external=["a"]).model_copy(update={"metrics": ("loss",)})
+    for refused in (evaluation(masked=False, external=["b"]), with_metrics):
+        with pytest.raises(PrivacyRefusal, match="secure aggregation"):
+            check(refused)
+
+
+@pytest.mark.parametrize(("private", "policy"), [(True, {}), (False, {"require_dp": True}), (False, {"epsilon": 1})])
+def test_with_local_privacy_an_evaluation_needs_share_metrics(private, policy):
+    check(evaluation(private=private), SitePolicy(**policy, share_metrics=True))
+    with pytest.raises(PrivacyRefusal, match="share_metrics = true"):
+        check(evaluation(private=private), SitePolicy(**policy))

@@ -37,6 +37,8 @@ NEEDS = {
         "GET /studies/{name}/dictionary",
         "POST /studies/{name}/releases",
         "POST /studies/{name}/questions",
+        "POST /runs/{id}/versions/{n:int}/evaluate",
+        "PUT /v1/admin/evaluations/{key}",
         "PUT /v1/admin/models",
         "PUT /v1/admin/studies/{name}",
         "POST /v1/admin/studies/{name}/plans",

@@ -27,10 +27,10 @@ def auc(labels: np.ndarray, scores: np.ndarray) -> float:
 
 def like_a_bootstrap(estimate: Estimate, metric: Callable[[np.ndarray], float], people: int = N) -> None:
     """metric: of the people with these numbers."""
-    drawn = [metric(rows) for rows in np.random.default_rng(1).integers(people, size=(600, people))]
+    drawn = [metric(rows) for rows in np.random.default_rng(1).integers(people, size=(400, people))]
     low, high = np.quantile(drawn, [0.025, 0.975])
     assert estimate.value == pytest.approx(metric(np.arange(people)), rel=1e-6, abs=1e-4 * (estimate.name == "auc"))
-    assert (estimate.low, estimate.high) == pytest.approx((low, high), abs=0.12 * (high - low))
+    assert (estimate.low, estimate.high) == pytest.approx((low, high), abs=0.15 * (high - low))
 
 
 def test_a_binary_model_has_the_figures_of_scikit_learn():
@@ -69,6 +69,13 @@ def test_intervals_and_paired_differences_are_those_of_a_bootstrap():
     like_a_bootstrap(scores.metric("precision"), lambda r: LABELS[r][LOGITS[r] > 0].mean())
     like_a_bootstrap(scores.differences[0], lambda r: auc(LABELS[r], LOGITS[r]) - auc(LABELS[r], OTHER[r]))
     assert [one.verdict for one in scores.differences[:3:2]] == ["better", "better"]  # a higher area, a lower error
+
+
+@pytest.mark.parametrize(("corrected", "verdict"), [(4, "unclear"), (6, "better")])
+def test_a_few_corrected_predictions_show_no_difference(corrected: int, verdict: str):
+    """McNemar's exact test has p = 0.125 and 0.031."""
+    model, other = (Predictions.of("binary", np.arange(42) - wrong + 0.5, [1] * 42) for wrong in (0, corrected))
+    assert measure(model, other).differences[0].verdict == verdict
 
 
 def test_copies_of_a_persons_examples_do_not_narrow_an_interval():

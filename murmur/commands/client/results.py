@@ -1,0 +1,43 @@
+"""`murmur client results`: how the models do on this site's test data."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Annotated
+
+import typer
+
+from murmur.commands.client.consent import HERE, Site
+from murmur.commands.model.evaluate import print_section
+from murmur.options import Json
+from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json
+
+
+def results(
+    run: Annotated[str, typer.Argument(help="only this run, with all versions")] = "",
+    release: Annotated[
+        bool, typer.Option("--release", help='with share_results = "ask": share this evaluation\'s main metrics')
+    ] = False,
+    directory: Site = HERE,
+    json_: Json = False,
+) -> None:
+    """Show the metrics of versions and evaluations on this site's test data, beside the federation's."""
+    from murmur.clients.settings import load_settings
+    from murmur.clients.site.record import FILE, Record
+    from murmur.clients.site.results import own_results
+    from murmur.commands.client.study import recorded_link
+
+    with exit_on_error(), closing(Record(directory / FILE)) as record:
+        with recorded_link(settings := load_settings(directory)) as link:
+            shown = own_results(record, link, run)
+        if release:
+            if not (run and shown[0].model and settings.policy.share_results == "ask"):
+                fail('--release needs the run of an evaluation, and share_results = "ask" in the policy', USAGE)
+            record.release(shown[0].model)
+        if json_:
+            return print_json({one.run: record.measurements(one.run) for one in shown})
+    for one in shown:
+        print_section(one.section)
+        out.print(f"Run: {plain(one.run)}\n\n" * bool(one.model), end="")
+    if release or not shown:
+        out.print("The model's next evaluation may name this site's main metrics." if shown else "No results yet.")

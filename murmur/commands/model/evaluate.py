@@ -1,0 +1,63 @@
+"""`murmur model evaluate`: measures a model at the sites."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from murmur import completion
+from murmur.commands.coordinator.group import Data, connected
+from murmur.options import Json
+from murmur.output import err, exit_on_error, out, plain, print_json, print_table
+
+if TYPE_CHECKING:
+    from murmur.web.paper.sections import Section
+
+
+def evaluate(
+    model: Annotated[
+        str, typer.Argument(help="a version, as for `show`, or a safetensors file", autocompletion=completion.versions)
+    ],
+    against: Annotated[str, typer.Option(help="another version or file, for paired differences")] = "",
+    site: Annotated[
+        list[str] | None, typer.Option(help="pool this site; repeat it \\[default: those that measured the version]")
+    ] = None,
+    external: Annotated[
+        list[str] | None, typer.Option(help="a site that only reports by name \\[default: cohort.hold_out]")
+    ] = None,
+    only_external: Annotated[bool, typer.Option("--only-external", help="pool no sites")] = False,
+    task: Annotated[str, typer.Option(help="the task, for a file")] = "",
+    figures: Annotated[Path | None, typer.Option(help="folder for the plots as SVG files")] = None,
+    data: Data = None,
+    json_: Json = False,
+) -> None:
+    """Measure a version or a file on the sites' test data, with intervals. It trains nothing and creates no version."""
+    from murmur.web.paper.evaluation import evaluation_section
+    from murmur.web.paper.sections import Figure
+
+    with exit_on_error(), connected(data) as c:
+        run = c.start_evaluation(
+            model, against=against, task=task, sites=() if only_external else site, external=external
+        )
+        err.print(plain(f"Started {run}. If it waits for a site, `murmur run watch {run}` says why."), soft_wrap=True)
+        section = evaluation_section(result := c.evaluation(run))
+        for part in section.parts:
+            if figures and isinstance(part, Figure):
+                figures.mkdir(parents=True, exist_ok=True)
+                (figures / f"{part.name}.svg").write_text(part.svg)
+    print_json(result.model_dump(mode="json")) if json_ else print_section(section)
+
+
+def print_section(section: Section) -> None:
+    """Print its title, tables and notes."""
+    from murmur.web.paper.sections import Table
+
+    out.print(f"[bold]{plain(section.title)}[/]\n", soft_wrap=True)
+    for part in section.parts:
+        if isinstance(part, Table):
+            print_table(plain(part.caption), [*map(plain, part.rows[0])], part.rows[1:])
+            out.print()
+    for note in (*section.notes, *section.warnings):
+        out.print(plain(note), soft_wrap=True, style="yellow" if note in section.warnings else "")
