@@ -66,6 +66,7 @@ class Availability(Message):
     def causes(self, *, busy: bool = False) -> dict[str, Reason]:
         """The causes by run, and that of the whole site under "". busy: also those that only last for a job."""
         causes = {"": self.site.why} if self.site else {}
+        busy = busy and not self.site  # jobs that wait for the site's hours don't keep it busy
         causes |= {run: wait.why for run, wait in self.runs.items() if busy or wait.code != "busy"}
         return causes | {run: _UNAPPROVED[d]() for run, d in (self.decisions or {}).items() if d != "approved"}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 import threading
+import time
 
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import BadRequest, MurmurError, NotFound
@@ -30,17 +31,19 @@ class Steward:
         self.error = ""
 
     def run(self, link: Link, stopped: threading.Event) -> None:
-        """Handle each change of the record until `stopped` is set."""
-        handled = None
+        """Handle each change of the record until `stopped` is set. A new request ends the pause after an error."""
+        handled, tried, retry_at = None, None, 0.0
         while not stopped.wait(LOOK_S):
             try:
-                if (version := self._record.version()) != handled:
+                if (version := self._record.version()) == handled:
+                    continue
+                if (consents := self._record.consents()) != tried or time.monotonic() >= retry_at:
+                    tried, retry_at = consents, time.monotonic() + RETRY_S
                     self.describe_runs(link)
                     self.notify()
-                    handled = version
+                    handled, retry_at = version, 0.0
             except (MurmurError, OSError) as error:
                 log.debug("requests not handled, retrying", extra={"why": str(error)})
-                stopped.wait(RETRY_S)
 
     def describe_runs(self, link: Link) -> None:
         """Store the description of each new run. It never changes, so it shows what a decision was based on."""
@@ -56,7 +59,7 @@ class Steward:
     def notify(self) -> None:
         """Send each open request to each destination once; raises Unavailable if one has to be tried again."""
         settings, errors = self._settings, list[MurmurError]()
-        destinations = {"email": settings.site.email, "webhook": settings.site.webhook}
+        destinations = {"webhook": settings.site.webhook, "email": settings.site.email}
         for consent in (c for c in self._record.consents() if c.state == "waiting"):
             id = f"{consent.run}.{sha256_hex(f'{consent.terms}{consent.asked_at}'.encode())[:12]}"
             for kind, destination in destinations.items():

@@ -25,16 +25,17 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
 
 
 def contributed_version(service: Service, client: str, wanted: str) -> VersionView:
-    """The version NAME@ALIAS, or the last one of a finished run: RUN, or the newest with this NAME.
+    """The version NAME@ALIAS, or one with which a run has finished: RUN, RUN@N, or the newest run with this NAME.
 
     Raises NotFound unless the client contributed to that version, so that it can't probe for other models.
     """
     name, _, alias = wanted.partition("@")
-    if alias:
+    if alias and not alias.isdecimal():
         places = [(one.version.run, one.version.n) for one in service.aliases(name) if one.alias == alias]
     else:
         runs = service.some_runs([name]) or service.run_page(RunQuery(name=name[:64], state="finished", limit=1)).runs
-        places = [(run.id, run.version) for run in runs if run.state == "finished" and name in (run.id, run.name)]
+        places = [(run.id, n) for run in runs if name in (run.id, run.name) for n in service.finished_versions(run)]
+        places = [(run, n) for run, n in places if alias in ("", str(n))]
     for run, n in places:
         for version in service.versions(run, n=n):
             if client in version.who:

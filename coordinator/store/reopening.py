@@ -47,10 +47,16 @@ class Reopening:
             )
             t.execute(update(round_).where(round_.c.run == run_id, round_.c.n == last.n).values(closed_at=None))
             t.execute(update(attempt).where(attempt.c.run == run_id, attempt.c.round == last.n).values(excused=True))
-            _mark_end_as_passed(t, run_id)
+            _mark_end_as_passed(t, run_id, last.n - 1)
             t.append("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(t, run_id, last.n, last.attempt + 1)
             note(t, "run resumed", run_id, by=by, **facts)
+
+    def finished_versions(self, run_id: str) -> list[int]:
+        """The versions with which a run had finished before it got more rounds, newest first."""
+        ends = select(event.c.data).where(event.c.run == run_id, event.c.kind == "run").order_by(event.c.id.desc())
+        with self._db.read() as c:
+            return [data["version"] for data in c.scalars(ends) if data.get("as") == "finished" and "version" in data]
 
 
 def no_more_rounds(cause: str, run_id: str, n: int) -> Conflict:
@@ -61,13 +67,17 @@ def no_more_rounds(cause: str, run_id: str, n: int) -> Conflict:
     )
 
 
-def _mark_end_as_passed(t: Transaction, run_id: str) -> None:
-    """Change the event of the run's end, because programs that read its events from the start stop there."""
+def _mark_end_as_passed(t: Transaction, run_id: str, n: int) -> None:
+    """Change the event of the run's end, because programs that read its events from the start stop there.
+
+    n: the run's last version.
+    """
     for id, data in t.execute(
         select(event.c.id, event.c.data).where(event.c.run == run_id, event.c.kind == "run")
     ).all():
         if data["state"] in OVER:
-            t.execute(update(event).where(event.c.id == id).values(data=data | {"state": "ended", "as": data["state"]}))
+            passed = {"state": "ended", "as": data["state"], "version": n}
+            t.execute(update(event).where(event.c.id == id).values(data=data | passed))
 
 
 def _train_instead(t: Transaction, run_id: str, n: int) -> dict[str, str]:
@@ -79,6 +89,9 @@ def _train_instead(t: Transaction, run_id: str, n: int) -> dict[str, str]:
     attempts = update(attempt).where(attempt.c.run == run_id, attempt.c.round == n)
     t.execute(attempts.where(attempt.c.state == "committed").values(state="failed", **stored(Why.MORE_ROUNDS())))
     t.execute(attempts.values(threshold=0))
+    phases = (event.c.run == run_id, event.c.kind == "phase", event.c.data["round"].as_integer() == n)
+    for id, data in t.execute(select(event.c.id, event.c.data).where(*phases)).all():
+        t.execute(update(event).where(event.c.id == id).values(data=data | {"final": True}))
     replaced = (manifest.c.run == run_id, manifest.c.round == n)
     sha256 = t.scalar(select(func.max(manifest.c.sha256)).where(*replaced))
     t.execute(delete(manifest).where(*replaced))

@@ -219,7 +219,7 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
     """
     data = e.data
     rounds = (planned or {}).get(e.run or "")
-    final = rounds is not None and data.get("round", 0) > rounds
+    final = "final" in data or (rounds is not None and data.get("round", 0) > rounds)
     tone, sentence = EVENTS.get((e.kind, _happened(e, final=final)), ("mute", ""))
     words = {name: _short(value) for name, value in data.items()}
     if e.kind == "client" and "reason" in data:

@@ -85,24 +85,27 @@ def follow(
             if event.kind == "phase" and event.data["state"] == "committed" and (n := event.data["round"]):
                 if known is None or not (known.current and known.current.n > n):
                     known = _once_there(client, run.id, before=n + 1)  # has the metrics from this round on
-                screen.print(_committed(known, n), soft_wrap=True)
+                screen.print(_committed(known, n, final="final" in event.data), soft_wrap=True)
             for line in _lines(event, run.rounds, live=screen.is_terminal):
                 screen.print(line, soft_wrap=True)
             yield event, state
 
 
-def _committed(detail: RunDetail, n: int) -> str:
-    """The line of round n. Its clients measured the version before it, and their training."""
+def _committed(detail: RunDetail, n: int, *, final: bool) -> str:
+    """The line of round n. Its clients measured the version before it, and their training.
+
+    final: it was the final evaluation before the run got more rounds.
+    """
     run = detail.run
     total = (
         f"at most {run.rounds}"
         if run.recipe.stop.patience or run.recipe.strategy.name.startswith(ANALYSIS)
         else run.rounds
     )
-    parts = ["final evaluation done" if n > run.rounds else f"round {n} of {total} committed"]
+    parts = ["final evaluation done" if final or n > run.rounds else f"round {n} of {total} committed"]
     for title, version, training in (("", n, True), (f"version {n - 1}: ", n - 1, False)):
         points = [p for p in detail.metrics if p.version == version and (p.name in OF_TRAINING) == training]
-        if points and run.recipe.metrics:
+        if points and run.recipe.metrics and not (final and training):
             parts.append(title + ", ".join(f"{p.name} {p.value:.4g}" for p in points))
     return plain("  ".join(parts))
 
@@ -111,7 +114,7 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     """The output for an event; omits what the live view shows."""
     data, round_n = event.data, event.data.get("round", 0)
     if event.kind == "phase" and not live:
-        final = round_n > rounds
+        final = round_n > rounds or "final" in data
         if data["state"] in ("selecting", "revealing") and data.get("reason"):
             where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"
             yield f"{where} waits: {plain(told(event.why))}"

@@ -3,6 +3,7 @@
 import hashlib
 import html
 import re
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -114,6 +115,24 @@ def test_the_steward_gets_one_mail_despite_an_outage_and_a_restart(site):
     (mail,) = box.mails
     assert mail["Subject"] == "[Murmur] Run masked waits for the approval of alpha" and not steward.error
     assert "Who asks: rhea\nWhy: <b>Guideline</b> \nWhat:" in mail.get_content()
+
+
+def test_a_failed_notification_does_not_hold_back_a_new_request(site, monkeypatch):
+    tried = []
+
+    def notify():
+        tried.append(len(site.record.consents()))
+        raise Unavailable("try later")
+
+    def looks():
+        yield from (False, False)
+        site.record.consent(MASKED.model_copy(update={"run": "other"}))
+        yield from (False, False, True)
+
+    monkeypatch.setattr(site.steward, "notify", notify)
+    stopped = looks()
+    site.steward.run(site.link, SimpleNamespace(wait=lambda seconds: next(stopped)))
+    assert tried == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,11 @@
 
 import pytest
 
+from murmur.coordinator.service.client_models import contributed_version
 from murmur.privacy.verification import verify
-from murmur.protocol.errors import Conflict, OperatorError
+from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.messages import Failure
+from murmur.web.text import labels
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_round, plain_round, service
 
@@ -53,6 +55,20 @@ def test_a_resumed_run_ends_like_an_uninterrupted_one(world: World, agents: list
     manifests = [*exported, *world.store.manifests.texts(run)]
     for order in (manifests, manifests[::-1]):
         assert verify({str(n): text for n, text in enumerate(order)}).ok
+
+
+def test_sites_keep_the_finished_model_while_a_run_gets_more_rounds(world: World, agents: list[Agent]):
+    run = world.start(**ADAM, rounds=1)
+    play(world, agents, 1, 0)
+    service(world).resume_run(run, "ada", 3)
+    play(world, agents, 1)
+    assert contributed_version(service(world), "a", run).n == 1
+    with pytest.raises(NotFound):
+        contributed_version(service(world), "a", f"{run}@2")
+    play(world, agents, 1, 0)
+    assert [contributed_version(service(world), "a", run + end).n for end in ("", "@1", "@3")] == [3, 1, 3]
+    log = [labels.event(e, {run: 3})[0] for e in world.store.events.since(0, run) if e.data.get("state") == "committed"]
+    assert [line.split()[0] for line in log] == ["Round", "Final", "Round", "Round", "Final"]
 
 
 def test_a_masked_evaluation_does_not_bind_the_cohort_of_further_rounds(world: World, agents: list[Agent]):
