@@ -684,7 +684,7 @@ class Client:
             return version.sha256, f"{version.run}@{version.n}"
         if not path.is_file():
             raise NotFound(f"there is no file {path}")
-        from murmur.commands.run.initial_weights import as_model_file
+        from murmur.clients.initial_weights import as_model_file
 
         with tempfile.TemporaryDirectory() as folder:
             return send_model(self._answer, as_model_file(path, Path(folder, "model"))), path.name

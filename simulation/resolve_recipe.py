@@ -61,6 +61,8 @@ def settle(
     values["secure"]["on"] = masked
     asked: dict[str, Any] = values.setdefault("cohort", {})
     size = (min(asked.get("size", 0), len(federation)) if cohort is None else cohort) or len(federation)
+    if unknown := sorted({*asked.get("hold_out", ())} - {*federation.ids}):
+        raise OperatorError(f"cohort.hold_out names {unknown[0]}, which is not a client of the federation")
     groups = values["secure"].get("groups", 0)
     if groups and not masked:
         raise OperatorError(

@@ -169,8 +169,10 @@ class _Site:
         )
 
     def results(self, request: Request) -> Response:
+        from murmur.web.paper.comparison import site_section
         from murmur.web.paper.report import section_html
 
+        from .comparisons import kept_comparisons
         from .results import own_results
 
         record, asks = self._site.record, self._site.settings.policy.share_results == "ask"
@@ -179,7 +181,8 @@ class _Site:
             return RedirectResponse("/results", 303)
         results = own_results(record, self._site.link, request.query_params.get("run", ""))
         values = {"results": results, "html": section_html, "asks": asks, "released": record.is_released}
-        return self._html(request, "site_results.html", 200, **values)
+        comparisons = [(site_section(one), one.created_at) for one in kept_comparisons(self._site.settings)]
+        return self._html(request, "site_results.html", 200, comparisons=comparisons, **values)
 
     def policy(self, request: Request) -> Response:
         given, problem = dict[str, str](), None

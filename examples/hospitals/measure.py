@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from baselines import evaluate, load, local, pooled
 from task import HOSPITALS, federation
 
 from murmur.protocol.recipe import Recipe, load_recipe
@@ -23,19 +22,14 @@ from murmur.simulation import simulate
 
 def one_seed(recipe: Recipe, seed: int, options: dict[str, Any], secure: bool) -> dict[str, np.ndarray[Any, Any]]:
     """Accuracies for one seed: (K,) per row of the table, (K, K) for each local model at every hospital."""
-    makers = federation(seed=seed, **options)
-    tasks = [makers[name]() for name in HOSPITALS]
-    alone = [local(task, recipe, seed) for task in tasks]
-    everywhere = np.array([[evaluate(there, model) for there in tasks] for model in alone])
-    together = pooled(tasks, recipe, seed)
-    history = simulate(makers, recipe, seed=seed, secure=secure)
-    federated = load(tasks[0], history.model)
-    return {
-        "local": everywhere.diagonal(),
-        "pooled": np.array([evaluate(task, together) for task in tasks]),
-        "federated": np.array([evaluate(task, federated) for task in tasks]),
-        "everywhere": everywhere,
+    result = simulate(federation(seed=seed, **options), recipe, seed=seed, secure=secure, baselines=True).baselines
+    assert result is not None
+    rows = {
+        model: np.array([result.clients[name].metrics[model]["accuracy"].value for name in HOSPITALS])
+        for model in ("alone", "pooled", "federated")
     }
+    matrix_KK = np.array([[result.matrix[name][at]["accuracy"] for at in HOSPITALS] for name in HOSPITALS])
+    return rows | {"everywhere": matrix_KK}
 
 
 def main() -> None:
@@ -53,18 +47,18 @@ def main() -> None:
     seeds = [one_seed(recipe, seed, options, not args.plain) for seed in range(args.seeds)]
     found = {name: np.stack([s[name] for s in seeds]) for name in seeds[0]}
     rows = [("accuracy, mean ± sd over seeds", *HOSPITALS, "mean over hospitals")]
-    for name in ("local", "pooled", "federated"):
+    for name in ("alone", "pooled", "federated"):
         table_SK = np.column_stack([found[name], found[name].mean(1)])
         cells = zip(table_SK.mean(0), table_SK.std(0), strict=True)
         rows.append((name, *(f"{mean:.3f} ± {sd:.3f}" for mean, sd in cells)))
     for k, name in enumerate(HOSPITALS):
         mean_K = found["everywhere"][:, k].mean(0)
         rows.append((f"{name}'s own model elsewhere", *(f"{m:.3f}" for m in mean_K), f"{mean_K.mean():.3f}"))
-    gain_S = (found["federated"] - found["local"]).mean(1)
+    gain_S = (found["federated"] - found["alone"]).mean(1)
     error = gain_S.std(ddof=1) / len(gain_S) ** 0.5 if len(gain_S) > 1 else float("nan")
     sys.stdout.write("\n".join("| " + " | ".join(row) + " |" for row in rows))
     sys.stdout.write(
-        f"\nfederated minus local, mean over hospitals: {gain_S.mean():+.4f} ± {error:.4f} (se over seeds)\n"
+        f"\nfederated minus alone, mean over hospitals: {gain_S.mean():+.4f} ± {error:.4f} (se over seeds)\n"
     )
 
 

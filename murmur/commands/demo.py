@@ -9,17 +9,16 @@ from __future__ import annotations
 import multiprocessing
 import shutil
 import signal
-import statistics
 import sys
 import time
 from contextlib import redirect_stdout
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
-from rich.table import Table
 
 from murmur.child_processes import Children
 from murmur.output import FAILED, err, exit_on_error, fail, out, plain, print_json
@@ -27,7 +26,9 @@ from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
     from murmur.client import Client
+    from murmur.protocol.evaluation.comparison import Baselines
     from murmur.protocol.recipe import Recipe
+    from murmur.simulation import Federation
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 MARKER, DATA = ".murmur-demo", "coordinator"
@@ -71,6 +72,7 @@ class Demo:
     def run(self, *, with_study: bool, stay: bool, as_json: bool) -> None:
         from murmur.commands.coordinator.accounts import sign_in_link
         from murmur.local_federation import wait
+        from murmur.protocol.evaluation.comparison import FEDERATED, Baselines
 
         screen = err if as_json else out
         started = time.monotonic()
@@ -83,7 +85,7 @@ class Demo:
             multiprocessing.get_context("spawn").Pool(1, _ignore_interrupts) as bench,
         ):
             first = bench.apply_async(_first_model, (example, recipe.seed, self.folder / "first.safetensors"))
-            alone = bench.apply_async(_baselines, (example, recipe, self.seed))
+            trained = bench.apply_async(_train_baselines, (example, recipe))
             client, login = self._coordinator(children)
             screen.print(f"dashboard: [bold]{login}[/]  (the link works once)", soft_wrap=True)
             self._hospitals(children, client, example, with_study)
@@ -95,11 +97,9 @@ class Demo:
             model = self.folder / "model.safetensors"
             newest = client.versions(run_id)[0]
             client.pull(newest.sha256, model)
-            federated = bench.apply(_evaluate, (example, model, self.seed))
-            result = self._report(alone.get(), federated, time.monotonic() - started)
-            screen.print(self._table(result))
-            if as_json:
-                print_json(result)
+            models, matrix, notes = trained.get()
+            models[FEDERATED] = bench.apply(_predict, (example, recipe, model))
+            self._show(Baselines.of(models, matrix, notes), time.monotonic() - started, as_json)
             if stay:
                 link = sign_in_link(self.folder / DATA, to=f"/runs/{run_id}", lifetime_s=LINK_S)
                 screen.print("The dashboard stays up until Ctrl-C. This link signs in once and opens the run:")
@@ -194,13 +194,16 @@ class Demo:
         if dead := children.dead():
             raise OperatorError(f"a process of the demo ended with code {dead[0]}; see {self.folder / 'logs'}")
 
-    def _report(self, alone: dict[str, Any], federated: dict[str, float], seconds: float) -> dict[str, Any]:
-        columns = {"local": alone["local"], "pooled": alone["pooled"], "federated": federated}
-        rows = {name: {kind: round(column[name], 4) for kind, column in columns.items()} for name in HOSPITALS}
-        mean = {kind: round(statistics.fmean(c[name] for name in HOSPITALS), 4) for kind, c in columns.items()}
+    def _report(self, baselines: Baselines, seconds: float) -> dict[str, Any]:
+        columns = {"local": "alone", "pooled": "pooled", "federated": "federated"}
+        rows = {
+            name: {kind: round(one.metrics[model]["accuracy"].value, 4) for kind, model in columns.items()}
+            for name, one in baselines.clients.items()
+        }
         return {
             "hospitals": rows,
-            "mean": mean,
+            "mean": {kind: round(baselines.mean(model, "accuracy"), 4) for kind, model in columns.items()},
+            "baselines": baselines.model_dump(mode="json"),
             "seconds": round(seconds, 2),
             "rounds": self.rounds,
             "secure": self.secure,
@@ -208,19 +211,17 @@ class Demo:
             "processes": self.processes,
         }
 
-    def _table(self, result: dict[str, Any]) -> Table:
+    def _show(self, baselines: Baselines, seconds: float, as_json: bool) -> None:
+        from murmur.commands.model.evaluate import print_section
+        from murmur.web.paper.comparison import baselines_section
+
         kind = "secure aggregation" if self.secure else "no masking"
-        title = f"Accuracy on each hospital's test rows: {self.strategy}, {self.rounds} rounds, {kind}"
-        table = Table(title=title, caption=f"{result['seconds']:.0f} s", title_justify="left", header_style="dim")
-        table.add_column("hospital")
-        for column in ("alone", "all data pooled", "federated"):
-            table.add_column(column, justify="right")
-        for name, values in result["hospitals"].items():
-            table.add_row(name, *(f"{values[kind]:.1%}" for kind in ("local", "pooled", "federated")))
-        table.add_section()
-        mean = (f"{result['mean'][kind]:.1%}" for kind in ("local", "pooled", "federated"))
-        table.add_row("mean", *mean, style="bold")
-        return table
+        title = f"Each hospital alone, all data pooled, and federated: {self.strategy}, {self.rounds} rounds, {kind}"
+        with redirect_stdout(sys.stderr if as_json else sys.stdout):
+            print_section(replace(baselines_section(baselines, "accuracy", matrix=False), title=title))
+            out.print(f"{seconds:.0f} s", style="dim")
+        if as_json:
+            print_json(self._report(baselines, seconds))
 
 
 def example_folder() -> Path:
@@ -237,52 +238,32 @@ def _ignore_interrupts() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
-def _bench(example: Path) -> Any:
-    """The example's baselines, imported by path in the process with torch."""
-    import importlib.util
-
-    import torch
-
-    torch.set_num_threads(1)
-    if str(example) not in sys.path:
-        sys.path.insert(0, str(example))
-    spec = importlib.util.find_spec("baselines")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
 def _first_model(example: Path, seed: int, path: Path) -> Path:
     from murmur.clients.engine.state import initial_model
+    from murmur.clients.task import load_task
 
-    initial_model(_task(example, HOSPITALS[0], 0), seed, path)
+    options = {"data": str(example / "data" / f"processed.{HOSPITALS[0]}.data")}
+    initial_model(load_task(f"{example / 'task.py'}:Heart", options), seed, path)
     return path
 
 
-def _task(example: Path, hospital: str, seed: int) -> Any:
-    from murmur.clients.task import load_task
+@cache
+def _federation(example: Path, seed: int) -> Federation:
+    import torch
 
-    options = {"data": str(example / "data" / f"processed.{hospital}.data"), "seed": seed}
-    return load_task(f"{example / 'task.py'}:Heart", options)
+    from murmur.simulation import find_federation
 
-
-def _baselines(example: Path, recipe: Recipe, seed: int) -> dict[str, Any]:
-    bench, tasks = _bench(example), {name: _task(example, name, seed) for name in HOSPITALS}
-    pooled = bench.pooled(list(tasks.values()), recipe)
-    return {
-        "local": {name: bench.evaluate(task, bench.local(task, recipe)) for name, task in tasks.items()},
-        "pooled": {name: bench.evaluate(task, pooled) for name, task in tasks.items()},
-    }
+    torch.set_num_threads(1)
+    return find_federation(str(example), options={"seed": seed})[0]
 
 
-def _evaluate(example: Path, model: Path, seed: int) -> dict[str, float]:
-    from murmur.clients.engine.state import read_model
+def _train_baselines(example: Path, recipe: Recipe) -> Any:
+    from murmur.simulation.baselines import train_baselines
 
-    found: dict[str, float] = {}
-    for name in HOSPITALS:
-        task = _task(example, name, seed)
-        module = task.model()
-        read_model(module, model)
-        found[name] = _bench(example).evaluate(task, module)
-    return found
+    return train_baselines(_federation(example, recipe.seed), recipe)
+
+
+def _predict(example: Path, recipe: Recipe, model: Path) -> Any:
+    from murmur.simulation.baselines import predict_at_clients
+
+    return predict_at_clients(_federation(example, recipe.seed), recipe, model)

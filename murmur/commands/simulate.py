@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from murmur.commands.model.evaluate import print_section
 from murmur.options import SECURE, Json, Option, Set, parse_changes, parse_values
 from murmur.output import err, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
@@ -53,6 +54,10 @@ def simulate(
     ] = None,
     option: Option = None,
     set_: Set = None,
+    init: Annotated[Path | None, typer.Option(help="file with the first model (safetensors)")] = None,
+    baselines: Annotated[
+        bool, typer.Option("--baselines", help="compare with training at each client alone, and on the pooled data")
+    ] = False,
     save: Annotated[Path | None, typer.Option(help="file for the final model (safetensors)")] = None,
     data: Annotated[Path | None, typer.Option(help="data folder that stores the run \\[default: murmur-data]")] = None,
     store: Annotated[bool, typer.Option("--store/--no-store", help="store the run in the data folder")] = True,
@@ -82,6 +87,7 @@ def simulate(
     from murmur.simulation.run_store import RunStore
     from murmur.simulation.sigterm import ended_by_sigterm
     from murmur.simulation.worlds.picture import picture
+    from murmur.web.paper.comparison import baselines_section
 
     if secure not in (None, *SECURE):
         raise typer.BadParameter("real, ideal or off", param_hint="--secure")
@@ -105,6 +111,7 @@ def simulate(
     given: dict[str, Any] = {"clients": clients, "options": options, "backend": backend, "workers": workers, "ray": ray}
     if tested := _test(test):
         given["test"] = tested
+    given |= ({"init": str(init.resolve())} if init else {}) | ({"baselines": True} if baselines else {})
     given["world"] = there.model_dump(mode="json", exclude_defaults=True) if there else None
     changed: dict[str, Any] = {"rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure}
     with ExitStack() as stack:
@@ -113,7 +120,7 @@ def simulate(
         if resume and resume != LAST:
             stored = stack.enter_context(closing(RunStore(_needed(data), versions=versions)))
             target, recipe, given = _again(stored.find(resume), target)
-            changed = {}
+            given, changed = given | ({"baselines": True} if baselines else {}), {}
         else:
             recipe = _recipe(target, changes)
             if data is not None:
@@ -138,6 +145,9 @@ def simulate(
     if json_:
         return print_json(history.to_json())
     _show(history, ideal=secure == "ideal")
+    if history.baselines:
+        out.print()
+        print_section(baselines_section(history.baselines))
     if history.run:
         out.print(
             f"run [bold]{history.run}[/] is stored in {plain(str(data))}: [bold]murmur coordinator serve[/] shows it"
@@ -156,7 +166,7 @@ def _again(found: Simulated, target: str) -> tuple[str, Recipe, dict[str, Any]]:
     if not call and not target:
         raise OperatorError("this run was started from Python: continue with simulate(..., store=..., resume=...)")
     call = call or {}
-    kept = ("clients", "options", "backend", "workers", "ray", "world", "test")
+    kept = ("clients", "options", "backend", "workers", "ray", "world", "test", "init", "baselines")
     given = {name: call[name] for name in kept if name in call}
     return target or call["target"], found.recipe, given
 

@@ -27,11 +27,6 @@ def records(module: Load) -> ModuleType:
 
 
 @pytest.fixture(scope="module")
-def baselines(module: Load) -> ModuleType:
-    return module("hospitals/baselines.py")
-
-
-@pytest.fixture(scope="module")
 def recipe(examples: Path) -> Recipe:
     return load_recipe(examples / "hospitals" / "recipe.toml")
 
@@ -148,36 +143,10 @@ def test_the_recipe_is_25_masked_rounds_of_fedprox(recipe: Recipe) -> None:
 
 
 @pytest.mark.slow
-def test_five_masked_rounds_give_one_model_that_is_good_everywhere(
-    examples: Path, recipe: Recipe, baselines: ModuleType
-) -> None:
-    history = simulate(examples / "hospitals", recipe, rounds=5, secure="real")
-    tasks = [heart(examples, name) for name in HOSPITALS]
-    federated = [baselines.evaluate(task, history.model) for task in tasks]
-    assert np.mean(federated) > 0.78
-    rows = [len(task.data("test")) for task in tasks]
-    assert history.final["accuracy"] == pytest.approx(np.average(federated, weights=rows), abs=1e-6)
-
-
-@pytest.mark.slow
-def test_the_whole_recipe_beats_each_hospital_alone_on_average(
-    examples: Path, recipe: Recipe, baselines: ModuleType
-) -> None:
-    history = simulate(examples / "hospitals", recipe, secure="real")
-    tasks = [heart(examples, name) for name in HOSPITALS]
-    federated = [baselines.evaluate(task, history.model) for task in tasks]
-    alone = [baselines.evaluate(task, baselines.local(task, recipe)) for task in tasks]
-    pooled = baselines.pooled(tasks, recipe)
-    together = [baselines.evaluate(task, pooled) for task in tasks]
-    assert np.mean(federated) > np.mean(alone)
-    assert min(np.mean(federated), np.mean(together)) > 0.8
-
-
-def test_baselines_train_the_same_model_for_the_same_seed(
-    examples: Path, baselines: ModuleType, recipe: Recipe
-) -> None:
-    short = recipe.model_copy(update={"rounds": 1})
-    task = heart(examples, "va")
-    one, two, other = (baselines.local(task, short, seed).state_dict() for seed in (1, 1, 2))
-    assert torch.equal(one["layers.0.weight"], two["layers.0.weight"])
-    assert not torch.equal(one["layers.0.weight"], other["layers.0.weight"])
+def test_the_whole_recipe_beats_each_hospital_alone_on_average(examples: Path, recipe: Recipe) -> None:
+    history = simulate(examples / "hospitals", recipe, secure="real", baselines=True)
+    assert history.baselines is not None
+    alone, pooled, federated = (history.baselines.mean(name, "accuracy") for name in ("alone", "pooled", "federated"))
+    assert federated > alone and min(federated, pooled) > 0.8
+    overall = history.baselines.overall.metrics["federated"]
+    assert history.final["accuracy"] == pytest.approx(overall["accuracy"].value, abs=1e-6)

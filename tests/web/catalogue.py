@@ -26,7 +26,7 @@ from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
 from murmur.protocol.views.notifications import TOPICS
 from murmur.web.pages import compare, models, recipe_form
-from murmur.web.paper import evaluation
+from murmur.web.paper import comparison, evaluation
 from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
 from murmur.web.text import form_errors as corrections
@@ -84,6 +84,7 @@ def _tables() -> Iterator[str]:
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
     yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())
+    yield from (*comparison.MODELS.values(), *comparison.HEADLINES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())
     for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
         yield from (section.title, section.help)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from murmur.client import Client
-from murmur.commands.run.initial_weights import as_model_file
+from murmur.clients.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError

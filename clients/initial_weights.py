@@ -1,4 +1,4 @@
-"""Converts the weights that `run start --init` names to a model's file."""
+"""Converts the weights that a run or a simulation starts from to a model's file."""
 
 from __future__ import annotations
 

@@ -11,10 +11,10 @@ from safetensors.torch import save_file
 from torch import nn
 
 from murmur import load_model
-from murmur.commands.run.initial_weights import as_model_file
+from murmur.clients.initial_weights import as_model_file
 from murmur.protocol.errors import OperatorError
 
-from ...simulation.zoo import ZOO, sites
+from ..simulation.zoo import ZOO, sites
 
 
 @pytest.mark.parametrize("metadata", [None, {"format": "pt"}])
