@@ -55,8 +55,8 @@ def compare_at_site(
         raise OperatorError(f"this site's record does not show how {name} was trained: give its recipe with --recipe")
     if recipe.task not in settings.tasks or not recipe.rounds:
         raise OperatorError(f"the recipe needs at least one round of a task of this site: {', '.join(settings.tasks)}")
-    if save and not save.parent.is_dir():
-        raise OperatorError(f"there is no folder {save.parent} for --save")
+    if save and (save.is_dir() or not save.parent.is_dir()):
+        raise OperatorError(f"can't save the fine-tuned model as {save}: name a file in an existing folder")
     if last and last.custom:
         refuse_personal_weights(load(installed(settings.algorithms)[last.custom.name], last.custom))
     entry, me = settings.tasks[recipe.task], settings.name

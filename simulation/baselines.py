@@ -82,6 +82,8 @@ def train_alone(
 
     folder: a new one, for the result. init, own: the weights to start from; by default, the task's for the seed.
     """
+    if not _data(task, "train"):
+        raise OperatorError(f"{client} has no training data, so it can't train alone: evaluate the model instead")
     stopping = ("metrics", "directions", "stop") if recipe.stop.patience else ()
     values = {"metrics": ()} | recipe.model_dump(include={"name", "task", "rounds", "seed", "train", *stopping})
     alone = {"secure": {"on": False}, "cohort": {"min": 1}, "strategy": {"weighting": "uniform"}}

@@ -101,6 +101,11 @@ def test_a_task_of_an_unknown_kind_is_refused_before_the_first_round() -> None:
     assert not rounds
 
 
+def test_an_algorithm_with_personal_weights_is_refused() -> None:
+    with pytest.raises(OperatorError, match="Ditto gives each site other weights"):
+        simulate([Site(0, 18), Site(1, 18)], recipe(strategy={"name": "ditto"}), baselines=True)
+
+
 def test_a_simulation_continues_from_the_model_of_another(init: Path) -> None:
     first = simulate(tasks.lines(), recipe(rounds=1, train=WHOLE, strategy={"name": "scaffold"}), init=init)
     assert simulate(tasks.lines(), recipe(rounds=0), init=first.model).final == pytest.approx(first.final)
