@@ -17,7 +17,8 @@ NEED_LINUX = {  # commands and groups of commands
     # They lock files or fork.
     "Windows": (
         *(*_SERVING, "simulate", "sweep", "tune", "bundle", "client", "data", "audit privacy"),
-        *(f"coordinator {name}" for name in ("backup", "restore", "migrate", "user", "token", "login", "openapi")),
+        *(f"coordinator {name}" for name in ("backup", "restore", "migrate", "openapi")),
+        *(f"coordinator {name}" for name in ("user", "token", "login", "sign-in")),
     ),
     # They need /dev/shm, /proc/locks or systemd.
     "macOS": (*_SERVING, "client status", "client health", "client service"),
