@@ -71,6 +71,8 @@ nav:
       - HTTP API and Python client: docs/api.md
       - Differential privacy: docs/privacy.md
       - Threats: docs/threats.md
+      - Security assessment: docs/assessment.md
+      - Report a vulnerability: SECURITY.md
   - Reference:
       - Commands: docs/commands.md
       - Recipe settings: docs/recipe.md

@@ -10,7 +10,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ("README.md", "CHANGELOG.md", "docs/**/*.md", "examples/**/*.md")
+PAGES = ("README.md", "CHANGELOG.md", "SECURITY.md", "docs/**/*.md", "examples/**/*.md")
 PICTURES = ("docs/images/*", "web/static/mark.svg")
 LINK = re.compile(r"(?<=\]\()[^)\s#:]+(?=[)#])")  # the path of a relative link
 

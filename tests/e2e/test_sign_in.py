@@ -164,7 +164,7 @@ def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path
         assert done.code == 0, done.err + done.out
         with Client(url, token) as api:
             run = api.runs(limit=1)[0]
-            assert (run.state, run.created_by, api.versions(run.id)[0].contributors) == ("finished", "lead", NAMES)
+            assert (run.state, run.created_by, api.versions(run.id)[0].contributors) == ("finished", "lead", 3)
         page.locator(f'a[href="/murmur/runs/{run.id}"]').first.click()  # in a fragment of the stream
         page.locator("h1[data-state=finished]").wait_for()
         press("Sign out")

@@ -35,6 +35,7 @@ OF_A_FOLDER = {
     "user",
     "token",
     "login",
+    "sign-in",
     "backup",
     "restore",
     "doctor",
