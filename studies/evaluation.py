@@ -88,7 +88,7 @@ class Evaluation(Algorithm):
                 sums["confusion"] = data.count(chain(*map(_masks, models)))
         else:
             shared = pooling.measure(models[0], limit=least)
-            names, named = MAIN.get(shared.kind, CLASSIFIERS), bool(verdict["named"][me])
+            names, named = MAIN.get(shared.kind, CLASSIFIERS), bool(verdict["released"][me])
             if named and not willing:
                 raise OperatorError("this site no longer shares its results: evaluate again").without_data()
             if named:
@@ -137,7 +137,7 @@ class Evaluation(Algorithm):
         server.state |= {"limit": limit, "fewest": fewest, "withheld": sorted({*willing} - {*named})}
         server.model |= {name: torch.zeros(0, dtype=torch.uint8) for name in MODELS if name in server.model}
         server.model |= {"kind": torch.zeros(kind), "width": torch.zeros(width)}  # `sends` may only read shapes
-        server.model["named"] = torch.tensor([site in named for site in asked.cohort]).long()
+        server.model["released"] = torch.tensor([site in named for site in asked.cohort]).long()
         server.model["scales"] = torch.from_numpy(pooling.scales_of(total["location"].numpy(), KINDS[kind]))
         curves = len(Predictions.none(KINDS[kind], width).curves)
         if not curves or not asked.sites:

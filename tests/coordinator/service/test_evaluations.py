@@ -1,0 +1,93 @@
+"""Which sites an evaluation asks, what it refuses, and where its results appear."""
+
+from typing import Any
+
+import pytest
+from sqlalchemy import update
+
+from murmur.coordinator.core.algorithms import Algorithms, begin
+from murmur.coordinator.service.service import Service
+from murmur.coordinator.store.results import add_metrics
+from murmur.coordinator.store.runs import end_run
+from murmur.coordinator.store.tables import evaluation
+from murmur.protocol.errors import Conflict, NotFound, OperatorError
+from murmur.protocol.evaluation.question import Request
+from murmur.protocol.evaluation.results import Estimate, Findings, Scores
+from murmur.protocol.recipe import parse_recipe
+from murmur.web.paper.evaluation import versions_table
+
+from ..harness import Agent, World, service
+
+SCORES = Scores(kind="binary", examples=50, people=50, metrics=[Estimate(name="auc", value=0.8, low=0.7, high=0.9)])
+
+
+@pytest.fixture
+def console(world: World, agents: list[Agent]) -> Service:
+    """The first version of run0 was measured at a, b and c, and d is held out."""
+    run = world.start(cohort={"hold_out": ["d"]})
+    world.tick()
+    assert [agent.name for agent in agents if agent.poll()] == [*"abc"]
+    with world.store.db.write() as t:
+        add_metrics(t, run, {0: {"loss": (1.0, 2.0)}}, "abc")
+    console = service(world)
+    console.begin_algorithm = lambda *given: begin(*given[:4], Algorithms(files={}))
+    return console
+
+
+def start(console: Service, **wanted: Any) -> str:
+    return console.evaluate(Request(model=console.versions("run0")[0].sha256, **wanted), by="admin")
+
+
+def finish(world: World, run: str, **findings: Any) -> None:
+    with world.store.db.write() as t:
+        t.execute(update(evaluation).where(evaluation.c.run == run).values(findings=Findings(**findings).model_dump()))
+        end_run(t, run, "finished", by="coordinator")
+
+
+def test_the_sites_are_those_of_the_run_and_no_model_appears(world: World, console: Service):
+    asked = console.evaluation(run := start(console))
+    assert (asked.name, asked.sites, asked.external) == ("run0@0", ("a", "b", "c"), ("d",))
+    with pytest.raises(Conflict, match=f"{run} is measuring this model"):
+        start(console)
+    finish(world, run, pooled=SCORES, by_site={"d": SCORES})
+    assert [one.name for one in console.models()[0]] == ["t"]
+    assert console.count_versions() == len(console.versions()) == 1
+    cell = "0.800 (0.700 to 0.900)"
+    assert versions_table(console.model_evaluations("t")).parts[0].rows == [
+        ["", "run0@0"],
+        ["Pooled", cell],
+        ["d", cell],
+    ]
+    assert f"| site 4 (external) | 50 | {cell} |" in console.card("run0", 0)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "problem"),
+    [
+        ({"sites": [*"abcd"]}, "would reveal those of d"),
+        ({"external": ["a"]}, "need 3 sites, not 2"),
+        ({"external": ["x"]}, "x is not an approved site"),
+        ({"task": "other"}, "name the model's task"),
+        ({"against": "f" * 64}, "never uploaded"),
+    ],
+)
+def test_what_cannot_be_measured_is_refused(console: Service, wanted: dict[str, Any], problem: str):
+    with pytest.raises((Conflict, OperatorError, NotFound), match=problem):
+        start(console, **wanted)
+
+
+def test_results_of_a_deleted_evaluation_still_count(world: World, console: Service):
+    finish(world, run := start(console, sites=[], external=["d"]), by_site={"d": SCORES})
+    console.delete_run(run, "admin")
+    assert console.evaluation(start(console, sites=[*"abcd"])).external == ()  # the difference shows only d's
+
+
+def test_only_a_site_of_the_run_reads_its_means(console: Service):
+    assert console.run_results("a", "run0").metrics == {0: {"loss": 0.5}}
+    with pytest.raises(NotFound):
+        console.run_results("d", "run0")
+
+
+def test_a_misspelt_site_is_not_held_out(console: Service):
+    with pytest.raises(OperatorError, match="hold_out names dd"):
+        console.start_run(parse_recipe({"name": "t", "task": "t", "cohort": {"hold_out": ["dd"]}}), None, by="admin")

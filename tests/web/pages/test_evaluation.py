@@ -1,0 +1,37 @@
+"""An evaluation's results on its own page, its version's and its model's."""
+
+import numpy as np
+from sqlalchemy import update
+from starlette.testclient import TestClient
+
+from murmur.coordinator.service.service import Service
+from murmur.coordinator.store.runs import end_run
+from murmur.coordinator.store.tables import evaluation
+from murmur.protocol.evaluation.pooling import measure
+from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.evaluation.question import EVALUATION, Question
+from murmur.protocol.evaluation.results import Findings
+from murmur.protocol.recipe import parse_recipe
+
+from ..federation import Federation
+from ..markup import text_of
+
+
+def test_the_pages_show_the_figures_and_a_file_name_stays_text(
+    viewer: TestClient, console: Service, federation: Federation
+) -> None:
+    sha256 = console.lineage("heart-disease", 17).version.sha256
+    question = Question(model=sha256, name="heart-disease@17", against="b" * 64, against_name="<i>.st", external=["x"])
+    strategy = {"name": EVALUATION, "options": {"question": question.model_dump_json()}}
+    recipe = parse_recipe({"name": "evaluation", "task": "heart-disease", "strategy": strategy})
+    federation.store.runs.start("e", recipe, sha256="e" * 64, size=1, by="ada")
+    assert "Rounds and events" in text_of(viewer.get("/runs/e").text)
+    scores = measure(*(Predictions.of("binary", sign * np.arange(4.0), [0, 1, 0, 1]) for sign in (1, -1)))
+    with federation.store.db.write() as t:
+        t.execute(update(evaluation).values(findings=Findings(pooled=scores, by_site={"x": scores}).model_dump()))
+        end_run(t, "e", "finished", by="coordinator")
+    for path in ("/runs/e", "/runs/heart-disease/versions/17"):
+        page = viewer.get(path).text
+        assert "AUC 0.750 (" in text_of(page) and "x (external)" in text_of(page) and "<i>.st" not in page
+        assert all(f'aria-label="{plot}"' in page for plot in ("ROC curve", "Calibration", "Forest plot"))
+    assert "x 0.750 (" in text_of(viewer.get("/models/named/heart-disease").text)
