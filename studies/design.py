@@ -125,6 +125,12 @@ class Design:
         """(N, P), with NaN for what is missing. columns: as `encoded` gives them."""
         return np.stack([term.of(columns, rows) for term in self.terms], axis=1)
 
+    @property
+    def baseline(self) -> str:
+        """Without a constant, the column whose categories take its place, so that they are no comparisons."""
+        columns = (term.column for term in self.terms[1:] if term.categorical and not self.formula.constant)
+        return next(columns, "")
+
     def offset(self, columns: Columns, rows: int) -> Array:
         """(N,), on the scale of the scaled outcome."""
         return sum((one.values(columns) for one in self.formula.offsets), np.zeros(rows)) / self.outcome.width

@@ -34,4 +34,5 @@ def check_terms(design: Design, information: Tensor, *, within: bool) -> None:
                 "leave it out, or narrow the range in the study"
             )
         if own - others @ torch.linalg.solve(information[first:at, first:at], others) <= DISTINCT * own:
-            raise OperatorError(f"{term.name} follows from the terms before it: leave it out")
+            crossed = ", or write the interaction as a * b" * (term.categorical and len(term.factors) > 1)
+            raise OperatorError(f"{term.name} follows from the terms before it: leave it out{crossed}")

@@ -51,11 +51,14 @@ class Fitted:
             low, high = weight - reach * error, weight + reach * error
             has_ratio = not design.family.gaussian and bool(term.column)
             ratio, ratio_low, ratio_high = map(_exp, (weight, low, high)) if has_ratio else (None, None, None)
+            label = " × ".join(map(_label, term.factors)) or term.name
+            if has_ratio and term.column == design.baseline:
+                label += f" ({design.family.effect.removesuffix(' ratio')}, not a ratio)"
             terms.append(
                 Estimate(
                     term=term.name,
                     column=term.column,
-                    label=" × ".join(map(_label, term.factors)) or term.name,
+                    label=label,
                     unit=", ".join(one.variable.column.unit for one in term.factors if _has_unit(one)),
                     coefficient=weight,
                     error=error,
@@ -79,7 +82,7 @@ class Fitted:
             if any(one.piece for one in term.factors):
                 groups.setdefault(f"{term.column}, nonlinear", []).append(at)
         for name, places in groups.items():
-            if (df := len(places)) > 1 or name.endswith(", nonlinear"):
+            if ((df := len(places)) > 1 and name != self.design.baseline) or name.endswith(", nonlinear"):
                 own = self.weights[places]
                 chi2 = float(own @ np.linalg.solve(self.covariance[np.ix_(places, places)], own))
                 p = float(special.fdtrc(df, self.freedom, chi2 / df)) if self.freedom else chi2_p(chi2, df)

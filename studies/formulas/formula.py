@@ -111,7 +111,10 @@ class _Expansion:
                 pairs = _crossed(effects, effects)
                 return _distinct(effects + (pairs if power == "2" else _crossed(pairs, effects)))
             case Node("^" | "/" | "-" | "number"):
-                raise OperatorError(f"{node.source} is not a term: put arithmetic inside I(), as in I(age / 10)")
+                nested = ". For b within a, write a + a:b" * (node.kind == "/")
+                raise OperatorError(
+                    f"{node.source} is not a term: put arithmetic inside I(), as in I(age / 10){nested}"
+                )
             case Node("|"):
                 raise OperatorError(
                     "Murmur has no mixed models: use --site-effects for sites. Errors are clustered by person if "

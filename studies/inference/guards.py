@@ -56,6 +56,8 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
     unused, formula = dict[str, list[str]](), design.formula
     for one in _described(design):
         counts, remedy = census.cells["values", one.name], _remedy(one.name)
+        if one.derived and one not in design.variables:  # a condition inside a number, or the bend of pmin or abs
+            counts.require(f"one side of {one.name}", "move that limit, or filter out the rows beyond it")
         for at, category in enumerate(categories := one.column.categories):
             counts[at].require(f"{one.name}: {category}", remedy)
         empty = [category for at, category in enumerate(categories) if not counts.people[at]]
@@ -127,7 +129,8 @@ def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) 
     for (name, _), people in zip(_numbers(design, blank), total[:, 1:].flip(1), strict=True):
         if is_dominated(people, limit):
             raise OperatorError(
-                f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm, or cut()"
+                f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm or cut(), "
+                "or filter out its extreme values"
             )
 
 
@@ -168,7 +171,8 @@ def _categories(variables: list[Variable], data: SiteData, rows: Array) -> dict[
 def _numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Array]]:
     timing = (design.formula.time, design.formula.entry)
     steps = dict.fromkeys(inner for one in design.variables if one not in timing for inner in (one, *one.inner))
-    yield from ((one.name, one.values(data.columns)) for one in steps if not one.column.categories)
+    used = (one for one in steps if one.derived or one in design.variables)  # log(cost) can be used if cost can't
+    yield from ((one.name, one.values(data.columns)) for one in used if not one.column.categories)
     for term in design.terms:
         if not term.categorical and (len(term.factors) > 1 or any(one.piece for one in term.factors)):
             yield term.name, term.of(data.columns, len(data.people))

@@ -58,6 +58,10 @@ def test_a_regression_does_not_describe_the_person_with_an_extreme_value(tmp_pat
     with pytest.raises(OperatorError, match=r"nearly all variation of cost .* use its logarithm"):
         study.fit(formula)
     assert study.fit(formula.replace("cost", "cut(cost, [500])")).rows == 120
+    assert study.fit(formula.replace("cost", "log(cost)")).rows == 120
+    assert study.run(plan.regression(study.study, formula, where="cost < 1000")).rows == 119
+    with pytest.raises(OperatorError, match=r"one side of cost < 1000 .* move that limit"):
+        study.fit(formula.replace("cost", "pmin(cost, 1000)"))
 
 
 @pytest.mark.parametrize(("absent", "change", "shown"), [(1, 0, False), (4, 0, False), (5, 0, True), (1, 3, True)])
@@ -78,3 +82,10 @@ def test_an_outcome_that_is_copied_to_each_visit_has_no_standard_error(tmp_path:
     rows = [{"id": n, "group": visit, "cost": 9000 * n} for n in range(60) for visit in "AB"]
     with pytest.raises(OperatorError, match="no standard error"):
         made(tmp_path, rows).fit("cost ~ group")
+
+
+def test_odds_without_a_constant_are_not_called_ratios(tmp_path: Path):
+    rows = [{"id": n, "group": "AB"[n >= 60], "ill": "no" if n % (4 if n < 60 else 5) else "yes"} for n in range(120)]
+    fit = made(tmp_path, rows).fit("ill ~ 0 + group")
+    assert [one.ratio for one in fit.estimates] == pytest.approx([15 / 45, 12 / 48]) and not fit.tests
+    assert all(one.label.endswith("(odds, not a ratio)") for one in fit.estimates)

@@ -27,8 +27,9 @@ EMU = 9525  # Word's units in a pixel
 METHODS = {
     "all": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums from its "
     "own rows, and secure aggregation revealed only their totals over all sites. Counts of fewer than {limit} people "
-    "were hidden or rounded, with any number that would reveal them. Rows with a missing value in a regression or a "
-    "survival analysis were left out of it. Tests are two-sided, and confidence intervals have a level of 95 %.",
+    "were hidden or rounded, with any number of the same result that would reveal them. Rows with a missing value in a "
+    "regression or a survival analysis were left out of it. Tests are two-sided, and confidence intervals have a level "
+    "of 95 %.",
     "summary": "We describe numbers by mean, standard deviation (SD), median and interquartile range (IQR), and "
     "categories by counts and by percentages of the known values.",
     "groups": "We compare groups by absolute standardized differences, averaged over all pairs of groups. For "
