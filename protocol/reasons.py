@@ -130,7 +130,7 @@ class Why(Enum):
     RUN_DENIED = "run {run} was denied at this site"
     SITE_STOPPED = "this site was stopped by its users and joins no round until they resume it"
     KEY_UNTRUSTED = "{client} takes part with the key {key}, which this site does not trust"
-    NO_CONSENT_ASKED = "no run {run!r} has asked for this site's consent"
+    NO_CONSENT_ASKED = "no run {run!r} waits for this site's approval: it has ended, or has not asked"
     INVALID_MONTH = "{month!r} is not a month: write it as 2026-11"
     # the most common errors in recipes
     SECURE_NEEDS_THREE = "secure aggregation needs cohort.min of 3 or more: with two, each would see the other's update"
@@ -241,6 +241,7 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "no run {run!r} has asked for this site's consent": Why.NO_CONSENT_ASKED,
     "{n} groups left while {state}, {needed} needed": Why.GROUPS_LEFT,
     "{n} clients left while {state}, {needed} needed": Why.CLIENTS_LEFT,
     "the site's data does not meet the task's contract: {problems}": Why.CONTRACT_VIOLATED,
