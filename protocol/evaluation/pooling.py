@@ -18,8 +18,8 @@ import numpy as np
 
 from . import curves
 from .curves import CELLS, Array
-from .predictions import MOST_CLASSES, Predictions
-from .results import Estimate, Scores
+from .predictions import Predictions
+from .results import MOST_CLASSES, Estimate, Scores
 
 # M = models: one, or two with the same examples. R = curves of a model. K = sums of all metrics of all models.
 
@@ -155,6 +155,7 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
         kind=blank.kind,
         examples=round(sums[0]),
         people=round(products[1, 1]),
+        outputs=blank.width,
         metrics=[one for one, *_ in models[0].values()],
         against=[one for model in models[1:] for one, *_ in model.values()],
         differences=differences,

@@ -10,11 +10,10 @@ import numpy as np
 
 from ..errors import OperatorError
 from .curves import Array, sigmoid
-from .results import Kind
+from .results import MOST_CLASSES, Kind
 
 # N = examples, C = classes or outputs
 
-MOST_CLASSES = 20  # with more, there are no figures for single classes
 SUREST = 700.0  # log-odds of a probability of 1
 
 

@@ -11,6 +11,7 @@ from ..fit_checks import RiskGroup
 from .question import Request
 
 Kind = Literal["binary", "classes", "regression", "segmentation"]
+MOST_CLASSES = 20  # with more, there are no figures for single classes
 
 
 class _Values(BaseModel):
@@ -45,6 +46,7 @@ class Scores(_Values):
 
     Attributes:
         examples: The number of test examples, which belong to `people` people.
+        outputs: The number of classes or binary outputs.
         metrics: The main one comes first.
         against: The other model's metrics on the same examples.
         differences: The model's metrics minus the other's, with paired intervals.
@@ -58,6 +60,7 @@ class Scores(_Values):
     kind: Kind
     examples: int
     people: int
+    outputs: int = 1
     metrics: list[Estimate]
     against: list[Estimate] = []
     differences: list[Estimate] = []

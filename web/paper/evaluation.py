@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from murmur.protocol.evaluation.results import Estimate, Evaluation, Scores
+from murmur.protocol.evaluation.results import MOST_CLASSES, Estimate, Evaluation, Scores
 
 from ..text.labels import number
 from ..text.language import _, many
@@ -106,11 +106,11 @@ def scores_parts(scores: Scores, heading: str, against: str = "") -> Iterator[Ta
         rows.append([label(one), text(one), *(compared if others else ())])
     yield Table("metrics", _("Metrics with 95 % intervals"), rows)
     if any(n is not None for row in scores.confusion for n in row):
-        head = ["", *(_("Predicted {n}", n=n) for n in range(len(scores.confusion)))]
-        cells = [[_("hidden") if n is None else f"{n:,}" for n in row] for row in scores.confusion]
-        yield Table(
-            "confusion", _("Confusion matrix"), [head, *([_("True {n}", n=n), *row] for n, row in enumerate(cells))]
-        )
+        table = [
+            [str(true), *("–" if n is None else f"{n:,}" for n in row)] for true, row in enumerate(scores.confusion)
+        ]
+        caption = _("Confusion matrix: true classes in rows, predicted ones in columns")
+        yield Table("confusion", caption, [["", *map(str, range(len(table)))], *table])
     if scores.roc:
         by_class = [_("Class {n}", n=n) for n in range(len(scores.roc))]
         legend = by_class if scores.metric("auc", 0) else [_("This model"), against] if others else [""]
@@ -130,6 +130,8 @@ def scores_notes(scores: Scores) -> Iterator[str]:
         yield _("{ill:,} have the outcome, {well:,} don't.", ill=scores.outcomes[1], well=scores.outcomes[0])
     if scores.kind == "binary":
         yield _("A probability above 0.5 counts as a predicted outcome.")
+    if scores.outputs > MOST_CLASSES:
+        yield _("With more than {n} classes, there are no figures for single classes.", n=MOST_CLASSES)
     if scores.auc_error > TOLERANCE:
         yield _("Nearly equal predictions count as ties, which may change an AUC by {n}.", n=scores.auc_error)
 

@@ -198,7 +198,7 @@ def test_each_setting_of_the_policy_has_its_sentence():
         "require_secure": False, "min_clients": 9, "min_threshold": 9, "min_degree": 9, "colluders": 2, "ask": True,
         "trusted": {"beta": KEY_OF_BETA}, "resume": False, "require_dp": True,
         "epsilon": 3.0, "delta": 1e-6, "share_metrics": True, "accept_new": False, "share_errors": True,
-        "algorithms": ["fedavg"], "create_models": False, "compare_metrics": True,
+        "algorithms": ["fedavg"], "create_models": False, "compare_metrics": True, "share_results": "ask",
         "hours": ["sat"], "timezone": "UTC", "min_people": 9, "require_padding": True, "totals_agreed": ["beta"],
     }  # fmt: skip
     assert other.keys() == SitePolicy.model_fields.keys()
