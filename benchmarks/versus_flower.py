@@ -2,7 +2,8 @@
 
 Four clients train the same network from the same weights: two steps of SGD on 64 rows each, then FedAvg. The first
 round is left out, and the last weights must match the same computation in plain PyTorch. FLARE is measured if
-MURMUR_PEER_NVFLARE names a Python that has nvflare and torch; it has no masks.
+MURMUR_PEER_NVFLARE names a Python that has nvflare and torch; it has no masks. CPU time is that of all of a system's
+processes.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import tempfile
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -26,7 +28,7 @@ from safetensors.numpy import load_file, save_file
 from murmur.protocol.recipe import parse_recipe
 
 from . import report
-from .federation import end, federation, round_times, wait_for_round
+from .federation import descendants, end, federation, round_times, wait_for_round
 from .process import free_port
 from .versus import work
 
@@ -37,7 +39,7 @@ TOLERANCE = 1e-4  # of a weight; Flower's masks round to 4e-6 in each round
 APPS = Path(work.__file__).parent
 
 Weights = dict[str, np.ndarray]
-Measured = tuple[list[float], list[np.ndarray]]  # seconds of each round after the first, and the last weights
+Measured = tuple[list[float], float, list[np.ndarray]]  # seconds of the timed rounds, their CPU time, the last weights
 
 
 def main() -> None:
@@ -53,9 +55,10 @@ def main() -> None:
             if system == "flare" and (mode == "masked" or "MURMUR_PEER_NVFLARE" not in os.environ):
                 continue
             report.note(name := f"{size}_{mode}_{system}")
-            rounds = 2 if options.quick else 11 if (system, size) == ("murmur", "tiny") else 3
-            seconds[system] = _seconds(SYSTEMS[system], rounds, options.dir)
-            report.note(f"{seconds[system]:.3g} s per round, load {os.getloadavg()[0]:.1f}")
+            rounds = 2 if options.quick else 21 if (system, size) == ("murmur", "tiny") else 3
+            seconds[system], cpu_s = _seconds(SYSTEMS[system], rounds, options.dir)
+            report.note(f"{seconds[system]:.3g} s per round, {cpu_s:.3g} s of CPU, load {os.getloadavg()[0]:.1f}")
+            figures.append(report.Figure(name=f"{name}_cpu", value=cpu_s, unit="s"))
             figures.append(report.Figure(name=name, value=seconds[system], unit="s"))
             if system != "murmur" and "murmur" in seconds:
                 figures.append(report.Figure(name=f"{name}_ratio", value=seconds[system] / seconds["murmur"], unit="x"))
@@ -64,18 +67,19 @@ def main() -> None:
     report.print_report(result, options.form)
 
 
-def _seconds(system: Callable[[Path, Weights, int], Measured], rounds: int, within: str) -> float:
+def _seconds(system: Callable[[Path, Weights, int], Measured], rounds: int, within: str) -> tuple[float, float]:
+    """Time and CPU time of a round."""
     torch.manual_seed(0)
     first = {name: tensor.numpy() for name, tensor in work.net().state_dict().items()}
     with tempfile.TemporaryDirectory(dir=within) as folder:
         os.environ |= {"BENCH_FOLDER": folder, "BENCH_CLIENTS": str(CLIENTS), "BENCH_ROUNDS": str(rounds)}
-        took_s, last = system(Path(folder), first, rounds)
+        took_s, cpu_s, last = system(Path(folder), first, rounds)
     expected = [*first.values()]
     for _ in range(rounds):
         expected = [np.mean(one, 0) for one in zip(*(work.trained(expected, n) for n in range(CLIENTS)), strict=True)]
     if (error := max(np.abs(a - b).max() for a, b in zip(last, expected, strict=True))) > TOLERANCE:
         raise RuntimeError(f"a weight differs by {error:.1e} from plain PyTorch")
-    return report.median(took_s)
+    return report.median(took_s), cpu_s / len(took_s)
 
 
 def murmur(folder: Path, first: Weights, rounds: int) -> Measured:
@@ -88,10 +92,10 @@ def murmur(folder: Path, first: Weights, rounds: int) -> Measured:
     recipe |= {"train": {"epochs": work.STEPS, "batch_size": work.ROWS, "lr": work.LR}}
     with federation(folder, CLIENTS, task=f"{work.__file__}:Task") as coordinator, coordinator.admin() as admin:
         run = admin.start_run(parse_recipe(recipe), folder / "first.safetensors")
-        wait_for_round(coordinator, run, rounds)
+        cpu_s = _cpu_after_first(partial(wait_for_round, coordinator, run), rounds)
         admin.pull(admin.versions(run, n=rounds)[0].sha256, folder / "last.safetensors")
         last = load_file(folder / "last.safetensors")
-        return round_times(coordinator, run), [last[name] for name in first]
+        return round_times(coordinator, run), cpu_s, [last[name] for name in first]
 
 
 def flower(folder: Path, first: Weights, rounds: int) -> Measured:
@@ -148,9 +152,20 @@ def _processes(folder: Path, first: Weights, python: Path) -> Generator[Callable
 
 def _marked(folder: Path, rounds: int) -> Measured:
     """The result of an app that notes the end of each round."""
-    _until(lambda: (folder / "marks").read_text().count("\n") >= rounds, folder)
+    cpu_s = _cpu_after_first(lambda n: _until(lambda: (folder / "marks").read_text().count("\n") >= n, folder), rounds)
     ends = map(float, (folder / "marks").read_text().split())
-    return [b - a for a, b in itertools.pairwise(ends)], list(np.load(folder / "last.npz").values())
+    return [b - a for a, b in itertools.pairwise(ends)], cpu_s, list(np.load(folder / "last.npz").values())
+
+
+def _cpu_after_first(wait_for: Callable[[int], None], rounds: int) -> float:
+    """CPU seconds of this process's descendants from the end of the first round to that of the last."""
+    ticks = [0, 0]
+    for at, n in enumerate((1, rounds)):
+        wait_for(n)
+        for pid in descendants(os.getpid()):
+            with suppress(OSError):  # it has ended, and counts in its parent's last two fields
+                ticks[at] += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
+    return (ticks[1] - ticks[0]) / os.sysconf("SC_CLK_TCK")
 
 
 def _until(done: Callable[[], bool], folder: Path) -> None:
