@@ -55,6 +55,7 @@ nav:
       - Disclosure control: docs/disclosure.md
       - Tables: docs/tables.md
       - Tasks: docs/tasks.md
+      - Pretrained models: docs/pretrained.md
       - Custom loops: docs/custom-loops.md
       - Training: docs/training.md
       - Parallel training: docs/parallel.md

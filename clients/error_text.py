@@ -18,10 +18,8 @@ from murmur.protocol.errors import ContractViolated, MurmurError, without_marker
 from murmur.protocol.reasons import WITHOUT_VALUES, Reason
 
 _ROOT = Path(__file__).resolve().parents[1]
-_OURS = {
-    _ROOT / name
-    for name in ("aggregation", "clients", "murmur", "privacy", "protocol", "rounds", "simulation", "studies", "tables")
-}
+_FOLDERS = "aggregation clients murmur privacy protocol rounds simulation studies tables tasks"
+_OURS = {_ROOT / name for name in _FOLDERS.split()}
 VALUE = "{}"  # in a template
 _LETTERS = "XYZUVWABCDEFGH"
 # Values that a sentence does not need: in parentheses, as a last clause, appended to a word, or a task's name.

@@ -9,7 +9,7 @@ from functools import lru_cache
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from .task import FLOWER, GROUP
+from .task import BUILT_IN, FLOWER, GROUP
 
 
 def task_code(reference: str) -> str:
@@ -49,7 +49,9 @@ def _target(reference: str) -> tuple[str, str]:
     """The file or module of a reference, and the name in it."""
     reference = reference.removeprefix(FLOWER)
     if ":" not in reference:
-        reference = next((e.value for e in entry_points(group=GROUP, name=reference)), ":")
+        spec = importlib.util.find_spec(f"{GROUP}.{reference}") if reference in BUILT_IN else None
+        own = f"{spec.origin}:{reference.title()}" if spec else ":"  # as a file, so that Murmur's core doesn't count
+        reference = next((e.value for e in entry_points(group=GROUP, name=reference)), own)
     where, _, name = reference.rpartition(":")
     return where, name
 

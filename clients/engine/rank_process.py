@@ -84,7 +84,8 @@ def main(
 def _create(task: Task, job: Job, rank: int) -> Result:
     """Write the first model of a run; the other ranks have nothing to do."""
     if rank == 0:
-        create_first_model(task, job.seed, job.update, random_only=job.random_only)
+        public = getattr(task, "public_weights", False) is True
+        create_first_model(task, job.seed, job.update, random_only=job.random_only and not public)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
 
 

@@ -1,4 +1,4 @@
-"""`murmur predict`: a study's model on the rows of a table."""
+"""`murmur predict`: a study's model on the rows of a table, or a task's model on a table or folder."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import typer
 
 from murmur import completion
 from murmur.commands.coordinator.group import Data
+from murmur.commands.model.tuned import RecipeFile, TaskName, opened
+from murmur.options import Option, parse_values
 from murmur.output import exit_on_error, fail, out, plain
 
 
@@ -19,14 +21,24 @@ def predict(
             help="NAME@ALIAS, NAME, RUN or a pulled file (.safetensors)", autocompletion=completion.versions
         ),
     ],
-    table: Annotated[Path, typer.Argument(help="table with new rows")],
-    to: Annotated[Path, typer.Option("--out", help="file to write (.csv)")],
+    table: Annotated[Path, typer.Argument(help="table with new rows, or folder with new images")],
+    to: Annotated[Path, typer.Option("--out", help="file to write (.csv), or folder for masks")],
     map_: Annotated[
         Path | None, typer.Option("--map", help="map.toml that says where the table has the columns")
     ] = None,
+    task: TaskName = "",
+    recipe: RecipeFile = None,
+    option: Option = None,
     data: Data = None,
 ) -> None:
-    """Add the predictions of a study's model to a table, row by row. The table stays on this machine."""
+    """Write a model's predictions for a table or a folder. The data stays on this machine."""
+    if task or recipe or not version.endswith(".safetensors"):
+        with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
+            if tuned.reference or recipe:
+                if to.resolve() == table.resolve():
+                    fail("--out would overwrite the data: choose another name")
+                write, network = tuned.hook("predict")
+                return out.print(plain(write(network, table, to)), soft_wrap=True)
     from murmur.commands.study.runs import find_result
     from murmur.commands.table import show_how_to_confirm
     from murmur.study_results import SavedModel

@@ -82,7 +82,9 @@ def schema() -> str:
     from murmur.protocol.recipe import Recipe
 
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
-    return json.dumps(head | Recipe.model_json_schema() | {"title": "Murmur recipe"}, indent=2) + "\n"
+    whole = head | Recipe.model_json_schema() | {"title": "Murmur recipe"}
+    whole["properties"]["model"] = whole["properties"]["task_options"] | {"title": "Model"}
+    return json.dumps(whole, indent=2) + "\n"
 
 
 def template(name: str, task: str) -> str:

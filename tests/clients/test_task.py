@@ -81,7 +81,9 @@ def test_an_entry_point_is_found_by_its_name(folder, monkeypatch):
     points = [EntryPoint("tumours", "work:Task", tasks.GROUP), EntryPoint("broken", "absent_module:Task", tasks.GROUP)]
     monkeypatch.setattr(tasks, "entry_points", lambda group: points)
     assert load_task("tumours", {}).name == "first"
-    with pytest.raises(OperatorError, match=r"no installed task is called 'tumors' \(installed: broken, tumours\)"):
+    with pytest.raises(
+        OperatorError, match=r"no installed task is called 'tumors' \(installed: broken, chat, .*, tumours, volumes\)"
+    ):
         load_task("tumors", {})
     with pytest.raises(OperatorError, match="'broken' cannot be loaded: ModuleNotFoundError"):
         load_task("broken", {})

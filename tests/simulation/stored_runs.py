@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tasks
 from torch import nn
 
+import tasks
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.views import RunDetail
 from murmur.simulation import rounds, simulate

@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 import torch
 from safetensors.torch import save_file
 from sklearn.metrics import root_mean_squared_error
 from stored_runs import recipe
 from torch import nn
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import simulate
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 from stored_runs import cut_in, recipe, stored_as
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import CentralTest, simulate
 from murmur.simulation.central_test import CentralTestRunner, hold_out

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tasks
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import as_federation, find_federation, simulate
 

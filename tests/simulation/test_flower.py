@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tasks
 import torch
 from safetensors.torch import load_file
+
+import tasks
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 

@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 import pytest
+
 import tasks
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"

@@ -8,10 +8,10 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-import tasks
 import torch
 from torch import nn
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import CentralTest, Round, interrupted_history, simulate
 from murmur.simulation.measuring import measure_version

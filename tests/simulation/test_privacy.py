@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 
+import tasks
 from murmur.aggregation.strategies import fedavg
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError

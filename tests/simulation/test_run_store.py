@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tasks
 import torch
 from stored_runs import Headed, cut_in, recipe, stored_as
 
+import tasks
 from murmur.aggregation.strategies import fedavgm, flower, scaffold
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.simulation import Round, simulate

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 
+import tasks
 from murmur.aggregation.control_variates import CONTROL
 from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fednova, scaffold

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 import torch
 from torch import nn
 
+import tasks
 from murmur import lora
 from murmur.clients.engine.state import built, initial_model
 from murmur.protocol.errors import OperatorError

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import tasks
 import torch
 from stored_runs import recipe, stored_as
 from torch.utils.data import TensorDataset
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import parse_recipe

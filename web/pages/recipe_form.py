@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import Mistake, mistakes
-from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipe import Recipe, with_model_table
 from murmur.protocol.system import toml
 
 from ..text.form_errors import corrected
@@ -235,7 +235,7 @@ def of_toml(text: str) -> dict[str, Any]:
     """
     values = toml.parse(text)
     values.pop("tune", None)
-    return values
+    return with_model_table(values)
 
 
 def as_toml(values: Mapping[str, Any]) -> str:

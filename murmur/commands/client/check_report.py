@@ -10,6 +10,7 @@ from typing import Any
 from murmur.clients.checks.check_result import CheckResult, Report
 from murmur.clients.checks.site_check import SiteUnderCheck, check, inspect, size_text, world
 from murmur.clients.settings import FILE, TaskEntry, absolute_reference, load_settings
+from murmur.clients.task import BUILT_IN
 from murmur.output import FAILED, out, plain, print_beside, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe, parse_recipe
@@ -23,7 +24,7 @@ def find_site(
     """What to check: a task of an enrolled client, or one given as file.py:Class with its options."""
     given = load_recipe(recipe) if recipe else None
     settings = load_settings(directory) if (directory / FILE).exists() else None
-    if ":" in task:
+    if ":" in task or (settings is None and task in BUILT_IN):
         entry = TaskEntry(reference=absolute_reference(task, Path.cwd()), options=options)
     elif settings is None:
         raise OperatorError(

@@ -11,7 +11,7 @@ import typer
 from murmur.clients.agent.enrolment import enrol
 from murmur.clients.agent.first_start import enrol_once
 from murmur.clients.settings import TaskEntry, change_settings, load_settings, with_tasks
-from murmur.clients.task import FLOWER
+from murmur.clients.task import BUILT_IN, FLOWER
 from murmur.options import parse_values
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import environment
@@ -51,6 +51,7 @@ def task_entries(tasks: list[str], options: dict[str, Any]) -> dict[str, TaskEnt
         own = {k.removeprefix(f"{name}."): v for k, v in options.items() if k.startswith(f"{name}.")}
         if ":" in name:
             raise OperatorError(f"the task {name} has no name: write NAME={name}")
+        given = given or (name if name in BUILT_IN else "")
         if not (reference := given or ask(f"Code of the task {name}, as file.py:Class")):
             raise OperatorError(f"name the code of the task {name}: write {name}=file.py:Class")
         entries[name] = task_entry(reference, own)

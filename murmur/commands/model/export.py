@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from murmur.commands.coordinator.group import Data, connected
+from murmur.commands.model.tuned import RecipeFile, Tuned, opened
 from murmur.options import Json, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
@@ -42,6 +43,7 @@ def export(
     hf: Annotated[
         Path | None, typer.Option("--hf", help="folder to create for model hubs: weights, card and config")
     ] = None,
+    merged: Annotated[bool, typer.Option("--merged", help="with --hf: add the adapters to the base")] = False,
     license_: Annotated[
         str, typer.Option("--license", help="license in the model card of --hf, for example apache-2.0")
     ] = "",
@@ -51,6 +53,7 @@ def export(
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")
     ] = None,
+    recipe: RecipeFile = None,
     data: Data = None,
     json_: Json = False,
 ) -> None:
@@ -62,54 +65,45 @@ def export(
         fail("use either --int8 or --bf16", USAGE)
     if (to is None) != (hf is not None):
         fail("--hf already names the folder: remove --out" if to else "name the file with --out FILE", USAGE)
-    if onnx and not task:
-        fail("--onnx needs --task, because a version has only weights", USAGE)
-    own = parse_values(option)
-    with exit_on_error(), tempfile.TemporaryDirectory() as folder:
-        original = Path(version)
+    if merged and hf is None:
+        fail("--merged is for --hf FOLDER", USAGE)
+    with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
         if hf is not None:
-            return _write_folder(version, Path(folder) / "original", hf, license_, task, own, data, json_)
+            return _write_folder(tuned, hf, license_, merged, data, json_)
         assert to is not None
-        if not original.is_file():
-            original = Path(folder) / "original.safetensors"
-            version = _pull(version, original, data)
+        if onnx and not tuned.reference:
+            fail("--onnx needs --task, because a version has only weights", USAGE)
         if onnx:
-            return _write_onnx(version, original, to, task, own, json_)
-        done = compress(original, to, prune=prune, int8=int8, bf16=bf16, task=task, options=own, of=version)
+            return _write_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
+        done = compress(
+            tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, of=tuned.name
+        )
     _tell(done, json_)
 
 
-def _pull(version: str, path: Path, data: Path | None) -> str:
-    from murmur.commands.run.report import find_version
+def _write_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path | None, as_json: bool) -> None:
+    from murmur.clients.engine.model.local_state import load_model
+    from murmur.clients.task import load_task, optional
+    from murmur.commands.model.hub_folder import CARD, check_empty, write_folder
 
-    with connected(data) as client:
-        found = find_version(client, version)
-        client.pull(found.sha256, path)
-    return f"{found.run}@{found.n}"
-
-
-def _write_folder(
-    version: str,
-    original: Path,
-    to: Path,
-    licence: str,
-    task: str,
-    options: dict[str, Any],
-    data: Path | None,
-    as_json: bool,
-) -> None:
-    from murmur.clients.task import load_task
-    from murmur.commands.model.hub_folder import write_folder
-    from murmur.commands.run.report import find_version
-
-    with connected(data) as client:
-        found = find_version(client, version)
-        lineage, card = client.lineage(found.run, found.n), client.card(found.run, found.n, license=licence)
-        client.pull(found.sha256, original)
-    write_folder(original, lineage, card, to, task=load_task(task, options) if task else None)
+    task, card = load_task(tuned.reference, tuned.options) if tuned.reference else None, ""
+    if lineage := tuned.lineage:
+        with connected(data) as client:
+            card = client.card(lineage.version.run, lineage.version.n, license=licence)
+    if task is not None and (save := optional(task, "save_pretrained")):
+        check_empty(to)
+        model, contents = load_model(task, tuned.file), "the model in its library's format"
+        to.mkdir(parents=True, exist_ok=True)
+        save(model, to, merged)
+        (to / CARD).write_text(card or f"Exported by Murmur from {tuned.file.name}.\n")
+    elif lineage is None or merged:
+        fail("--merged, and --hf for a file, need a task with save_pretrained(): add --task and --recipe", USAGE)
+    else:
+        write_folder(tuned.file, lineage, card, to, task=task)
+        contents = "weights that load back equal, card and config"
     if as_json:
-        return print_json({"folder": str(to), "version": f"{found.run}@{found.n}", "sha256": found.sha256})
-    out.print(f"{found.run}@{found.n} is in [bold]{plain(to)}[/]: weights that load back equal, card and config")
+        return print_json({"folder": str(to), "version": tuned.name, "sha256": tuned.sha256})
+    out.print(f"{plain(tuned.name)} is in [bold]{plain(to)}[/]: {contents}")
 
 
 def _write_onnx(version: str, original: Path, to: Path, task: str, options: dict[str, Any], as_json: bool) -> None:

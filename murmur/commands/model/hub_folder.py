@@ -29,8 +29,7 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     file.
     Raises OperatorError for a folder that is not empty, and if the version needs a task and none was given.
     """
-    if to.exists() and any(to.iterdir()):
-        raise OperatorError(f"{to} is not empty: choose another folder")
+    check_empty(to)
     layout = read_layout(version)
     if task is None and layout.base:
         raise OperatorError("this version needs the frozen base that the task builds: add --task")
@@ -47,6 +46,11 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     (to / CARD).write_text(card)
     shutil.copymode(to / CARD, to / WEIGHTS)  # safetensors creates files that only their owner can read
     return to
+
+
+def check_empty(to: Path) -> None:
+    if to.exists() and any(to.iterdir()):
+        raise OperatorError(f"{to} is not empty: choose another folder")
 
 
 def _check(tensors: dict[str, Tensor], file: Path) -> None:

@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 import torch
 from torch import Tensor, nn
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate

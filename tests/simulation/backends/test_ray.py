@@ -8,9 +8,9 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
-import tasks
 import torch
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 import torch
 
+import tasks
 from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fedavgm, fedprox
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon

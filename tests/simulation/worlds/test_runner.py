@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-import tasks
 from stored_runs import Headed, cut_in, stored_as
 
+import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Kind
 from murmur.protocol.recipe import Recipe, parse_recipe

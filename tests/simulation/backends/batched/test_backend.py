@@ -9,7 +9,6 @@ from itertools import product
 from typing import Any
 
 import pytest
-import tasks
 import torch
 from alike import SIZES, TRAININGS, Classes, assert_equal, both, grid, recipe
 from small_models import (
@@ -22,6 +21,7 @@ from small_models import (
 from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset, TensorDataset
 
+import tasks
 from murmur.aggregation.strategies import fedavg, fedavgm, fedprox, median
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Dp

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from tasks import Line, Normed, lines
 
 from murmur.aggregation.strategies import fedadam, fedavg, median, trimmed_mean
 from murmur.clients.updates import write_masked
@@ -20,6 +19,7 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, rounds, simulate
 from murmur.simulation.backends import sequential
+from tasks import Line, Normed, lines
 from tests.coordinator.harness import Agent, World, masked_up_to
 
 GROUPED = {"groups": 3}

@@ -1,0 +1,47 @@
+"""`murmur base …`: install pretrained models for the built-in tasks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from murmur.options import Json
+from murmur.output import exit_on_error, out, plain, print_json
+
+base = typer.Typer(help="Pretrained models that runs start from.", no_args_is_help=True, suggest_commands=False)
+
+Name = Annotated[str, typer.Argument(help="name on the Hugging Face Hub, as owner/name")]
+Bases = Annotated[
+    Path | None, typer.Option("--bases", help="folder of all bases \\[default: MURMUR_BASES or ~/.cache/murmur/bases]")
+]
+
+
+@base.command()
+def get(
+    name: Name,
+    source: Annotated[
+        Path | None, typer.Option("--from", exists=True, file_okay=False, help="copy this folder instead")
+    ] = None,
+    licence: Annotated[str, typer.Option("--license", help="its license, if the model card states none")] = "",
+    bases: Bases = None,
+    json_: Json = False,
+) -> None:
+    """Download a base with its license, or verify an installed one. Prints the lines for a recipe."""
+    from murmur.tasks.bases import get_base
+
+    with exit_on_error():
+        installed = get_base(name, bases, source=source, licence=licence)
+    if json_:
+        facts = {"sha256": installed.sha256, "license": installed.licence, "folder": str(installed.folder)}
+        return print_json({"name": name} | facts)
+    out.print(
+        f"[bold]{plain(installed.folder)}[/], license {plain(installed.licence)}. For the recipe:", soft_wrap=True
+    )
+    typer.echo(f'\n[model]\nbase = "{name}"\nsha256 = "{installed.sha256}"')
+
+
+@base.callback()
+def _group() -> None:
+    """Pretrained models that runs start from."""
