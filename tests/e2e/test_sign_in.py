@@ -168,7 +168,7 @@ def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path
         page.locator(f'a[href="/murmur/runs/{run.id}"]').first.click()  # in a fragment of the stream
         page.locator("h1[data-state=finished]").wait_for()
         press("Sign out")
-        page.wait_for_url(f"{url}/login")
+        page.wait_for_url(lambda to: to.startswith(f"{url}/login"))  # the stream may reload the page first
 
         with closing(Record(tmp_path / NAMES[0] / FILE)) as record:
             kinds = {message.kind for message in record.sent()}
