@@ -24,14 +24,14 @@ BATCH = 32  # examples at a time, for features and predictions
 
 
 class Logits(nn.Module):
-    """A transformers or PEFT model as a function from a dict of inputs to logits."""
+    """A transformers or PEFT model as a function from a dict of inputs to logits. arguments: more for each call."""
 
-    def __init__(self, inner: Any) -> None:
+    def __init__(self, inner: Any, **arguments: Any) -> None:
         super().__init__()
-        self.inner = inner
+        self.inner, self.arguments = inner, arguments
 
     def forward(self, inputs: dict[str, Tensor]) -> Tensor:
-        return self.inner(**inputs).logits
+        return self.inner(**inputs, **self.arguments).logits
 
 
 class Pretrained(Options):

@@ -11,6 +11,7 @@ from __future__ import annotations
 from murmur.protocol.encoding import sha256_hex
 
 REVISIONS = {
+    "alternating_lora": 1,
     "decaying_rate": 1,
     "ditto": 1,
     "fedadagrad": 1,

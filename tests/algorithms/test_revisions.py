@@ -35,6 +35,7 @@ from tests.studies.evaluating import evaluate
 
 RESULTS = Path(__file__).with_name("results.json")
 OPTIONS: dict[str, list[dict[str, Any]]] = {  # one run for each; by default one run with the default options
+    "alternating_lora": [{"first": "0.*", "second": "2.*"}],
     "fedadam": [{}, {"bias_correction": False}],
     "decaying_rate": [{"halve_every": 1}],
     "fedrep": [{"head": "2.*"}],

@@ -9,6 +9,7 @@ import typer
 
 from murmur import completion
 from murmur.commands.coordinator.group import Data, connected, knowing
+from murmur.commands.model.ask import ask
 from murmur.commands.model.evaluate import evaluate
 from murmur.commands.model.export import export
 from murmur.options import Json
@@ -249,3 +250,4 @@ def _tell(moved: Any, as_json: bool) -> None:
 
 
 model.command()(evaluate)
+model.command()(ask)

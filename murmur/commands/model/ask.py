@@ -1,0 +1,31 @@
+"""`murmur model ask`: the answers of a language model before and after a run."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from murmur.commands.coordinator.group import Data
+from murmur.commands.model.tuned import RecipeFile, TaskName, opened
+from murmur.options import Json, Option, parse_values
+from murmur.output import exit_on_error, out, plain, print_json
+
+
+def ask(
+    version: Annotated[str, typer.Argument(help="NAME@ALIAS, RUN@N, NAME or RUN (latest), or a .safetensors file")],
+    question: Annotated[str, typer.Argument(help="what to ask")],
+    tokens: Annotated[int, typer.Option(min=1, help="most tokens of an answer")] = 200,
+    task: TaskName = "",
+    recipe: RecipeFile = None,
+    option: Option = None,
+    data: Data = None,
+    json_: Json = False,
+) -> None:
+    """Show the answers of the base and of the tuned model. Both run on this machine."""
+    with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
+        answer, model = tuned.hook("answer")
+        answers: dict[str, str] = answer(model, question, tokens)
+    if json_:
+        return print_json(answers)
+    out.print("\n\n".join(f"[bold]{plain(label)}[/]\n{plain(text)}" for label, text in answers.items()))

@@ -1,0 +1,89 @@
+"""The rows of a site's table or JSON Lines file, divided into training and test data."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from pydantic import Field
+
+from murmur.protocol.errors import OperatorError
+from murmur.tables.read import read_table
+
+from .options import Options
+
+Rows = dict[int, dict[str, Any]]  # by their number in the file
+
+
+class RowFiles(Options):
+    """A site's files. Without `test_file`, `test_share` of `file` is held out.
+
+    person: a column; rows with the same value in it stay in one split, as rows with the same text do otherwise.
+    """
+
+    file: str = ""
+    test_file: str = ""
+    test_share: float = Field(default=0.2, ge=0, lt=1)
+    person: str = ""
+
+    def columns(self) -> tuple[str, ...]:
+        """The columns that a table must have."""
+        raise NotImplementedError
+
+    def text_of(self, number: int, row: dict[str, Any]) -> str:
+        """The model's input, by which duplicates are found."""
+        raise NotImplementedError
+
+    def rows(self, split: str) -> Rows:
+        """Raises OperatorError if the two files share a text or person, because test results would be too good."""
+        if not self.file:
+            raise OperatorError("name the site's data with the task's option file").without_data()
+        if split not in ("train", "test"):
+            return {}
+        columns = (*self.columns(), *filter(None, [self.person]))
+        rows = read_rows(Path(self.file), columns)
+        if not self.test_file:
+            return {n: row for n, row in rows.items() if (self._draw(n, row) < self.test_share) == (split == "test")}
+        test, trained = read_rows(Path(self.test_file), columns), {self._draw(n, row) for n, row in rows.items()}
+        if both := [n for n, row in test.items() if self._draw(n, row) in trained]:
+            raise OperatorError(
+                f"{len(both)} test rows have a text or person of the training data, first row {both[0]}: remove them"
+            )
+        return test if split == "test" else rows
+
+    def _draw(self, number: int, row: dict[str, Any]) -> float:
+        """A number in [0, 1) that does not change when rows are added or sorted."""
+        key = cell(number, row, self.person) if self.person else " ".join(self.text_of(number, row).casefold().split())
+        return int.from_bytes(hashlib.sha256(key.encode()).digest()[:8]) / 2**64
+
+
+def read_rows(path: Path, columns: Sequence[str]) -> Rows:
+    """All rows of a .jsonl or .jsonl.gz file, or of a table that has these columns."""
+    if not path.is_file():
+        raise OperatorError(f"there is no file {path}: correct the task's options")
+    if ".jsonl" not in path.suffixes:
+        table = read_table(path, columns)
+        return {number: {name: table.columns[name][at] for name in columns} for at, number in enumerate(table.rows)}
+    rows: Rows = {}
+    with (gzip.open if path.suffix == ".gz" else open)(path, "rb") as file:
+        for number, line in enumerate(file, 1):
+            if line.strip():
+                try:
+                    rows[number] = {**json.loads(line)}
+                except (ValueError, TypeError):
+                    raise OperatorError(f"line {number} of {path.name} is not a JSON object in UTF-8") from None
+    return rows
+
+
+def cell(number: int, row: dict[str, Any], column: str) -> str:
+    """A value as text; raises OperatorError if it is empty."""
+    value = row.get(column)
+    if not isinstance(value, str | int) or not str(value).strip():
+        raise OperatorError(
+            f"row {number} has no text in {column!r}: fill it in, or name another column in the options"
+        )
+    return str(value).strip()

@@ -1,0 +1,98 @@
+"""Classifies texts with a pretrained encoder such as BERT. A site names a table with a text and a label."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+from pydantic import Field
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+
+from murmur import CheckResult
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import write_rows
+
+from .pretrained import Classifier
+from .rows import RowFiles, Rows, cell, read_rows
+
+log = logging.getLogger(__name__)
+
+
+class Texts(Classifier, RowFiles):
+    """text, label: the columns. length: tokens that the model reads of each text."""
+
+    shared_options: ClassVar[tuple[str, ...]] = (*Classifier.shared_options, "length")
+    auto_class: ClassVar[str] = "AutoModelForSequenceClassification"
+
+    text: str = "text"
+    label: str = "label"
+    length: int = Field(default=256, ge=4)
+
+    @cached_property
+    def tokenizer(self) -> Any:
+        tokenizer = self.from_base("AutoTokenizer")
+        if tokenizer.pad_token_id is None:
+            raise OperatorError("the base has no padding token: choose an encoder such as BERT").without_data()
+        if self.length > tokenizer.model_max_length:
+            most = tokenizer.model_max_length
+            raise OperatorError(f"the base reads {most} tokens: lower length in the recipe's [model]").without_data()
+        return tokenizer
+
+    def columns(self) -> tuple[str, ...]:
+        return self.text, self.label
+
+    def text_of(self, number: int, row: dict[str, Any]) -> str:
+        return cell(number, row, self.text)
+
+    def data(self, split: str) -> Any:
+        rows = self.rows(split)
+        tokens, cut = self._tokens(rows)
+        if cut:
+            log.warning("texts are cut to the recipe's length", extra={"split": split, "texts": cut})
+        return self.dataset(tokens, self._targets(rows))
+
+    def groups(self, split: str) -> list[Any]:
+        return [cell(n, row, self.person) if self.person else n for n, row in self.rows(split).items()]
+
+    def batch(self, items: list[Tensor]) -> dict[str, Tensor]:
+        return {
+            "input_ids": pad_sequence(items, batch_first=True, padding_value=self.tokenizer.pad_token_id),
+            "attention_mask": pad_sequence([torch.ones_like(item) for item in items], batch_first=True),
+        }
+
+    def findings(self, show: bool) -> Iterator[CheckResult]:
+        for split in ("train", "test"):
+            rows = self.rows(split)
+            counts, cut = Counter(self._targets(rows)), self._tokens(rows)[1]
+            classes = ", ".join(f"{name} {counts[number]:,}" for number, name in enumerate(self.classes))
+            yield CheckResult(f"classes {split}", "green", classes)
+            if cut:
+                problem = f"{cut:,} of {len(rows):,} are cut to {self.length} tokens"
+                yield CheckResult(f"texts {split}", "yellow", problem, "raise length in the recipe's [model]")
+
+    def predict(self, model: nn.Module, source: Path, out: Path) -> str:
+        rows = read_rows(source, [self.text])
+        tokens, cut = self._tokens(rows)
+        probabilities: list[list[float]] = self.probabilities(model, tokens).tolist() if rows else []
+        with out.open("w", encoding="utf-8", newline="") as file:
+            write_rows(file, [("row", self.text, "prediction", *(f"p_{name}" for name in self.classes))])
+            for (number, row), shares in zip(rows.items(), probabilities, strict=True):
+                write_rows(file, [(number, row[self.text], self.classes[shares.index(max(shares))], *shares)])
+        return f"{out} has {len(rows):,} rows" + (f"; {cut:,} texts were cut to {self.length} tokens" if cut else "")
+
+    def _targets(self, rows: Rows) -> list[int]:
+        return [self.class_number(cell(number, row, self.label)) for number, row in rows.items()]
+
+    def _tokens(self, rows: Rows) -> tuple[list[Tensor], int]:
+        """The tokens of each text, and how many texts were cut."""
+        texts = [self.text_of(number, row) for number, row in rows.items()]
+        if not texts:
+            return [], 0
+        cut = sum(len(tokens) > self.length for tokens in self.tokenizer(texts)["input_ids"])
+        return [*map(torch.tensor, self.tokenizer(texts, truncation=True, max_length=self.length)["input_ids"])], cut

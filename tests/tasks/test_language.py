@@ -1,0 +1,240 @@
+"""The tasks `chat` and `texts` on tiny models, with a test for each mistake that would not raise an error."""
+
+import csv
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from murmur import Algorithm, load_model, simulate
+from murmur.algorithms.alternating_lora import AlternatingLora
+from murmur.algorithms.fedavg import FedAvg
+from murmur.clients.engine.first_model import create_first_model
+from murmur.clients.engine.inspect.inspection import Inspection
+from murmur.clients.engine.state import initial_model
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.system import toml
+from murmur.tasks.chat import IGNORE, Chat
+from murmur.tasks.texts import Texts
+from tests.command import murmur
+from tests.tasks.tiny_text import (
+    CLASSES,
+    TEMPLATE,
+    WORDS,
+    check_processes_and_bf16,
+    make_base,
+    site_options,
+    write_lines,
+)
+
+pytestmark = pytest.mark.integration
+TRAIN = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
+CHAT, TEXTS = {"base": "llama"}, {"base": "bert", "classes": CLASSES}
+
+
+@pytest.fixture(scope="module")
+def bases(tmp_path_factory: pytest.TempPathFactory) -> str:
+    folder = tmp_path_factory.mktemp("bases")
+    for kind in ("llama", "gpt2", "bert"):
+        make_base(folder / kind, kind)
+    return str(folder)
+
+
+def run(task: str, model: dict[str, Any], bases: str, folder: Path, tables: Any = None, **more: Any) -> Any:
+    """Two masked rounds at three sites; writes recipe.toml and model.safetensors."""
+    values = {"name": "tiny", "task": task, "rounds": 2, "model": model, "train": TRAIN} | (tables or {})
+    (folder / "recipe.toml").write_text(toml.document(values))
+    kind = Chat if task == "chat" else Texts
+
+    def sites(**shared: Any) -> list[Any]:
+        return [kind(bases=bases, **(model | shared), **site_options(task, folder, 12 * n)) for n in range(3)]
+
+    history = simulate(sites, recipe=parse_recipe(values), progress=False, **more)
+    history.save(folder / "model.safetensors")
+    return history
+
+
+def command(bases: str, folder: Path, *words: Any, then: tuple[Any, ...] = ()) -> str:
+    version = (folder / "model.safetensors", *then, "--recipe", folder / "recipe.toml")
+    done = murmur(*words, *version, environment={"MURMUR_BASES": bases})
+    assert done.code == 0, done.err
+    return done.out
+
+
+def checked(task: str, options: dict[str, Any], model: dict[str, Any], folder: Path) -> list[Any]:
+    recipe = {"name": "tiny", "task": task, "model": model}
+    asked = {"reference": task, "options": options, "recipe": recipe, "model": str(folder / "first")}
+    inspection = Inspection(asked | {"limit": 100, "show": True, "world": 1})
+    inspection.run()
+    return inspection.findings
+
+
+def test_only_answers_and_their_end_tokens_are_trained(bases: str, tmp_path: Path):
+    turns = [("user", "1 assistant 2"), ("assistant", "yes"), ("user", "3"), ("assistant", "no no")]
+    rows = [{"messages": [{"role": r, "content": c} for r, c in turns]}, {"question": "4", "answer": "yes"}]
+    task = Chat(bases=bases, **CHAT, file=write_lines(tmp_path / "a.jsonl", rows), test_share=0)
+    inputs, targets = task.collate(task.data("train"))
+    trained = [
+        [(WORDS[seen], WORDS[target]) for seen, target in zip(*row, strict=True) if target != IGNORE]
+        for row in zip(inputs["input_ids"], targets, strict=True)
+    ]
+    short = [("assistant", "yes"), ("yes", "[END]")]
+    assert trained == [[*short, ("assistant", "no"), ("no", "no"), ("no", "[END]")], short]
+    assert task.count(targets) == 7
+
+
+def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_path: Path):
+    rows = [{"question": "1", "answer": "yes"}, {"question": "2", "answer": "no " * 9}]
+    options = {"bases": bases, "file": write_lines(tmp_path / "a.jsonl", rows), "test_share": 0}
+    lines = checked("chat", options, CHAT | {"length": 8}, tmp_path)
+    assert not [line for line in lines if line.level == "red"]
+    text = "\n".join(line.said for line in lines)
+    assert "user 1 [END] assistant«yes [END]»" in text and "1 more have over 8 tokens" in text
+    assert "yes" not in str([*Chat(**options, **CHAT).findings(False)])
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"question": "1"}, "row 1 has no text in 'answer'"),
+        ({"question": "1", "answer": "yes [END] no"}, "special token"),
+        ({"messages": [{"role": "human", "content": "1"}, {"role": "gpt", "content": "no"}]}, "needs the roles"),
+        ({"messages": "1"}, "list of objects"),
+        ({"question": "1", "answer": "no " * 2000}, "too long"),
+    ],
+)
+def test_unusable_conversations_are_refused(bases: str, tmp_path: Path, row: dict[str, Any], message: str):
+    with pytest.raises(OperatorError, match=message):
+        Chat(bases=bases, **CHAT, file=write_lines(tmp_path / "a.jsonl", [row]), test_share=0).data("train")
+
+
+@pytest.mark.parametrize("template", [TEMPLATE.replace("[END]", ""), TEMPLATE.replace("%}assistant", "%}no")])
+def test_a_template_that_hides_the_answer_or_its_end_is_refused(tmp_path: Path, template: str):
+    make_base(tmp_path / "llama", "llama", template=template)
+    with pytest.raises(OperatorError, match="chat template"):
+        Chat(bases=str(tmp_path), **CHAT, **site_options("chat", tmp_path)).data("train")
+
+
+def test_no_text_or_person_is_in_both_splits(tmp_path: Path):
+    rows = [{"text": f"{word} {n // 2}", "label": "hot", "id": n // 4} for n in range(60) for word in ("hot", "HOT ")]
+    file = write_lines(tmp_path / "a.jsonl", rows)
+    for options, key in (({}, lambda row: row["text"].split()[1]), ({"person": "id"}, lambda row: row["id"])):
+        train, test = ({*map(key, Texts(file=file, **options).rows(s).values())} for s in ("train", "test"))
+        assert train and test and not train & test
+    with pytest.raises(OperatorError, match="1 test rows have a text or person of the training data"):
+        Texts(file=file, test_file=write_lines(tmp_path / "b.jsonl", rows[:1])).rows("train")
+
+
+def test_classes_have_the_recipes_numbers_at_a_site_that_lacks_one(bases: str, tmp_path: Path):
+    (file := tmp_path / "a.csv").write_text("text,label\nwet 1,wet\nloud 2 2 2 2 2,loud\n")
+    options = {"bases": bases, "file": str(file), "test_share": 0}
+    assert Texts(**options, **TEXTS).data("train").tensors[1].tolist() == [1, 2]
+    lines = checked("texts", options, TEXTS | {"tune": "lora", "length": 4}, tmp_path)
+    assert {"hot 0, wet 1, loud 1", "1 of 2 are cut to 4 tokens"} <= {line.said for line in lines}
+    assert not [line for line in lines if line.level == "red"]
+    last = checked("texts", options, TEXTS | {"classes": ["hot", "wet"]}, tmp_path)[-1]
+    assert last.level == "red" and "'loud' is not in the recipe" in last.said
+
+
+def test_a_head_does_not_load_with_another_base_or_class_order(bases: str, tmp_path: Path):
+    make_base(tmp_path / "bert", "bert", seed=1)
+    initial_model(Texts(bases=bases, **TEXTS), 0, tmp_path / "model")
+    copy = shutil.copytree(Path(bases, "bert"), tmp_path / "copy" / "bert").parent
+    load_model(Texts(bases=str(copy), **TEXTS), tmp_path / "model")
+    for other in (Texts(bases=str(tmp_path), **TEXTS), Texts(bases=bases, base="bert", classes=CLASSES[::-1])):
+        with pytest.raises(OperatorError, match="every site needs the same"):
+            load_model(other, tmp_path / "model")
+
+
+def test_a_site_may_create_the_first_adapters_and_a_wrong_target_is_refused(bases: str, tmp_path: Path):
+    for task in (Chat(bases=bases, **CHAT), Texts(bases=bases, **TEXTS, tune="lora")):
+        create_first_model(task, 0, tmp_path / "model", random_only=True)
+    with pytest.raises(OperatorError, match="k_proj"):
+        Chat(bases=bases, **CHAT, targets=["q_proj", "key"]).model()
+
+
+@pytest.mark.parametrize("base", ["llama", "gpt2"])
+def test_adapters_move_and_the_exported_chat_model_has_the_same_logits(bases: str, tmp_path: Path, base: str):
+    from peft import PeftModel
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    history = run("chat", {"base": base}, bases, tmp_path, {"parallel": {"activation_checkpoint": True}})
+    assert all(t.abs().max() > 0.01 for name, t in history.state_dict().items() if "lora_B" in name)
+    task = Chat(bases=bases, base=base, **site_options("chat", tmp_path))
+    inputs, _ = task.collate(task.data("train"))
+    expected = load_model(task, tmp_path / "model.safetensors")(inputs)
+    command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "adapter"))
+    command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "merged", "--merged"))
+    plain = AutoModelForCausalLM.from_pretrained(Path(bases, base))
+    assert not plain(**inputs).logits.allclose(expected, atol=0.01)
+    assert PeftModel.from_pretrained(plain, tmp_path / "adapter")(**inputs).logits.equal(expected)
+    assert AutoModelForCausalLM.from_pretrained(tmp_path / "merged")(**inputs).logits.allclose(expected, atol=1e-4)
+    assert AutoTokenizer.from_pretrained(tmp_path / "adapter").chat_template == TEMPLATE
+    assert json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())["base_model_name_or_path"] == base
+
+
+def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
+    model = CHAT | {"targets": ["q_proj", "v_proj", "up_proj", "down_proj"], "length": 16}
+    run("chat", model, bases, tmp_path, {"rounds": 4, "train": TRAIN | {"epochs": 3}})
+    answers = json.loads(command(bases, tmp_path, "model", "ask", then=("6", "--tokens", "5", "--json")))
+    assert answers["tuned"] == "yes" and answers["base"] != answers["tuned"]
+    questions = write_lines(tmp_path / "new.jsonl", [{"question": "6"}])
+    command(bases, tmp_path, "predict", then=(questions, "--out", tmp_path / "out.csv"))
+    assert (tmp_path / "out.csv").read_text() == f"row,question,answer\n1,6,{answers['tuned']}\n"
+
+
+@pytest.mark.parametrize("tune", ["head", "lora", pytest.param("all", marks=pytest.mark.slow)])
+def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tmp_path: Path, tune: str):
+    from peft import PeftModel
+    from transformers import AutoModelForSequenceClassification as Auto
+    from transformers import AutoTokenizer
+
+    history = run("texts", TEXTS | {"tune": tune}, bases, tmp_path)
+    assert all(t.abs().max() > 0.01 for name, t in history.state_dict().items() if "lora_B" in name)
+    (tmp_path / "new.csv").write_text("text\nhot 1 2 3\n=wet\n")
+    command(bases, tmp_path, "predict", then=(tmp_path / "new.csv", "--out", tmp_path / "out.csv"))
+    rows = [*csv.DictReader((tmp_path / "out.csv").read_text().splitlines())]
+    assert rows[1]["text"] == "'=wet"
+    predicted = torch.tensor([[float(row[f"p_{name}"]) for name in CLASSES] for row in rows])
+    command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "merged", "--merged"))
+    models = [Auto.from_pretrained(tmp_path / "merged")]
+    assert [*models[0].config.id2label.values()] == CLASSES
+    if tune == "lora":
+        command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "adapter"))
+        models.append(
+            PeftModel.from_pretrained(Auto.from_pretrained(Path(bases, "bert"), num_labels=3), tmp_path / "adapter")
+        )
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "merged")
+    for model in models:  # one text at a time, so padding must not matter
+        logits = [model(tokenizer(text, return_tensors="pt")["input_ids"]).logits for text in ("hot 1 2 3", "=wet")]
+        assert torch.cat(logits).softmax(1).allclose(predicted, atol=1e-5)
+
+
+@pytest.mark.parametrize(("algorithm", "exact"), [(AlternatingLora, True), (FedAvg, False)])
+def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, algorithm: type[Algorithm], exact: bool):
+    at_sites = {}
+
+    class Watched(algorithm):
+        def work(self, site):
+            change = super().work(site)
+            at_sites[site.client] = {name: tensor.clone() for name, tensor in site.weights.items()}
+            return change
+
+    def product(weights):
+        second = next(name for name in weights if "v_proj.lora_B" in name)
+        return weights[second] @ weights[second.replace("lora_B", "lora_A")]
+
+    history = run("chat", CHAT, bases, tmp_path, {"strategy": {"weighting": "uniform"}}, algorithm=Watched())
+    mean = sum(map(product, at_sites.values())) / 3
+    assert bool((product(history.state_dict()) - mean).norm() < 1e-4 * mean.norm()) == exact
+
+
+@pytest.mark.parametrize(
+    ("task", "model"), [("chat", CHAT), pytest.param("texts", TEXTS | {"tune": "lora"}, marks=pytest.mark.slow)]
+)
+def test_two_processes_and_bf16(bases: str, tmp_path: Path, task: str, model: dict[str, Any]):
+    check_processes_and_bf16(task, model | {"bases": bases}, tmp_path, 2)
