@@ -14,7 +14,7 @@ import traceback
 from functools import lru_cache
 from pathlib import Path
 
-from murmur.protocol.errors import ContractViolated, MurmurError, without_markers
+from murmur.protocol.errors import MurmurError, without_markers
 from murmur.protocol.reasons import WITHOUT_VALUES, Reason
 
 _ROOT = Path(__file__).resolve().parents[1]
@@ -50,7 +50,7 @@ def public_text(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     message = ""
     if isinstance(error, MurmurError) and frames and _is_ours(Path(frames[-1].filename)):
-        if isinstance(error, ContractViolated) and "public" in error.facts:
+        if "public" in error.facts:
             return str(error.facts["public"])
         message = _own_message(error, frames[-1])
     if not message:

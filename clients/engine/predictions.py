@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -22,6 +24,7 @@ from .session import Session
 from .training.optimizer_step import resolve_precision
 
 _REGRESSIONS = (F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss)
+_OF_LOGITS = (F.binary_cross_entropy_with_logits, F.cross_entropy)
 
 
 def predict(session: Session, job: Job, watch: Watch | None = None, split: str = "test") -> Predictions:
@@ -34,6 +37,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
         raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()
     hook, groups, loss = optional(task, "predictions"), optional(task, "groups"), _loss_of(task)
     precision, parts = resolve_precision(job.train.precision, device), list[Predictions]()
+    lowest, highest = math.inf, -math.inf  # of what the task calls logits
     watch = watch or Watch(session.ranks, 0)
     watch.steps += sum(1 for _ in in_turn(dataset, job.train.piece))
     with torch.no_grad(), session.evaluating():
@@ -43,8 +47,16 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             outputs = session.model.outputs([inputs for inputs, _ in batches], precision) or ()
             for output, target in zip(outputs, (move(target, device) for _, target in batches), strict=True):
                 kind, *values = hook(output, target) if hook else _usual(output, target, loss)
-                parts.append(Predictions.of(kind, *map(_array, values)))
+                logits, truth = map(_array, values)
+                parts.append(Predictions.of(kind, logits, truth))
+                if hook and kind != "regression" and (kind != "segmentation" or np.size(logits) == np.size(truth)):
+                    lowest, highest = min(lowest, np.min(logits)), max(highest, np.max(logits))
             watch.after_batch(torch.zeros(()), 0, 0)
+    if 0 <= lowest < highest <= 1 and not (loss and loss.function in _OF_LOGITS):
+        raise OperatorError(
+            "the task's predictions() returns only values between 0 and 1, which look like probabilities: return "
+            "logits, such as output.logit() after a sigmoid or output.log() after a softmax"
+        ).without_data()
     return Predictions.joined(parts, groups(split) if groups else None)
 
 

@@ -53,6 +53,12 @@ class Evaluations:
         either = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
         return self._where(either, run.c.state.in_(("running", "finished"))), groups
 
+    def measured_by(self, sha256: str) -> tuple[tuple[str, ...], ...]:
+        """The sites behind each published figure of a file, pooled or by name."""
+        earlier, groups = self.history(sha256)
+        named = ((site,) for one in earlier if one.model == sha256 for site in one.by_site)
+        return (*groups, *(one.sites for one in earlier if one.sites), *named)
+
     def _where(self, *fits: ColumnElement[bool]) -> list[Evaluation]:
         query = select(run, evaluation.c.findings).join(evaluation, evaluation.c.run == run.c.id).where(*fits)
         with self._db.read() as c:

@@ -110,6 +110,10 @@ EVENTS = {
     ("phase", "revealing"): ("mute", "{where}: unmasking the sum"),
     ("phase", "aggregating"): ("mute", "{where}: aggregating"),
     ("phase", "committed"): ("ok", "{where} committed"),
+    ("phase", "withheld"): (
+        "warn",
+        "{where} committed. The first model's metrics are withheld: with its earlier ones, they would reveal a site's",
+    ),
     ("phase", "failed"): ("bad", "{where} failed: {reason}"),
     ("client", "working"): ("mute", "{client} started its part of {round}"),
     ("client", "uploaded"): ("ok", "{client} sent its update for {round}"),
@@ -278,6 +282,8 @@ def _happened(e: EventView, *, final: bool) -> str:
         return "excused"
     if (e.kind, state) == ("phase", "selecting") and data.get("reason"):
         return "waiting"
+    if e.kind == "phase" and "withheld" in data:
+        return "withheld"
     if (e.kind, state) == ("phase", "collecting") and final:
         return "measuring"
     if data.get("round") == 0 and state in OF_ROUND_0:

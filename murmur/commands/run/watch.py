@@ -113,7 +113,9 @@ def _committed(detail: RunDetail, n: int, *, final: bool) -> str:
 def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     """The output for an event; omits what the live view shows."""
     data, round_n = event.data, event.data.get("round", 0)
-    if event.kind == "phase" and not live:
+    if event.kind == "phase" and "withheld" in data:
+        yield "[yellow]version 0[/]: its metrics are withheld, because with its earlier ones they would reveal a site's"
+    elif event.kind == "phase" and not live:
         final = round_n > rounds or "final" in data
         if data["state"] in ("selecting", "revealing") and data.get("reason"):
             where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"

@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 from murmur.clients.engine.predictions import predict
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import write_model
+from murmur.clients.error_text import public_text
 from murmur.clients.job import Job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
@@ -71,3 +72,15 @@ def test_another_task_names_its_kind_and_its_people(tmp_path: Path):
     own |= {"predictions": lambda output, target: ("binary", -output, target), "groups": lambda _: [*"aabbbcdeea"]}
     got = predicted(tmp_path, ONE, LABELS, **own)
     assert (got.predicted[:, 0].tolist(), got.people.tolist()) == ((-ONE).tolist(), [0, 0, 1, 1, 1, 2, 3, 4, 4, 0])
+
+
+@pytest.mark.parametrize(
+    ("kind", "outputs", "targets"), [("binary", ONE.sigmoid(), LABELS), ("classes", ROWS.softmax(1), CLASSES)]
+)
+def test_probabilities_instead_of_logits_are_refused_with_the_cause(tmp_path: Path, kind, outputs, targets):
+    own = {"criterion": nn.BCELoss(), "predictions": lambda output, target: (kind, output, target)}
+    with pytest.raises(OperatorError, match="look like probabilities"):
+        predicted(tmp_path, outputs, targets, **own)
+    with pytest.raises(OperatorError) as error:
+        predicted(tmp_path, outputs * torch.nan, targets, **own)
+    assert public_text(error.value).endswith("contain NaN")

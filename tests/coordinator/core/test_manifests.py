@@ -91,13 +91,17 @@ def test_counts_of_examples_do_not_reveal_a_site_that_dropped_out(world: World, 
                     getattr(agent, stage)()
                 world.tick()
         metrics = world.store.runs.detail(run).metrics
-        assert [bool(read(text).metrics) for text in world.store.manifests.texts(run)] == [m.count > 0 for m in metrics]
+        in_manifests = [bool(read(text).metrics) for text in world.store.manifests.texts(run)]
+        assert in_manifests[-len(metrics) :] == [m.count > 0 for m in metrics] and not any(
+            in_manifests[: -len(metrics)]
+        )
+        assert any("withheld" in e.data for e in world.store.events.since(0, run)) == (len(metrics) < len(rounds))
         assert len({m.value for m in metrics}) == 1
         service(world).stop_run(run, by="admin")
         return [m.count for m in metrics]
 
     assert counts(agents, agents[1:], agents) == [10, 0, 10]
-    assert counts(agents[:3], agents) == [0, 10]  # another run of the task
+    assert counts(agents[:3], agents[:3], agents) == [0, 10]  # the same first model at three sites gets no metrics
 
 
 def test_a_plain_run_reports_the_little_that_is_known(world: World, agents: list[Agent]):
