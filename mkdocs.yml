@@ -43,6 +43,7 @@ nav:
   - Tutorials:
       - From spreadsheets to a regression: docs/tutorials/spreadsheets.md
       - Repeat the International Stroke Trial: docs/tutorials/stroke.md
+      - Segment scans from three hospitals: docs/tutorials/scans.md
       - From a PyTorch script to federated training: docs/tutorials/pytorch.md
       - Write a federated algorithm: docs/tutorials/algorithm.md
       - Run a federation: docs/tutorials/federation.md
@@ -56,6 +57,7 @@ nav:
       - Tables: docs/tables.md
       - Tasks: docs/tasks.md
       - Pretrained models: docs/pretrained.md
+      - Images and scans: docs/images.md
       - Custom loops: docs/custom-loops.md
       - Training: docs/training.md
       - Parallel training: docs/parallel.md

@@ -24,6 +24,7 @@ REVISIONS = {
     "fedrep": 1,
     "fedxgb": 1,
     "model.evaluation": 1,
+    "model.scans": 1,
     "power_of_choice": 1,
     "scaffold": 1,
     "server_validation": 1,

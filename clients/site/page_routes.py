@@ -67,6 +67,7 @@ class _Site:
             Route("/", self._answer(self.first)),
             Route("/sent", self._answer(self.sent)),
             Route("/results", self._answer(self.results), methods=["GET", "POST"]),
+            Route("/data", self._answer(self.data)),
             Route("/policy", self._answer(self.policy), methods=["GET", "POST"]),
             Route("/studies/{study}/accept/{sha256}", self._answer(self.accept), methods=["POST"]),
             Route("/runs/{run}/result", self._answer(self.result)),
@@ -112,7 +113,8 @@ class _Site:
         values.setdefault("again", address(request) if request.method == "GET" else "")
         page = self._env.get_template(template).render(
             account=None, now=page_content.now(), path=request.url.path, name=settings.name,
-            known=self._known(self._cookie.read(request)), has_studies=bool(settings.studies), **values,
+            known=self._known(self._cookie.read(request)), has_studies=bool(settings.studies),
+            pictures=self._pictures(), **values,
         )  # fmt: skip
         return HTMLResponse(page, status)
 
@@ -183,6 +185,16 @@ class _Site:
         values = {"results": results, "html": section_html, "asks": asks, "released": record.is_released}
         comparisons = [(site_section(one), one.created_at) for one in kept_comparisons(self._site.settings)]
         return self._html(request, "site_results.html", 200, comparisons=comparisons, **values)
+
+    def data(self, request: Request) -> Response:
+        """The pictures that `murmur client check` has made, or one of them as a file."""
+        if (task := request.query_params.get("task")) in (pictures := self._pictures()):
+            return FileResponse(pictures[task])
+        return self._html(request, "site_data.html")
+
+    def _pictures(self) -> dict[str, Path]:
+        files = sorted(self._site.settings.directory.glob("picture.*.png"))
+        return {file.stem.removeprefix("picture."): file for file in files}
 
     def policy(self, request: Request) -> Response:
         given, problem = dict[str, str](), None

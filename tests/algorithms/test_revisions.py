@@ -31,6 +31,7 @@ from murmur.simulation import from_arrays, simulate
 from murmur.simulation.partitioning import by_group
 from murmur.studies.site import StudySite
 from murmur.tables.study import load_study
+from tests.studies.describing import describe
 from tests.studies.evaluating import evaluate
 
 RESULTS = Path(__file__).with_name("results.json")
@@ -85,6 +86,7 @@ def checksums(name: str) -> dict[str, float]:
     for run, options in enumerate(OPTIONS.get(name, [{}])):
         compute = analysed if name.startswith("study.") else boosted if name == "fedxgb" else trained
         compute = evaluated if name.startswith("model.") else compute
+        compute = described if name == "model.scans" else compute
         for key, tensor in compute(name, options).items():
             is_json = key in ("result", "trees_json")
             fields = json.loads(tensor.numpy().tobytes()) if is_json else {"": tensor.double().tolist()}
@@ -152,6 +154,10 @@ def evaluated(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
     sites = {site: [Predictions.of("binary", logits[at::3], labels[at::3])] for at, site in enumerate("abc")}
     text = evaluate(sites, sharing="abc").model_dump_json()
     return {"result": torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)}
+
+
+def described(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
+    return describe(torch.arange(480.0).reshape(3, 20, 8).sin().exp())
 
 
 def boosted(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:

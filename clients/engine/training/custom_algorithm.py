@@ -70,6 +70,7 @@ def compute(algorithm: Algorithm, task: Task, job: Job, session: Session, starte
     session.set_task(task)
     with task_imports(task), seeded(derive_seed("job", job.seed, job.round, job.client, 0), session.ranks.device):
         site = EngineSite(algorithm, job, session, has_model=False)
+        site.state |= job.disclosure
         train = session.data("train") if job.kind != "evaluate" else None
         examples = sum(sizes(train)) if train is not None else 0
         if job.kind == "train":

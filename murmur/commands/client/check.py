@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -26,6 +27,7 @@ def check(
     option: Option = None,
     limit: Limit = 2000,
     show: Show = False,
+    picture: Annotated[Path | None, typer.Option(help="PNG file for a picture of some images or scans")] = None,
     json_: Json = False,
 ) -> None:
     """Test data, training, memory, disk and connection before the first round. Exit code 1 on errors."""
@@ -41,7 +43,7 @@ def check(
                 raise typer.Exit(FAILED)
             return
         site = find_site(directory, task, recipe, parse_values(option), limit=limit, show=show)
-        code = check_command(site, as_json=json_)
+        code = check_command(replace(site, picture=picture), as_json=json_)
     raise typer.Exit(code)
 
 

@@ -49,12 +49,15 @@ def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | N
         raise OperatorError(f"{', '.join(missing)} is not installed: pip install {' '.join(missing)}")
     model = load_model(task, version)
     with task_imports(task), _quiet():
-        inputs = _rows(task)
+        own = optional(task, "for_onnx")
+        model, inputs = own(model) if own else (model, _rows(task))
         leaves = pytree.tree_leaves(inputs)
+        names = [*inputs] if isinstance(inputs, dict) and len(inputs) == len(leaves) else None
+        arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
         any_size = pytree.tree_map(lambda t: {0: torch.export.Dim.AUTO} if t.ndim else None, inputs)
         try:
             program = torch.onnx.export(
-                model, (inputs,), dynamo=True, dynamic_shapes=(any_size,), optimize=True, verbose=False
+                model.eval(), arguments, dynamo=True, dynamic_shapes=(any_size,), input_names=names, verbose=False
             )
         except Exception as error:  # torch's message explains what can't be exported
             said = str(error).strip().partition("\n")[0]

@@ -1,0 +1,97 @@
+"""Files as a viewer shows them, and the classes and checks of `images`, without a base."""
+
+import shutil
+
+import numpy as np
+import pytest
+from PIL import Image
+from pydicom import Dataset, uid
+
+from murmur.clients.agent.failure_report import describe
+from murmur.protocol.errors import OperatorError
+from murmur.tasks.image_files import read_image
+from murmur.tasks.images import Images
+from murmur.tasks.scan_files import Unusable
+
+from .scans import images
+
+GRAY = np.array([[0, 51, 102], [153, 204, 255]], np.uint8)  # transposed, it would have another shape
+
+
+def dicom(file, values, kind="MONOCHROME2", **tags):
+    scan = Dataset()
+    scan.SOPClassUID, scan.PatientName = uid.SecondaryCaptureImageStorage, "Miller"
+    scan.set_pixel_data(values, kind, 8 * values.itemsize)
+    scan.update(tags)
+    scan.save_as(file, enforce_file_format=True)
+    return file
+
+
+def gray(file, window=None):
+    return np.asarray(read_image(file, window))[..., 0].tolist()
+
+
+def test_dicom_is_rescaled_windowed_and_inverted(tmp_path):
+    stored, file = GRAY.astype(np.uint16) * 2 + 1000, tmp_path / "I10"
+    units = {"RescaleSlope": 0.5, "RescaleIntercept": -600}  # -100 to 155
+    assert gray(dicom(file, stored)) == GRAY.tolist()
+    assert gray(dicom(file, stored, "MONOCHROME1")) == (255 - GRAY).tolist()
+    assert gray(dicom(file, stored, **units), (-100, 665)) == (GRAY // 3).tolist()
+    window = {"WindowCenter": [28, 0], "WindowWidth": [52, 9]}  # 2 to 53
+    assert gray(dicom(file, stored, **units, **window)) == [[0, 0, 0], [255, 255, 255]]
+    sigmoid = {"WindowCenter": 2, "WindowWidth": 204, "VOILUTFunction": "SIGMOID"}
+    assert gray(dicom(file, stored, **units, **sigmoid))[0] == [30, 69, 128]  # 255 / (1 + e²), 255 / (1 + e), half
+    assert gray(dicom(file, np.stack([GRAY] * 3, 2), "RGB")) == GRAY.tolist()
+    with pytest.raises(Unusable, match="several frames"):
+        read_image(dicom(file, np.stack([stored, stored])))
+
+
+def test_16_bits_are_scaled_and_not_cut_off(tmp_path):
+    Image.fromarray(GRAY.astype(np.uint16) * 16).save(tmp_path / "a.png")
+    assert gray(tmp_path / "a.png") == GRAY.tolist() and gray(tmp_path / "a.png", (0, 12240)) == (GRAY // 3).tolist()
+
+
+def test_a_photo_is_turned_upright(tmp_path):
+    (exif := Image.Exif())[0x0112] = 6  # turn it clockwise
+    Image.fromarray(np.rot90(GRAY)).save(tmp_path / "a.jpg", exif=exif, quality=100)
+    np.testing.assert_allclose(gray(tmp_path / "a.jpg"), GRAY, atol=2)
+
+
+def task(**options):
+    return Images(classes=["dark", "gray", "light"], size=16, **options)
+
+
+def test_a_site_without_a_class_numbers_the_others_as_the_recipe_does(tmp_path):
+    site = task(folder=str(images(tmp_path, ("gray", "light"))))
+    assert site.labels("test") == [1, 1, 2, 2]
+    assert [line.said for line in site.findings(False)] == ["dark 0, gray 6, light 6"]
+
+
+def test_a_table_keeps_each_person_in_one_split(tmp_path):
+    files = [file.relative_to(tmp_path) for file in images(tmp_path).rglob("*.png")]
+    rows = [f"{file};{file.parent.name};{file.stem}" for file in files]
+    (tmp_path / "labels.csv").write_text("\n".join(["File;Label;Person", *rows]))
+    train, test = (task(table=str(tmp_path / "labels.csv")).groups(split) for split in ("train", "test"))
+    assert len(train + test) == 18 and len({*train}) + len({*test}) == 4
+
+
+@pytest.mark.parametrize(
+    ("source", "copy", "rule"),
+    [
+        ("train/dark/miller0.png", "test/dark/miller9.png", "the same image is in two splits"),
+        ("train/dark/miller0.png", "train/miller9/a.png", "a class is not in the recipe"),
+        ("train/dark/miller0.png", "miller9.png", "a class is not in the recipe"),
+        (__file__, "train/dark/miller9.png", "can't be read"),
+        (__file__, "train/dark/miller9.dcm", "can't be read"),
+    ],
+    ids=["duplicate", "class", "no class", "png", "dicom"],
+)
+def test_a_bad_file_is_refused_and_only_the_check_names_it(tmp_path, source, copy, rule):
+    (images(tmp_path) / copy).parent.mkdir(exist_ok=True)
+    shutil.copyfile(tmp_path / source, tmp_path / copy)
+    site = task(folder=str(tmp_path))
+    (line,) = (line.said for line in site.findings(False) if line.level == "red")
+    assert rule in line and "miller9" in line
+    with pytest.raises(OperatorError, match=rule) as error:
+        site.data("train")
+    assert all("miller" not in describe(error.value, share=share)[1] for share in (True, "place"))

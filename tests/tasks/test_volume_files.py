@@ -1,0 +1,163 @@
+"""The geometry and the checks of `volumes`, without a network."""
+
+import json
+
+import nibabel as nib
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from murmur.clients.agent.failure_report import describe
+from murmur.protocol.errors import OperatorError
+from murmur.tasks.volume_files import Volume, slices
+from murmur.tasks.volumes import Patches, Volumes
+
+from .scans import AFFINE, PLAN, save, scan, volumes
+
+IMAGE, MASK = scan()
+
+
+def task(folder, **changes):
+    return Volumes(folder=str(folder), **PLAN | changes)
+
+
+def lines(task, level):
+    return [line.said for line in task.findings(False) if line.level == level]
+
+
+@pytest.mark.parametrize("stored", ["LPS", "SRP", "AIL"])
+def test_the_model_gets_the_same_however_a_site_stores_axes_and_numbers_labels(tmp_path, stored):
+    image, mask = task(volumes(tmp_path, cases=1, stored=stored, labels=("right", "left"))).data("train")[0]
+    np.testing.assert_allclose(image[0], (IMAGE - IMAGE.mean()) / IMAGE.std(), atol=1e-4)
+    assert np.array_equal(mask, MASK)
+
+
+def test_resampling_keeps_places_and_invents_no_label(tmp_path):
+    image, mask = task(volumes(tmp_path, cases=1, stored="SRP"), spacing=[0.5, 1, 1]).data("test")[0]
+    assert np.array_equal(mask, MASK.repeat(2, 0).repeat(2, 2)) and image[0][mask == 2].min() > image[0].median()
+
+
+def test_ct_keeps_its_units(tmp_path):
+    (volumes(tmp_path, cases=1) / "dataset.json").write_text(
+        json.dumps({"modality": {"0": "CT"}, "labels": {"0": "background", "1": "Left", "2": "Right"}})
+    )
+    image, _ = task(tmp_path, channels=["CT"], intensity=[110, 135]).data("train")[0]
+    np.testing.assert_allclose(image[0], np.interp(IMAGE, [110, 135], [-1, 1]), atol=1e-5)
+
+
+class Thresholds(nn.Module):
+    def forward(self, image):
+        return torch.cat([-(image - level).abs() for level in (-0.25, 3.2, 4.3)], 1)
+
+
+@pytest.mark.parametrize("stored", ["RAS", "SRP", "AIL"])
+def test_a_predicted_mask_has_the_geometry_of_its_file_and_nothing_else_of_it(tmp_path, stored):
+    original = nib.load(save(IMAGE, tmp_path / "first.nii", stored=stored))
+    original.header["descrip"] = b"Miller"
+    (tmp_path / "new").mkdir()
+    nib.save(original, tmp_path / "new" / "a_0000.nii")
+    task("", spacing=[1 / 3, 1, 2]).predict(Thresholds(), tmp_path / "new", tmp_path / "out")
+    written, true = nib.load(tmp_path / "out" / "a.nii.gz"), nib.load(save(MASK, tmp_path / "m.nii", stored=stored))
+    assert np.array_equal(written.affine, original.affine) and written.header["descrip"] == b""
+    assert written.header.get_zooms() == original.header.get_zooms() and np.array_equal(written.dataobj, true.dataobj)
+
+
+def without_orientation(file):
+    nib.save(nib.Nifti1Image(IMAGE, None), file)
+
+
+def with_two_orientations(file):
+    image = nib.Nifti1Image(IMAGE, AFFINE)
+    image.set_qform(np.diag([-1, 1, 1, 1]) @ AFFINE, 1, update_affine=False)
+    nib.save(image, file)
+
+
+LABEL, PICTURE = "labelsTr/miller0.nii.gz", "imagesTr/miller0_0000.nii.gz"
+
+
+@pytest.mark.parametrize(
+    ("file", "spoil", "rule"),
+    [
+        (LABEL, lambda file: save(MASK, file, np.diag([-1, 1, 1, 1]) @ AFFINE), "a mask differs"),
+        (LABEL, lambda file: save(MASK, file, AFFINE @ np.diag([1, 1, 1.05, 1])), "a mask differs"),
+        (LABEL, lambda file: save(MASK[1:], file), "a mask differs"),
+        (LABEL, lambda file: save(MASK * 3, file), "a label that dataset.json does not name"),
+        (LABEL, lambda file: save(MASK / 2, file), "a label that dataset.json does not name"),
+        (LABEL, lambda file: file.unlink(), "has no mask"),
+        (PICTURE, lambda file: save(scan(2)[0], file, stored="LPS"), "the same image is in two splits"),
+        (PICTURE, lambda file: save(IMAGE * np.nan, file), "NaN"),
+        (PICTURE, lambda file: save(IMAGE * 0, file), "all voxels"),
+        (PICTURE, lambda file: file.write_bytes(file.read_bytes()[:900]), "can't be read"),
+        (PICTURE, without_orientation, "no orientation"),
+        (PICTURE, with_two_orientations, "two that disagree"),
+        ("imagesTr/miller0_0001.nii.gz", lambda file: save(IMAGE, file), "other channels"),
+        ("imagesTr/miller0.dcm", lambda file: file.touch(), "not NIfTI"),
+    ],
+)
+def test_a_bad_case_is_refused_and_only_the_check_names_it(tmp_path, file, spoil, rule):
+    spoil(volumes(tmp_path, cases=1) / file)
+    site = task(tmp_path)
+    (line,) = lines(site, "red")
+    assert rule in line and "miller0" in line
+    with pytest.raises(OperatorError, match=rule) as error:
+        site.data("train")
+    assert all("miller" not in describe(error.value, share=share)[1] for share in (True, "place"))
+
+
+def test_a_person_is_in_one_split(tmp_path):
+    assert "the same person" in lines(task(volumes(tmp_path), person="[a-z]+"), "red")[0]
+    for part in ("imagesTs", "labelsTs"):
+        (tmp_path / part).rename(tmp_path / f"unused-{part}")
+    site = task(tmp_path, person="[a-z]+")
+    assert sorted(len(site.groups(split)) for split in ("train", "test")) == [0, 4]
+
+
+def test_a_class_that_a_site_never_drew_is_not_background(tmp_path):
+    with pytest.raises(OperatorError, match="must be the recipe's: background, left, right, tumor"):
+        task(volumes(tmp_path), classes=["left", "right", "tumor"]).data("train")
+
+
+TILTED = nib.affines.from_matvec(nib.eulerangles.euler2mat(x=0.5)) @ AFFINE
+
+
+@pytest.mark.parametrize(
+    ("image", "mask", "affine", "warning"),
+    [
+        (IMAGE.swapaxes(0, 1), MASK.swapaxes(0, 1), AFFINE, "swapped axes"),
+        (IMAGE, MASK, AFFINE @ np.diag([1, 1, 2.5, 1]), "the spacing is over twice"),
+        (IMAGE, MASK, TILTED, "tilted"),
+        (-IMAGE, MASK, AFFINE, "intensity"),
+    ],
+)
+def test_a_case_far_from_the_plan_gets_a_warning(tmp_path, image, mask, affine, warning):
+    assert not lines(task(volumes(tmp_path, cases=1)), "yellow")
+    save(image, tmp_path / PICTURE, affine), save(mask, tmp_path / LABEL, affine)
+    assert any(warning in line and "miller0" in line for line in lines(task(tmp_path), "yellow"))
+
+
+def test_meters_become_millimeters(tmp_path):
+    image = nib.Nifti1Image(IMAGE, np.diag([0.001, 0.001, 0.002, 1]))
+    image.header.set_xyzt_units("meter")
+    nib.save(image, tmp_path / "a.nii")
+    assert Volume.read([tmp_path / "a.nii"]).spacing == pytest.approx([1, 1, 2])
+
+
+def test_the_patients_right_front_is_at_the_top_left_of_the_axial_slice():
+    rows, columns = np.nonzero(np.ptp(np.asarray(slices(IMAGE, MASK * (MASK == 2), (1, 1, 2))[2]), axis=2))
+    assert rows.max() < 96 and columns.max() < 48  # of 192 × 96 pixels
+
+
+@pytest.mark.parametrize("patch", [(4, 4, 4), (12, 8, 9)])
+def test_a_patch_and_its_mask_are_cut_and_padded_alike(patch):
+    patches = Patches([(MASK[None].astype("f4"), MASK, np.argwhere(MASK))], patch)
+    drawn = [patches[0] for _ in range(60)]
+    assert all(mask.shape == patch and torch.equal(image[0], mask.float()) for image, mask in drawn)
+    assert len({mask.numpy().tobytes() for _, mask in drawn}) > 5
+
+
+def test_dice_is_a_mean_over_cases_and_over_the_classes_that_occur():
+    true = torch.tensor([[1, 1, 0, 0], [0, 0, 0, 0], [2, 0, 0, 0]]).view(3, 4, 1, 1)
+    chosen = torch.tensor([[1, 0, 0, 0], [0, 0, 0, 0], [2, 1, 0, 0]]).view(3, 4, 1, 1)
+    total, cases = Volumes().metrics(nn.functional.one_hot(chosen, 3).movedim(-1, 1), true)["dice"]
+    assert (float(total), int(cases)) == (pytest.approx(2 / 3 + 1 / 2), 2)
