@@ -47,6 +47,7 @@ nav:
       - From a PyTorch script to federated training: docs/tutorials/pytorch.md
       - Write a federated algorithm: docs/tutorials/algorithm.md
       - Run a federation: docs/tutorials/federation.md
+      - Tune a language model: docs/tutorials/chat.md
   - Guides:
       - Install: docs/install.md
       - Studies: docs/studies.md
@@ -58,6 +59,7 @@ nav:
       - Tasks: docs/tasks.md
       - Pretrained models: docs/pretrained.md
       - Images and scans: docs/images.md
+      - Language models: docs/language.md
       - Custom loops: docs/custom-loops.md
       - Training: docs/training.md
       - Parallel training: docs/parallel.md

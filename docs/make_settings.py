@@ -85,6 +85,7 @@ OTHERS = """
 | Variable | Default | Meaning |
 |---|---|---|
 | `MURMUR_LOG` | `stderr` | `stdout` sends the log to standard output |
+| `MURMUR_BASES` | `~/.cache/murmur/bases` | Folder of [pretrained models](pretrained.md#bases) |
 | `MURMUR_URL`, `MURMUR_TOKEN`, `MURMUR_CA` | | Coordinator for commands: address, API token, CA certificate |
 """
 

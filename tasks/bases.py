@@ -8,10 +8,11 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
@@ -24,7 +25,7 @@ FILE = re.compile(r"model[\w-]*\.safetensors|\w[\w.-]*\.(json|txt|jinja|model|md
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Base:
-    """A verified base. sha256: of its files' names and hashes. public: it came from a model hub."""
+    """A verified base. sha256: of its files' names and hashes. public: it came from a model hub or a coordinator."""
 
     name: str
     folder: Path
@@ -46,7 +47,7 @@ def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> B
     folder = folder_of(name, bases)
     if not (folder / MANIFEST).is_file():
         raise OperatorError(f"the base {name} is not installed: run `murmur base get {name}`").without_data()
-    manifest, hashes = json.loads((folder / MANIFEST).read_text()), _hashes(folder)
+    manifest, hashes = _manifest(folder), _hashes(folder)
     if changed := sorted(dict(hashes.items() ^ manifest["files"].items())):
         raise OperatorError(f"{changed[0]} of the base {name} was changed: delete {folder}, and get the base again")
     digest = hashlib.sha256(canonical_json(hashes)).hexdigest()
@@ -71,7 +72,7 @@ def register(folder: Path, name: str, *, licence: str, public: bool = False) -> 
 def get_base(name: str, bases: Path | None = None, *, source: Path | None = None, licence: str = "") -> Base:
     """Install a base from the Hugging Face Hub, or from the folder `source`. An installed one is only verified."""
     if source or not folder_of(name, bases).exists():
-        with installing(name, bases) as folder:
+        with _installing(name, bases) as folder:
             for file in source.iterdir() if source else _download(name, folder.parent / "download"):
                 if FILE.fullmatch(file.name):
                     shutil.copyfile(file, folder / file.name)
@@ -81,8 +82,21 @@ def get_base(name: str, bases: Path | None = None, *, source: Path | None = None
     return find_base(name, bases=bases)
 
 
+def receive_base(name: str, bases: Path | None, download: Callable[[str, Path], None]) -> Base:
+    """Install a base from a coordinator. download: writes the file of this name from the base's folder there."""
+    with _installing(name, bases) as folder:
+        download(folder.name, folder / MANIFEST)
+        manifest = _manifest(folder)
+        for file in filter(FILE.fullmatch, manifest["files"]):
+            download(folder.name, folder / file)
+        if _hashes(folder) != manifest["files"]:
+            raise OperatorError(f"the files of {name} don't have their hashes: ask an admin to get the base again")
+        register(folder, name, licence=manifest["licence"], public=True)
+    return find_base(name, bases=bases)
+
+
 @contextmanager
-def installing(name: str, bases: Path | None) -> Generator[Path]:
+def _installing(name: str, bases: Path | None) -> Generator[Path]:
     """A temporary folder that becomes the base's if the block succeeds."""
     final = folder_of(name, bases)
     if final.exists():
@@ -104,6 +118,16 @@ def _download(name: str, folder: Path) -> list[Path]:
     except Exception as error:  # the hub's errors have no common class
         reason = str(error).strip().partition("\n")[0]
         raise OperatorError(f"cannot download {name}: {reason}. Check the name, or use --from FOLDER") from error
+
+
+def _manifest(folder: Path) -> dict[str, Any]:
+    with suppress(ValueError):
+        match manifest := json.loads((folder / MANIFEST).read_bytes()):
+            case {"files": dict(), "licence": str(), "public": bool()}:
+                return manifest
+            case _:
+                pass
+    raise OperatorError(f"{MANIFEST} of {folder.name} is damaged: delete the base, and get it again")
 
 
 def _hashes(folder: Path) -> dict[str, str]:

@@ -90,6 +90,15 @@ class Link(Transfers):
                 raise PeerError("the download does not have the model's SHA-256: try again")
         return digest.hexdigest()
 
+    def base_file(self, base: str, to: Path) -> None:
+        """Download the file of a shared base that has the name of `to`. base: the name of its folder."""
+
+        def once() -> None:
+            with self.open("GET", f"/v1/bases/{base}/{to.name}") as response, to.open("wb") as file:
+                file.writelines(response.iter_raw())
+
+        self.persist(once, tries=5)
+
     def enrol(self, enrol: Enrol) -> Enrolled:
         """Use the invitation, signed with the new key. Gives up after 5 attempts, because a person is waiting."""
         return self.signed("/v1/enrol", message_json(enrol), Enrolled, tries=5)

@@ -111,7 +111,7 @@ def describe(request: httpx.Request) -> Outgoing:
     if path in _PATHS:
         return Outgoing(kind=_PATHS[path], body_bytes=length, size=length)
     if request.method == "GET":
-        kind = "download" if path.startswith("/v1/blobs/") else "question"
+        kind = "download" if path.startswith(("/v1/blobs/", "/v1/bases/")) else "question"
         return Outgoing(kind=kind, assignment=assignment, body_bytes=length, size=length)
     return Outgoing(
         kind=OTHER,

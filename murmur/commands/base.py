@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from murmur.options import Json
-from murmur.output import exit_on_error, out, plain, print_json
+from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json
 
 base = typer.Typer(help="Pretrained models that runs start from.", no_args_is_help=True, suggest_commands=False)
 
@@ -24,15 +24,26 @@ def get(
     source: Annotated[
         Path | None, typer.Option("--from", exists=True, file_okay=False, help="copy this folder instead")
     ] = None,
+    site: Annotated[
+        Path | None, typer.Option("--site", help="a client's folder: download from its coordinator instead")
+    ] = None,
     licence: Annotated[str, typer.Option("--license", help="its license, if the model card states none")] = "",
     bases: Bases = None,
     json_: Json = False,
 ) -> None:
     """Download a base with its license, or verify an installed one. Prints the lines for a recipe."""
-    from murmur.tasks.bases import get_base
+    from murmur.clients.settings import load_settings
+    from murmur.commands.client.study import recorded_link
+    from murmur.tasks.bases import get_base, receive_base
 
+    if site and (source or licence):
+        fail("--site gets the coordinator's files and license: remove --from and --license", USAGE)
     with exit_on_error():
-        installed = get_base(name, bases, source=source, licence=licence)
+        if site:
+            with recorded_link(load_settings(site)) as link:
+                installed = receive_base(name, bases, link.base_file)
+        else:
+            installed = get_base(name, bases, source=source, licence=licence)
     if json_:
         facts = {"sha256": installed.sha256, "license": installed.licence, "folder": str(installed.folder)}
         return print_json({"name": name} | facts)

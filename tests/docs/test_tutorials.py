@@ -15,6 +15,9 @@ from typing import Any
 
 import pytest
 
+from murmur.tasks.bases import folder_of
+
+from ..tasks.tiny_text import make_base, site_options
 from ..waiting import wait_until
 from .examples import ROOT, examples, run
 from .processes import running, succeeds
@@ -113,3 +116,15 @@ def test_three_agents_train_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir("examples/hospitals")
     follow("federation")
     assert Path("model.safetensors").stat().st_size > 0
+
+
+@pytest.mark.slow
+def test_three_files_of_answers_lead_to_an_adapter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a tiny model in the place of the base."""
+    monkeypatch.chdir(shutil.copytree(ROOT / "examples" / "chat", tmp_path / "chat"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    make_base(folder_of("HuggingFaceTB/SmolLM2-135M-Instruct"), "llama")
+    for number, site in enumerate("abc"):
+        Path(site_options("chat", tmp_path, 12 * number)["file"]).rename(f"{site}.jsonl")
+    follow("chat")
+    assert json.loads(Path("adapter/adapter_config.json").read_text())["r"] == 8
