@@ -93,6 +93,7 @@ class Chat(Pretrained, RowFiles):
         return {"accuracy": ((output.argmax(-1) == target).sum(), self.count(target))}
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
+        yield from super().findings(show)
         for split in ("train", "test"):
             examples, too_long = self._examples(split)
             trained = sum(int(self.count(targets_T)) for _, targets_T in examples)

@@ -5,17 +5,20 @@ from __future__ import annotations
 import gzip
 import hashlib
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from pydantic import Field
 
+from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.tables.read import read_table
 
 from .options import Options
 
+log = logging.getLogger(__name__)
 Rows = dict[int, dict[str, Any]]  # by their number in the file
 
 
@@ -55,6 +58,12 @@ class RowFiles(Options):
             )
         return test if split == "test" else rows
 
+    def findings(self, show: bool) -> Iterator[CheckResult]:
+        """What the reader of tables left out or assumed."""
+        for path in map(Path, filter(None, (self.file, self.test_file))):
+            for note in read_table(path, self.columns()).notes if ".jsonl" not in path.suffixes else ():
+                yield CheckResult("table", "yellow", f"{path.name}: {note}", "correct the file if that is wrong")
+
     def _draw(self, number: int, row: dict[str, Any]) -> float:
         """A number in [0, 1) that does not change when rows are added or sorted."""
         key = cell(number, row, self.person) if self.person else " ".join(self.text_of(number, row).casefold().split())
@@ -67,6 +76,8 @@ def read_rows(path: Path, columns: Sequence[str]) -> Rows:
         raise OperatorError(f"there is no file {path}: correct the task's options")
     if ".jsonl" not in path.suffixes:
         table = read_table(path, columns)
+        for note in table.notes:
+            log.warning("%s: %s", path.name, note)
         return {number: {name: table.columns[name][at] for name in columns} for at, number in enumerate(table.rows)}
     rows: Rows = {}
     with (gzip.open if path.suffix == ".gz" else open)(path, "rb") as file:

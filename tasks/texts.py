@@ -67,6 +67,7 @@ class Texts(Classifier, RowFiles):
         }
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
+        yield from super().findings(show)
         for split in ("train", "test"):
             rows = self.rows(split)
             counts, cut = Counter(self._targets(rows)), self._tokens(rows)[1]

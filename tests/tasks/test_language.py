@@ -119,6 +119,12 @@ def test_a_template_that_hides_the_answer_or_its_end_is_refused(tmp_path: Path, 
         Chat(bases=str(tmp_path), **CHAT, **site_options("chat", tmp_path)).data("train")
 
 
+@pytest.mark.parametrize("options", [{"tune": "most"}, {"classes": ["a", "a"]}, {"rank": 0}, {"lenght": 8}])
+def test_a_wrong_option_is_named(options: dict[str, Any]):
+    with pytest.raises(OperatorError, match=f"the task's options: .*{next(iter(options))}"):
+        Texts(**options)
+
+
 def test_no_text_or_person_is_in_both_splits(tmp_path: Path):
     rows = [{"text": f"{word} {n // 2}", "label": "hot", "id": n // 4} for n in range(60) for word in ("hot", "HOT ")]
     file = write_lines(tmp_path / "a.jsonl", rows)
@@ -130,11 +136,12 @@ def test_no_text_or_person_is_in_both_splits(tmp_path: Path):
 
 
 def test_classes_have_the_recipes_numbers_at_a_site_that_lacks_one(bases: str, tmp_path: Path):
-    (file := tmp_path / "a.csv").write_text("text,label\nwet 1,wet\nloud 2 2 2 2 2,loud\n")
+    (file := tmp_path / "a.csv").write_text("text,label\nwet 1,wet\n\nloud 2 2 2 2 2,loud\n")
     options = {"bases": bases, "file": str(file), "test_share": 0}
     assert Texts(**options, **TEXTS).data("train").tensors[1].tolist() == [1, 2]
     lines = checked("texts", options, TEXTS | {"tune": "lora", "length": 4}, tmp_path)
-    assert {"hot 0, wet 1, loud 1", "1 of 2 are cut to 4 tokens"} <= {line.said for line in lines}
+    expected = {"hot 0, wet 1, loud 1", "1 of 2 are cut to 4 tokens", "a.csv: 1 empty row was left out"}
+    assert expected <= {line.said for line in lines}
     assert not [line for line in lines if line.level == "red"]
     last = checked("texts", options, TEXTS | {"classes": ["hot", "wet"]}, tmp_path)[-1]
     assert last.level == "red" and "'loud' is not in the recipe" in last.said
@@ -234,7 +241,8 @@ def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, alg
 
 
 @pytest.mark.parametrize(
-    ("task", "model"), [("chat", CHAT), pytest.param("texts", TEXTS | {"tune": "lora"}, marks=pytest.mark.slow)]
+    ("task", "model"),
+    [("chat", CHAT), *(pytest.param("texts", TEXTS | {"tune": t}, marks=pytest.mark.slow) for t in ("head", "lora"))],
 )
 def test_two_processes_and_bf16(bases: str, tmp_path: Path, task: str, model: dict[str, Any]):
     check_processes_and_bf16(task, model | {"bases": bases}, tmp_path, 2)
