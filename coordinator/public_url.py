@@ -77,8 +77,8 @@ class AtPublicUrl:
         headers = [self._host, *(header for header in scope["headers"] if header[0] != b"host")]
         scope = {**scope, "scheme": self._url.scheme, "headers": headers, PREFIX_KEY: prefix}
         if f"{scope['path']}/".startswith(f"{prefix}/"):
-            scope["path"] = scope["path"].removeprefix(prefix) or "/"
-            scope["raw_path"] = scope["raw_path"].removeprefix(prefix.encode()) or b"/"
+            scope["path"] = "/" + scope["path"].removeprefix(prefix).lstrip("/")  # "$URL/v1" may have two slashes
+            scope["raw_path"] = b"/" + scope["raw_path"].removeprefix(prefix.encode()).lstrip(b"/")
 
         async def with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":

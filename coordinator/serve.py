@@ -76,6 +76,9 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None, studies=studies)
     record_settings(settings)
     parts: Parts = app.state.parts
+    if names := parts.store.second_factors.unreadable():
+        remedy = "restore tls/ or secret_key, or use `murmur coordinator sign-in --reset NAME`"
+        log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
     public, system = settings.public, SYSTEM if settings.https else None
     trusted = certificates.fingerprint if certificates and settings.pins_ca else system
     parts.service.address = (name, public.port if public else port, trusted)

@@ -185,7 +185,7 @@ class Why(Enum):
     LINK_LACKS_FACTOR = (
         "the operator has no second factor, which is required: use `murmur coordinator user NAME --link`"
     )
-    TOKEN_LACKS_FACTOR = "{user} needs a second factor: sign in with it, and create the token in Settings"
+    TOKEN_LACKS_FACTOR = "a token of {user} needs a second factor: sign in with it, and create the token in Settings"
     TOKEN_TOO_LONG = "API tokens may be valid for at most {days} days: choose fewer days"
     OTHER_SECRET_KEY = "a stored secret has another key: all coordinators need the same tls/ folder or secret_key"
     # errors in an audit log

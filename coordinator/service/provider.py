@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import logging
 import ssl
 import threading
 import time
@@ -27,10 +28,12 @@ from murmur.protocol.errors import NotAuthenticated, Unavailable
 from murmur.protocol.joining import is_protected
 from murmur.protocol.reasons import Why
 from murmur.protocol.system.proxies import proxy_options
-from murmur.protocol.views.roles import ROLES
+from murmur.protocol.views.roles import ROLES, Role
 
 from ..settings import OidcSettings
 from ..store.access.accounts import Identity
+
+log = logging.getLogger(__name__)
 
 ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]
 TIMEOUT_S, LEEWAY_S = 10.0, 60
@@ -80,11 +83,14 @@ class Provider:
                 claims = more | claims
         groups = _claim(claims, settings.groups_claim)
         groups = groups if isinstance(groups, list) else [groups]
+        role: Role | None = next((r for r in reversed(ROLES) if any(g in groups for g in settings.groups(r))), None)
+        if role is None:
+            log.warning("no group is in oidc.roles", extra={"claim": settings.groups_claim, "groups": groups[:50]})
         return Identity(
             issuer=settings.issuer,
             subject=claims["sub"],
             name=str(_claim(claims, settings.name_claim) or claims.get("email") or claims["sub"]),
-            role=next((r for r in reversed(ROLES) if any(group in groups for group in settings.groups(r))), None),
+            role=role,
             verified=bool(settings.require_acr),
         )
 

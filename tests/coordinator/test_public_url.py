@@ -56,6 +56,10 @@ def test_a_path_that_starts_like_a_page_is_refused(tmp_path: Path):
         create_app(Settings(data=tmp_path, public_url="https://a.example/studies/heart"))
 
 
+def test_the_public_url_may_be_joined_with_its_trailing_slash(app: FastAPI):
+    assert TestClient(app).get(f"{URL}//v1/admin/runs").status_code == 401
+
+
 @pytest.mark.parametrize("forwarded", ["/apps/murmur/", "/"], ids=["kept", "removed"])
 def test_an_agent_enrolls_under_the_path_and_records_it(app: FastAPI, tmp_path: Path, forwarded: str):
     parts: Parts = app.state.parts

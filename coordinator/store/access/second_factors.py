@@ -30,6 +30,12 @@ class SecondFactors:
         with self._db.read() as c:
             return c.scalar(select(second_factor.c.account).where(second_factor.c.account == name)) is not None
 
+    def unreadable(self) -> list[str]:
+        """The accounts whose authenticator app was stored with a key that this coordinator lacks."""
+        with self._db.read() as c:
+            rows = c.execute(select(second_factor.c.account, second_factor.c.secret)).all()
+        return sorted(name for name, secret in rows if not self._vault.can_decrypt(secret))
+
     def add(self, name: str, secret: str, step: int, recovery_hashes: Sequence[str], *, session: str) -> None:
         """Set up an account's app, and revoke its other sessions and its API tokens that had no second factor.
 

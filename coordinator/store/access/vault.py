@@ -32,3 +32,9 @@ class Vault:
             with suppress(InvalidToken):
                 return key.decrypt(stored.removeprefix(MARK)).decode()
         raise Unavailable(Why.OTHER_SECRET_KEY())
+
+    def can_decrypt(self, stored: str) -> bool:
+        with suppress(Unavailable):
+            self.decrypt(stored)
+            return True
+        return False

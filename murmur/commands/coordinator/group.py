@@ -401,7 +401,7 @@ def back_up(
 
     with exit_on_error():
         count = backup(Settings.read(data=data), to, incomplete=incomplete)
-    said = f"backed up the database, the settings, the CA and {count} files to {plain(to)}"
+    said = f"backed up the database, the settings, the keys and the files ({count}) to {plain(to)}"
     out.print(
         f"{said}; restore with `{shell_command('murmur', 'coordinator', 'restore', to)} --data …`", soft_wrap=True
     )

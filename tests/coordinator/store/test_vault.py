@@ -39,8 +39,9 @@ def test_the_database_alone_reveals_no_secret(tmp_path: Path):
         assert "hidden" not in "".join(database.iterdump())
     with opened(tmp_path, b"newer key", b"key") as store:
         assert {one.settings for one in store.notifications.all()} == set(WANTED)
-        assert store.second_factors.use("ada", "", {"hidden-totp": 1}.get, "")
+        assert store.second_factors.use("ada", "", {"hidden-totp": 1}.get, "") and not store.second_factors.unreadable()
     with opened(tmp_path, b"other key") as store:
+        assert store.second_factors.unreadable() == ["ada"]
         with pytest.raises(Unavailable, match="another key"):
             store.second_factors.use("ada", "", lambda secret: 2, "")
         assert store.second_factors.use("ada", "recovery", lambda secret: None, "")

@@ -118,7 +118,7 @@ def test_a_stop_is_reported_in_the_status_until_it_is_resumed(client: Path):
 
 
 def test_a_run_that_waits_is_named_in_the_status_and_answered(client: Path):
-    assert murmur("client", "approve", "heart", "--dir", client).err.startswith("error: no run 'heart' has asked")
+    assert murmur("client", "approve", "heart", "--dir", client).err.startswith("error: no run 'heart' waits for")
     record = Record(client / "record.sqlite")
     record.consent(A)
     assert f"murmur client approve r --dir {client}" in " ".join(
