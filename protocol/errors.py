@@ -190,10 +190,11 @@ def without_markers(text: str) -> str:
 
 
 def _tree(base: type[MurmurError]) -> dict[str, type[MurmurError]]:
-    found = {base.code: base}
+    """The classes by code. A subclass without a code of its own does not replace its parent."""
+    classes: dict[str, type[MurmurError]] = {}
     for child in base.__subclasses__():
-        found |= _tree(child)
-    return found
+        classes |= _tree(child)
+    return classes | {base.code: base}
 
 
 def from_problem(document: dict[str, Any]) -> MurmurError:
