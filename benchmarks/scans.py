@@ -28,8 +28,11 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.commands.model.evaluate import print_section
+from murmur.protocol.evaluation.comparison import FEDERATED, Baselines
 from murmur.protocol.recipe import Recipe, load_recipe
 from murmur.simulation import simulate
+from murmur.simulation.baselines import predict_at_clients, train_baselines
+from murmur.simulation.federation import Federation
 from murmur.web.paper.comparison import baselines_section
 
 SITES = ("north", "south", "west")
@@ -41,7 +44,7 @@ def split_hippocampus(source: Path, sites: Path) -> None:
     about = {"channel_names": {"0": "MRI"}, "labels": {"background": 0, "anterior": 1, "posterior": 2}}
     for kind in ("images", "labels"):
         for at, file in enumerate(sorted(source.glob(f"{kind}*/hippocampus_*.nii.gz"))[:120]):
-            (folder := sites / SITES[at // 40] / f"{kind}{'Tr' if at % 40 < 32 else 'Ts'}").mkdir(
+            (folder := sites / SITES[at // 40] / f"{kind}{'Tr' if at % 40 < 30 else 'Ts'}").mkdir(
                 parents=True, exist_ok=True
             )
             shutil.copyfile(file, folder / file.name)
@@ -64,10 +67,15 @@ def task_of(recipe: Recipe, folder: Path) -> Any:
     return load_task(recipe.task, {"folder": str(folder)}, recipe.task_options)
 
 
-def compare(recipe: Recipe, sites: Path) -> None:
-    tasks = {site: task_of(recipe, sites / site) for site in SITES}
+def compare(recipe: Recipe, sites: Path, model: Path | None) -> None:
+    """model: of a real run with this recipe; otherwise a masked run is simulated."""
+    tasks = Federation({site: task_of(recipe, sites / site) for site in SITES})
     settings = recipe.model_copy(update={"task_options": {}})  # the tasks have them
-    baselines = simulate(tasks, settings, secure=True, baselines=True, progress=False).baselines
+    if model:
+        models, matrix, notes = train_baselines(tasks, settings)
+        baselines = Baselines.of(models | {FEDERATED: predict_at_clients(tasks, settings, model)}, matrix, notes)
+    else:
+        baselines = simulate(tasks, settings, secure=True, baselines=True, progress=False).baselines
     assert baselines is not None
     print_section(baselines_section(baselines))
     print(baselines.overall.model_dump_json(include={"metrics", "differences"}))
@@ -112,13 +120,15 @@ def main() -> None:
     parser.add_argument("sites", type=Path, help="folder with a folder for each site")
     parser.add_argument("--split", type=Path, help="the public data, to write into the sites' folders")
     parser.add_argument("--compare", type=Path, help="a recipe, to train alone, federated and pooled")
+    parser.add_argument("--model", type=Path, help="for --compare: the model of a real run")
     parser.add_argument("--cost", type=Path, help="a recipe, to time a round and a plain loop")
     options = parser.parse_args()
     if options.split:
         (split_xray if options.example == "xray" else split_hippocampus)(options.split, options.sites)
-    for recipe, measure in ((options.compare, compare), (options.cost, cost)):
-        if recipe:
-            measure(load_recipe(recipe), options.sites)
+    if options.compare:
+        compare(load_recipe(options.compare), options.sites, options.model)
+    if options.cost:
+        cost(load_recipe(options.cost), options.sites)
 
 
 if __name__ == "__main__":

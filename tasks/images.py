@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 from PIL import Image
-from pydantic import Field
+from pydantic import Field, field_validator
 from torch import Tensor, nn
 
 from murmur import CheckResult
@@ -47,11 +47,20 @@ class Images(Classifier):
     size: int = Field(default=224, ge=8)
     window: tuple[float, float] | None = None
 
+    @field_validator("window")
+    @classmethod
+    def _rising(cls, window: tuple[float, float] | None) -> tuple[float, float] | None:
+        if window and window[0] >= window[1]:
+            raise ValueError("the lowest and the highest value are needed, in this order")
+        return window
+
     def data(self, split: str) -> Any:
         cases, pixels, problems = self._site
         problems.refuse()
-        rows = [at for at, case in enumerate(cases) if case.split == split]
-        return self.dataset([pixels[at] for at in rows], self.labels(split))
+        if split not in self._datasets:  # comparisons ask many times, and features take long
+            items = [pixels[at] for at, case in enumerate(cases) if case.split == split]
+            self._datasets[split] = self.dataset(items, self.labels(split))
+        return self._datasets[split]
 
     def labels(self, split: str) -> list[int]:
         return [self.class_number(case.label) for case in self._site[0] if case.split == split]
@@ -82,6 +91,8 @@ class Images(Classifier):
         """Write each file's likeliest class and the probabilities. source: a folder, or a table with a column file."""
         if source.is_dir():
             files = [(file.relative_to(source).as_posix(), file) for file in files_in(source)]
+        elif source.suffix.lower() in (".png", ".jpg", ".jpeg", ".dcm"):
+            files = [(source.name, source)]
         else:
             files = [(name, source.parent / name) for name in read_table(source, ["file"]).columns["file"]]
         if not files:
@@ -107,6 +118,10 @@ class Images(Classifier):
 
     def for_onnx(self, model: nn.Module) -> tuple[nn.Module, dict[str, Tensor]]:
         return self.whole(model), {"pixel_values": torch.randn(2, 3, self.size, self.size)}
+
+    @cached_property
+    def _datasets(self) -> dict[str, Any]:
+        return {}
 
     @cached_property
     def _processor(self) -> dict[str, Any]:
@@ -140,6 +155,8 @@ class Images(Classifier):
                         raise Unusable("a class is not in the recipe's [model]", f"use {', '.join(self.classes)}")
                     if "split" in row and row["split"] not in SPLITS:
                         raise Unusable("a split is not train, test or validation", "correct the column split")
+                    if row.get("person") == "":
+                        raise Unusable("a row has no person", "fill in the column person")
                     person = row.get("person") or person_of(name, self.person)
                     split = SPLITS[row["split"]] if "split" in row else split_of(person)
                     problems.keep_apart(

@@ -11,6 +11,7 @@ import hashlib
 import io
 import re
 import tempfile
+import warnings
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -83,9 +84,10 @@ class Problems:
 
 @contextmanager
 def reading(remedy: str) -> Generator[None]:
-    """Replace a library's errors, which quote paths and tags."""
+    """Replace a library's errors and warnings, which quote paths and tags."""
     try:
-        yield
+        with warnings.catch_warnings(action="ignore"):
+            yield
     except (Unusable, OperatorError, MemoryError):
         raise
     except Exception:

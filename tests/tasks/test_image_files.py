@@ -73,6 +73,14 @@ def test_a_table_keeps_each_person_in_one_split(tmp_path):
     (tmp_path / "labels.csv").write_text("\n".join(["File;Label;Person", *rows]))
     train, test = (task(table=str(tmp_path / "labels.csv")).groups(split) for split in ("train", "test"))
     assert len(train + test) == 18 and len({*train}) + len({*test}) == 4
+    (tmp_path / "labels.csv").write_text("\n".join(["file;label;person", f"{files[0]};dark;", *rows[1:]]))
+    with pytest.raises(OperatorError, match="a row has no person"):
+        task(table=str(tmp_path / "labels.csv")).data("train")
+
+
+def test_a_window_that_would_invert_images_is_refused():
+    with pytest.raises(OperatorError, match="the lowest and the highest"):
+        task(window=[400, 40])
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def test_an_image_model_learns_and_its_export_gives_the_same_predictions(tmp_pat
     sites = [Images(folder=str(images(tmp_path / str(n), classes)), **options) for n, classes in enumerate(has)]
     history = simulate(sites, rounds=12, train=ADAM | {"lr": 0.01, "batch_size": 8}, backend="sequential")
     history.save(version := tmp_path / "version.safetensors")
-    assert history.final["accuracy"] == 1
+    assert history.final["accuracy"] == 1 and sites[0].data("train") is sites[0].data("train")
     model = load_model(task := Images(**options), version)
     assert tune != "lora" or all(p.any() for name, p in model.named_parameters() if "lora_B" in name)
     if tune == "lora":
