@@ -121,7 +121,7 @@ def test_a_webhook_gets_its_topics_until_it_is_removed(federation, admin, consol
 def test_a_new_webhook_of_the_settings_file_starts_after_the_newest_event(console, tmp_path):
     for newest in (7, 9):
         Follower(console, print, tmp_path, {"0-webhook": object}).skip_history("0-webhook", newest)
-    assert (tmp_path / "0-webhook.json").read_text() == '{"after": 7}'
+    assert (tmp_path / "0-webhook.json").read_text() == '{"after": 7, "postponed": []}'
 
 
 @pytest.mark.filterwarnings("ignore:Session.login_data", "ignore:Requiring AUTH")
