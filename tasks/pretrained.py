@@ -14,6 +14,7 @@ from pydantic import Field, field_validator
 from torch import Tensor, nn
 from torch.utils.data import StackDataset, TensorDataset, default_collate
 
+from murmur import report_progress
 from murmur.protocol.errors import OperatorError
 
 from .bases import MANIFEST, Base, find_base
@@ -221,6 +222,7 @@ class Classifier(Pretrained):
         module.to(device).eval()
         outputs: list[Tensor] = []
         for first in range(0, len(items), BATCH):
+            report_progress()
             inputs = self.batch([items[n] for n in range(first, min(first + BATCH, len(items)))])
             outputs.append(module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu())
         module.cpu()

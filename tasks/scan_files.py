@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageDraw
 
+from murmur import report_progress
 from murmur.protocol.errors import OperatorError
 
 Array = np.ndarray[Any, Any]
@@ -54,6 +55,7 @@ class Problems:
     @contextmanager
     def of(self, name: str) -> Generator[None]:
         """Note the rule that the block finds broken, and continue after it."""
+        report_progress()
         try:
             yield
         except Unusable as error:

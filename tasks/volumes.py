@@ -52,6 +52,7 @@ class Volumes(Options):
     """
 
     shared_options: ClassVar[tuple[str, ...]] = ("classes", "channels", *PLAN, "describe")
+    public_weights: ClassVar[bool] = True  # random, and the hash of the plan
 
     folder: str = ""
     person: str = ""

@@ -15,13 +15,13 @@ PROBES_EVERY_S = 5.0
 
 
 def probe_counter(report: Callable[[JobProgress], None]) -> Callable[[], None]:
-    """A function that counts the checks before a job's first batch. With a slow loss, they would look like a hang."""
+    """A function that reports the work before a job's first batch, which would otherwise look like a hang."""
     probes, told_at = 0, monotonic()
 
     def count() -> None:
         nonlocal probes, told_at
-        probes += 1
         if monotonic() - told_at >= PROBES_EVERY_S:
+            probes += 1  # reports, not calls, whose number could be that of the site's files
             report(JobProgress(step=probes, steps=0, loss=0.0, examples_per_s=0.0))
             told_at = monotonic()
 

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from dataclasses import replace
 
 import nibabel as nib
 import numpy as np
@@ -11,6 +12,7 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from murmur import load_model
+from murmur.clients.engine.loop import run_job
 from murmur.commands.model.onnx import write_onnx
 from murmur.protocol.errors import MurmurError
 from murmur.simulation import simulate
@@ -18,7 +20,7 @@ from murmur.studies.scans import Scans
 from murmur.tasks.images import Images
 from murmur.tasks.volumes import Volumes
 
-from .scans import PLAN, errors_of_processes, images, scan, tiny_base, volumes
+from .scans import PLAN, errors_of_processes, images, job_for, scan, tiny_base, volumes
 
 pytestmark = pytest.mark.integration
 ADAM = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
@@ -91,6 +93,13 @@ def test_an_image_model_learns_and_its_export_gives_the_same_predictions(tmp_pat
     inputs = AutoImageProcessor.from_pretrained(folder)(pictures, return_tensors="pt")
     probabilities = AutoModelForImageClassification.from_pretrained(folder)(**inputs).logits.softmax(1)
     np.testing.assert_allclose(probabilities.detach(), np.array([row[2:] for row in rows], float), atol=1e-5)
+
+
+def test_a_site_reports_progress_while_it_reads_files_and_computes_features(tmp_path, monkeypatch):
+    monkeypatch.setattr("murmur.clients.engine.progress_watch.PROBES_EVERY_S", 0.0)
+    options, reports = tiny_base(tmp_path) | {"folder": str(images(tmp_path / "site"))}, []
+    run_job(Images(**options), replace(job_for("images", options, tmp_path), kind="inspect"), report=reports.append)
+    assert [one.step for one in reports] == [*range(1, 20)]  # 18 files and one batch
 
 
 @pytest.mark.slow

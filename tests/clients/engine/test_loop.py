@@ -12,9 +12,11 @@ from torch import nn
 
 from murmur.clients.engine.data.sampling import epoch_order
 from murmur.clients.engine.loop import run_job
+from murmur.clients.engine.progress_watch import probe_counter
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import read_model
 from murmur.clients.job import Cancelled
+from murmur.clients.task import report_progress, reporting_progress
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
 
@@ -319,6 +321,15 @@ def test_the_checks_of_a_slow_loss_count_as_progress(task, make_job, monkeypatch
     run_job(task(), make_job(**HARD), report=reports.append)
     probes = [p.step for p in reports if not p.steps]
     assert len(probes) > 3 and probes == [*range(1, len(probes) + 1)]
+
+
+def test_progress_before_the_first_batch_does_not_count_files(monkeypatch):
+    seconds, reports = iter([0, 1, 2, 6, 6]), []
+    monkeypatch.setattr("murmur.clients.engine.progress_watch.monotonic", lambda: next(seconds))
+    with reporting_progress(probe_counter(reports.append)):
+        for _ in range(3):
+            report_progress()
+    assert [one.step for one in reports] == [1]
 
 
 def test_progress_counts_up_to_the_last_batch(task, make_job):
