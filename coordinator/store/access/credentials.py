@@ -283,7 +283,8 @@ def end(t: Transaction, *fits: ColumnElement[bool]) -> list[str]:
 
 def withdraw(t: Transaction, by: str, *fits: ColumnElement[bool]) -> list[str]:
     """Like `end`, with an entry in the audit log for each."""
-    rows = t.execute(select(credential).where(credential.c.token_hash.in_(_family(*fits)))).mappings().all()
+    family = select(credential).where(credential.c.token_hash.in_(_family(*fits)))
+    rows = t.execute(family.order_by(credential.c.token_hash)).mappings().all()
     for row in rows:
         action = "token taken back" if row["kind"] == "api" else "session ended"
         details = {"account": row["account"] or OPERATOR, "name": row["name"]}
