@@ -41,9 +41,6 @@ def site(kind: Any, file: Path, recipe: Recipe) -> Any:
 def trained(name: str, files: list[Path], recipe: Recipe, folder: Path) -> Path:
     """A model by its name. The pooled one takes the steps of all sites."""
     sites: dict[str, Any] = {file.stem: site(TrainOnly, file, recipe) for file in files}
-    if name == "base":
-        initial_model(sites[files[0].stem], recipe.seed, folder / "model")
-        return folder / "model"
     if name == "federated":
         return simulate(sites, recipe=recipe.model_copy(update={"task_options": {}})).save(folder / "model")
     if name == "pooled":
@@ -106,13 +103,13 @@ def main() -> None:
     args.to.mkdir(exist_ok=True)
     if args.cost:
         return cost(args.files[0], recipe, args.to)
-    names = ["federated", *(file.stem for file in args.files), "pooled", "base"]
+    names = [*(file.stem for file in args.files), "federated", "pooled"]
     for name in (name for name in names if not (args.to / f"{name}.npy").exists()):
         with TemporaryDirectory() as folder:
             version = (name == "federated" and args.federated) or trained(name, args.files, recipe, Path(folder))
             np.save(args.to / f"{name}.npy", losses(version, args.files, recipe))
     results = {name: np.load(args.to / f"{name}.npy") for name in names}
-    count = len(results["base"])
+    count = len(results["federated"])
     draws = np.vstack([np.arange(count), np.random.default_rng(0).integers(count, size=(2000, count))])
     means = {name: rows[draws, 0].sum(1) / rows[draws, 1].sum(1) for name, rows in results.items()}
     print(f"{count} test conversations; loss, and its difference from the federated model, with 95 % intervals")
