@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from murmur import load_model
 from murmur.clients.engine.loop import run_job
+from murmur.clients.engine.rank_process import _create
 from murmur.commands.model.onnx import write_onnx
 from murmur.protocol.errors import MurmurError
 from murmur.simulation import simulate
@@ -58,6 +59,11 @@ def test_windows_cover_a_larger_volume_and_the_loss_is_monais():
     torch.testing.assert_close(logits := model(image), model.network(image))
     monai = DiceCELoss(include_background=False, to_onehot_y=True, softmax=True, smooth_nr=1, smooth_dr=1)
     torch.testing.assert_close(task.loss(logits, mask), 2 * monai(logits, mask[:, None]))
+
+
+def test_a_site_may_create_the_first_unet(tmp_path):
+    job = replace(job_for("volumes", PLAN, tmp_path), kind="create", random_only=True)
+    assert _create(Volumes(**PLAN), job, 0).update.exists()
 
 
 def test_describing_needs_no_plan(tmp_path):
