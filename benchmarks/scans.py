@@ -104,7 +104,7 @@ def cost(recipe: Recipe, sites: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         initial_model(task, 0, first := Path(folder, "first"))
         job = Job(id="", kind="train", model=first, update=Path(folder, "update"), train=train, mu=0.0,
-                  metrics=recipe.metrics, seed=0, round=1, client="a")  # fmt: skip
+                  metrics=recipe.metrics, seed=0, round=1, rounds=5, client="a")  # fmt: skip
         seconds: dict[str, list[float]] = {"bare": [], "round": []}
         for n in range(5):
             for name, times in seconds.items():
