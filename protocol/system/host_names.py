@@ -32,7 +32,7 @@ def host_name(text: str) -> str:
             raise OperatorError(f"{text} has a zone, which means something on this machine only")
         return str(address)
     if ":" in name:
-        raise OperatorError(f"{text!r} has a port: give it with --port, and here only the host name")
+        raise OperatorError(f"{text!r} has a port: give it with --port, or with --public-url behind a proxy")
     if "_" in name:
         raise OperatorError(f"{text!r} has an underscore, which certificates and browsers don't accept in host names")
     encoded = _encoded(name.removesuffix("."))

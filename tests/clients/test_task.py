@@ -2,11 +2,12 @@ from __future__ import annotations
 
 import sys
 from importlib.metadata import EntryPoint
+from types import SimpleNamespace
 
 import pytest
 
 from murmur.clients import task as tasks
-from murmur.clients.task import load_task
+from murmur.clients.task import load_task, optional
 from murmur.protocol.errors import OperatorError
 
 GOOD = """
@@ -183,3 +184,9 @@ def test_a_task_can_import_files_of_its_folder_whenever_it_runs(folder, tmp_path
         assert run_job(task, job).examples == 8
     assert bytes_of["one"] == bytes_of["one again"] < bytes_of["two"]
     assert sys.path == before
+
+
+def test_an_earlier_method_with_the_name_of_a_new_hook_is_not_called():
+    task = SimpleNamespace(findings=lambda report: report, save_pretrained=lambda model, folder, merged: None)
+    assert optional(task, "findings", "show") is None
+    assert optional(task, "save_pretrained", "merged") is task.save_pretrained

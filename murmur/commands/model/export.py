@@ -90,7 +90,7 @@ def _write_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path
     if lineage := tuned.lineage:
         with connected(data) as client:
             card = client.card(lineage.version.run, lineage.version.n, license=licence)
-    if task is not None and (save := optional(task, "save_pretrained")):
+    if task is not None and (save := optional(task, "save_pretrained", "merged")):
         check_empty(to)
         model, contents = load_model(task, tuned.file), "the model in its library's format"
         to.mkdir(parents=True, exist_ok=True)
