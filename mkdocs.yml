@@ -110,4 +110,8 @@ nav:
       - Characters by writer: examples/omniglot_writers/README.md
       - FLamby's heart table: examples/flamby/README.md
       - The International Stroke Trial: examples/stroke/README.md
+      - Chest X-rays: examples/xray/README.md
+      - Hippocampus MRI: examples/hippocampus/README.md
+      - Medical questions and answers: examples/chat/README.md
+      - Kinds of medical questions: examples/texts/README.md
       - Inversion: examples/inversion/README.md
