@@ -82,7 +82,7 @@ def schema() -> str:
     from murmur.protocol.recipe import Recipe
 
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
-    whole = head | Recipe.model_json_schema() | {"title": "Murmur recipe"}
+    whole: dict[str, Any] = head | Recipe.model_json_schema() | {"title": "Murmur recipe"}
     whole["properties"]["model"] = whole["properties"]["task_options"] | {"title": "Model"}
     return json.dumps(whole, indent=2) + "\n"
 
