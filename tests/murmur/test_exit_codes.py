@@ -76,6 +76,8 @@ def test_a_coordinator_that_is_away_is_exit_code_four(path: tuple[str, ...], tmp
     more["report"] = ("--to", tmp_path / "paper") if path[0] == "study" else ()
     more["promote"] = ("--as", "production")
     more |= {"prune": ("x",), "predict": ("--out", tmp_path / "out"), "fit": ("--trees",)}
+    if path[0] == "images":  # its file is a recipe
+        (tmp_path / "study.toml").write_text('name = "t"\ntask = "t"\n[model]\nclasses = ["a"]\nchannels = ["CT"]\n')
     arguments = [
         {"recipe": tmp_path / "recipe.toml", "file": tmp_path / "study.toml"}.get(str(a.name), "x")
         for a in NEEDED[path]
