@@ -85,12 +85,10 @@ def with_history(store: Store, recipe: Recipe) -> Recipe:
         return recipe
     question = question.model_copy(update={"sites": tuple(question.pooled(question.cohort))})
     for sha256 in filter(None, (question.against, question.model)):
-        earlier, groups = store.evaluations.history(sha256)
-        if running := next((one.run for one in earlier if one.state == "running"), None):
+        groups, named, running = store.evaluations.history(sha256)
+        if running:
             raise Conflict(f"{running} is measuring this model: wait for it, or stop it")
-        groups = sorted(groups | {one.sites for one in earlier if one.sites})
-        named = sorted({site for one in earlier if one.model == sha256 for site in one.by_site})
-        question = question.model_copy(update={"groups": tuple(groups), "named": tuple(named)})
+        question = question.model_copy(update={"groups": groups, "named": named})
         if few := question.reveals():
             remedy = f"pool the same sites as before ({', '.join(groups[0])}), and " if groups else ""
             raise Conflict(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import NamedTuple
 
 from sqlalchemy import ColumnElement, select
 
@@ -15,6 +16,14 @@ from .sql.times import utc
 from .tables import evaluation, metric, run, version
 
 _KEPT = run.c.deleted_at.is_(None)
+
+
+class History(NamedTuple):
+    """groups: the sites of each mean. named: those whose own results are known. running: an unfinished evaluation."""
+
+    groups: tuple[tuple[str, ...], ...]
+    named: tuple[str, ...]
+    running: str | None
 
 
 class Evaluations:
@@ -43,21 +52,20 @@ class Evaluations:
             iter(self._where(run.c.task == task, run.c.state == "finished", run.c.masked_seed.is_not(None))), None
         )
 
-    def history(self, sha256: str) -> tuple[list[Evaluation], set[tuple[str, ...]]]:
-        """All that may have published a file's figures: evaluations, even deleted ones, and sites of masked rounds."""
+    def history(self, sha256: str) -> History:
+        """All that may have published a file's figures: evaluations, even deleted ones, and masked rounds."""
         same = (version.c.run == metric.c.run) & (version.c.n == metric.c.version)
         query = select(metric.c.sites).join(version, same).join(run, run.c.id == version.c.run)
         query = query.where(version.c.sha256 == sha256, run.c.masked_seed.is_not(None), run.c.simulation.is_(None))
         with self._db.read() as c:
             groups = {tuple(sites) for sites in c.scalars(query.where(metric.c.name.not_in(OF_TRAINING))) if sites}
         either = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
-        return self._where(either, run.c.state.in_(("running", "finished"))), groups
-
-    def measured_by(self, sha256: str) -> tuple[tuple[str, ...], ...]:
-        """The sites behind each published figure of a file, pooled or by name."""
-        earlier, groups = self.history(sha256)
-        named = ((site,) for one in earlier if one.model == sha256 for site in one.by_site)
-        return (*groups, *(one.sites for one in earlier if one.sites), *named)
+        earlier = self._where(either, run.c.state.in_(("running", "finished")))
+        return History(
+            groups=tuple(sorted(groups | {one.sites for one in earlier if one.sites})),
+            named=tuple(sorted({site for one in earlier if one.model == sha256 for site in one.by_site})),
+            running=next((one.run for one in earlier if one.state == "running"), None),
+        )
 
     def _where(self, *fits: ColumnElement[bool]) -> list[Evaluation]:
         query = select(run, evaluation.c.findings).join(evaluation, evaluation.c.run == run.c.id).where(*fits)

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Protocol
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..recipe_sections import Name
-from ..studies import FEWEST_SITES, exposed
+from ..studies import FEWEST_SITES, newly_exposed
 
 EVALUATION = "model.evaluation"  # the algorithm; its only option is `question`, as JSON
 MODELS, FINDINGS = ("model", "against"), "findings"  # tensors of bytes: files in its first version, JSON in its last
@@ -59,8 +59,7 @@ class Question(Request):
     def reveals(self, named: Collection[str] = (), fewest: int = FEWEST_SITES) -> list[str]:
         """The silent sites that the pooled figures and the results of these sites would show in a group of too few."""
         earlier, known = [*self.groups, *([site] for site in self.named)], {*self.named, *named}
-        now = exposed([*earlier, self.sites or (), *([site] for site in named)], fewest)
-        return sorted({*now} - {*exposed(earlier, fewest)} - known)
+        return sorted(newly_exposed(earlier, [self.sites or (), *([site] for site in named)], fewest) - known)
 
 
 class _Algorithm(Protocol):
