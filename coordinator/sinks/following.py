@@ -79,7 +79,7 @@ def tell(
 ) -> list[str]:
     """Send events with their metrics to a sink; returns why it rejected some of them permanently.
 
-    note: is told what the sink left out; without it, that counts as a rejection.
+    note: called with what the sink left out; without it, that counts as a rejection.
     Passes on other exceptions of the sink: then all of the events must be repeated.
     """
     known = _Runs(source, events)

@@ -1,4 +1,4 @@
-"""the evaluations of models"""
+"""Adds the evaluations of models."""
 
 import sqlalchemy as sa
 from alembic import op
