@@ -32,7 +32,7 @@ from murmur.studies.disclosure.cells import CELL_SITES, Counts, SiteData
 # M = models, S = sites
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
-MAIN = {"regression": ("r2", "rmse", "mae"), "segmentation": ("dice",)}  # what a site shares
+MAIN = {"regression": ("r2", "rmse", "mae"), "segmentation": ("dice",), "tokens": ("loss",)}  # what a site shares
 CLASSIFIERS = ("auc", "accuracy", "brier")
 MOST_ROWS, MOST = 2.0**26, 2.0**50  # at a site: examples, and any other value
 
@@ -166,7 +166,7 @@ class Evaluation(Algorithm):
             pooled = _without_small_cells(pooled, Counts(counts, limit, pooled.examples - pooled.people))
         weighted, weight, sites, silent = total["mean"].tolist()
         shown = pooled.metric(names[0]) and sites >= state["fewest"] and not 0 < silent < state["fewest"]
-        means = {names[0]: weighted / weight} if shown and blank.kind != "segmentation" else {}
+        means = {names[0]: weighted / weight} if shown and blank.kind not in ("segmentation", "tokens") else {}
         hidden = len(pooled.metrics) + len(pooled.against) < len(whole.metrics) + len(whole.against)
         hidden |= None in chain(*pooled.confusion)
         return findings.model_copy(update={"pooled": pooled, "site_means": means, "hidden": hidden})

@@ -74,7 +74,11 @@ class Chat(Pretrained, RowFiles):
         examples, too_long = self._examples(split)
         if too_long:
             log.warning("conversations above the length are left out", extra={"split": split, "left_out": too_long})
-        return [(tokens_T[:-1], targets_T[1:]) for tokens_T, targets_T in examples] or None
+        return [(tokens_T[:-1], targets_T[1:]) for tokens_T, targets_T in examples.values()] or None
+
+    def groups(self, split: str) -> list[str]:
+        fitting = self._examples(split)[0]
+        return self.people({number: row for number, row in self.rows(split).items() if number in fitting})
 
     def collate(self, items: list[tuple[Tensor, Tensor]]) -> tuple[dict[str, Tensor], Tensor]:
         """Padding is ignored by position, because its token is often the end token. No token attends to later ones."""
@@ -92,18 +96,21 @@ class Chat(Pretrained, RowFiles):
     def metrics(self, output: Tensor, target: Tensor) -> dict[str, tuple[Tensor, Tensor]]:
         return {"accuracy": ((output.argmax(-1) == target).sum(), self.count(target))}
 
+    def predictions(self, output: Tensor, target: Tensor) -> tuple[str, Tensor, Tensor]:
+        return "tokens", output, target
+
     def findings(self, show: bool) -> Iterator[CheckResult]:
         yield from super().findings(show)
         for split in ("train", "test"):
             examples, too_long = self._examples(split)
-            trained = sum(int(self.count(targets_T)) for _, targets_T in examples)
+            trained = sum(int(self.count(targets_T)) for _, targets_T in examples.values())
             yield CheckResult(f"chats {split}", "green", f"{len(examples):,} with {trained:,} tokens in answers")
             if too_long:
                 problem = f"{too_long:,} more have over {self.length} tokens and are left out"
                 yield CheckResult(f"chats {split}", "yellow", problem, "raise length in the recipe's [model]")
             if examples and split == "train":
-                text = f"trained tokens in «»: {self._marked(*examples[0])}" if show else "--show-values shows one"
-                yield CheckResult("example", "green", text)
+                text = f"trained tokens in «»: {self._marked(*examples[min(examples)])}"
+                yield CheckResult("example", "green", text if show else "--show-values shows one")
 
     def answer(self, model: Any, question: str, tokens: int) -> dict[str, str]:
         with model.inner.disable_adapter():
@@ -156,10 +163,10 @@ class Chat(Pretrained, RowFiles):
             targets[len(prompt) : end] = tokens[len(prompt) : end]
         return torch.tensor(tokens[:end]), torch.tensor(targets[:end])
 
-    def _examples(self, split: str) -> tuple[list[tuple[Tensor, Tensor]], int]:
-        """Those that fit, and how many don't. Cutting them would teach the model never to stop."""
-        examples = [self._encode(number, self._messages(number, row)) for number, row in self.rows(split).items()]
-        fitting = [example for example in examples if len(example[0]) <= self.length]
+    def _examples(self, split: str) -> tuple[dict[int, tuple[Tensor, Tensor]], int]:
+        """Those that fit, by row, and how many don't. Cutting them would teach the model never to stop."""
+        examples = {n: self._encode(n, self._messages(n, row)) for n, row in self.rows(split).items()}
+        fitting = {number: example for number, example in examples.items() if len(example[0]) <= self.length}
         if examples and not fitting:
             raise OperatorError(f"all {split} conversations are too long: raise length in the recipe's [model]")
         return fitting, len(examples) - len(fitting)

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.export import write_rows
 from murmur.tables.read import read_table
 
 from .image_files import read_image
@@ -54,13 +53,10 @@ class Images(Classifier):
             raise ValueError("the lowest and the highest value are needed, in this order")
         return window
 
-    def data(self, split: str) -> Any:
+    def examples(self, split: str) -> tuple[list[Array], list[int]]:
         cases, pixels, problems = self._site
         problems.refuse()
-        if split not in self._datasets:  # comparisons ask many times, and features take long
-            items = [pixels[at] for at, case in enumerate(cases) if case.split == split]
-            self._datasets[split] = self.dataset(items, self.labels(split))
-        return self._datasets[split]
+        return [pixels[at] for at, case in enumerate(cases) if case.split == split], self.labels(split)
 
     def labels(self, split: str) -> list[int]:
         return [self.class_number(case.label) for case in self._site[0] if case.split == split]
@@ -76,6 +72,9 @@ class Images(Classifier):
     def findings(self, show: bool) -> Iterator[CheckResult]:
         cases, pixels, problems = self._site
         yield from (CheckResult("files", "red", *line) for line in problems.lines())
+        yield from (
+            CheckResult("table", "yellow", note, "correct the file if that is wrong") for note in problems.notes
+        )
         counts, shown = Counter(case.label for case in cases), list[int]()
         for name in self.classes:
             rows = [at for at, case in enumerate(cases) if case.label == name]
@@ -106,11 +105,8 @@ class Images(Classifier):
 
         pixels = on_disk(images())
         problems.refuse(names=True)
-        pairs = zip(files, self.probabilities(model, pixels).tolist(), strict=True)
-        rows = [(name, self.classes[p.index(max(p))], *(round(value, 6) for value in p)) for (name, _), p in pairs]
-        with out.open("w", encoding="utf-8", newline="") as stream:
-            write_rows(stream, [("file", "prediction", *(f"p({name})" for name in self.classes)), *rows])
-        return f"{out} has predictions for {len(rows):,} images"
+        self.write_predictions(model, pixels, [("file",), *((name,) for name, _ in files)], out)
+        return f"{out} has predictions for {len(files):,} images"
 
     def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
         super().save_pretrained(model, folder, merged)
@@ -118,10 +114,6 @@ class Images(Classifier):
 
     def for_onnx(self, model: nn.Module) -> tuple[nn.Module, dict[str, Tensor]]:
         return self.whole(model), {"pixel_values": torch.randn(2, 3, self.size, self.size)}
-
-    @cached_property
-    def _datasets(self) -> dict[str, Any]:
-        return {}
 
     @cached_property
     def _processor(self) -> dict[str, Any]:
@@ -182,6 +174,7 @@ class Images(Classifier):
         except (OperatorError, OSError) as error:  # it may quote the table
             problems.names["the table can't be read", "it needs the columns file and label"].append(str(error))
             return
+        problems.notes += (f"{path.name}: {note}" for note in table.notes)
         for cells in zip(*table.columns.values(), strict=True):
             row = {name.strip().lower(): cell.strip() for name, cell in zip(table.columns, cells, strict=True)}
             yield row["file"], Path(self.folder or path.parent).expanduser() / row["file"], row

@@ -16,6 +16,7 @@ from torch.utils.data import StackDataset, TensorDataset, default_collate
 
 from murmur import report_progress
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import write_rows
 
 from .bases import MANIFEST, Base, find_base
 from .options import Options, library
@@ -113,7 +114,7 @@ class Pretrained(Options):
 
 
 class Classifier(Pretrained):
-    """A base with a new head for `classes`. Subclasses define `auto_class`, `batch` and `data`."""
+    """A base with a new head for `classes`. Subclasses define `auto_class`, `examples` and `batch`."""
 
     shared_options: ClassVar[tuple[str, ...]] = (*Pretrained.shared_options, "classes")
     auto_class: ClassVar[str]
@@ -128,6 +129,10 @@ class Classifier(Pretrained):
         if len(set(names)) != len(names) or len(names) < 2:
             raise ValueError("a list of two or more different names is needed")
         return names
+
+    def examples(self, split: str) -> tuple[Sequence[Any], Sequence[int]]:
+        """The items of a split, and the numbers of their classes."""
+        raise NotImplementedError
 
     def batch(self, items: list[Any]) -> dict[str, Tensor]:
         """The model's inputs for these items."""
@@ -153,16 +158,11 @@ class Classifier(Pretrained):
                 nn.init.zeros_(unused)  # PEFT keeps a frozen copy of the random head, which sites must have alike
         return self.stamped(Logits(network))
 
-    def dataset(self, items: Sequence[Any], targets: Sequence[int]) -> Any:
-        """The examples for the engine; for `head`, their features, which are computed once."""
-        if not items:
-            return None
-        if self.tune != "head":
-            return StackDataset(items, torch.tensor(targets))  # pyright: ignore[reportArgumentType]: any sequence works
-        features = self._outputs(self._with_head(nn.Identity()), items)
-        if features.ndim != 2:
-            raise OperatorError('this base has no features for tune = "head": set tune = "lora"').without_data()
-        return TensorDataset(features, torch.tensor(targets))
+    def data(self, split: str) -> Any:
+        """The examples; for `head`, their features, which are computed once."""
+        if split not in self._datasets:
+            self._datasets[split] = self._dataset(*self.examples(split))
+        return self._datasets[split]
 
     @property
     def collate(self) -> Callable[[list[Any]], Any] | None:
@@ -184,12 +184,32 @@ class Classifier(Pretrained):
         head.load_state_dict(weights)
         return self._with_head(head)
 
-    def probabilities(self, model: nn.Module, items: Sequence[Any]) -> Tensor:
-        """(items, classes)."""
-        return self._outputs(self.whole(model), items).softmax(1)
+    def write_predictions(
+        self, model: nn.Module, items: Sequence[Any], about: Sequence[Sequence[Any]], out: Path
+    ) -> None:
+        """Write a table of each item's likeliest class and probabilities. about: the first columns, with names."""
+        shares: list[list[float]] = self._outputs(self.whole(model), items).softmax(1).tolist() if items else []
+        rows: list[Sequence[Any]] = [("prediction", *(f"p({name})" for name in self.classes))]
+        rows += [(self.classes[p.index(max(p))], *(round(value, 6) for value in p)) for p in shares]
+        with out.open("w", encoding="utf-8", newline="") as file:
+            write_rows(file, ((*first, *rest) for first, rest in zip(about, rows, strict=True)))
 
     def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
         super().save_pretrained(self.whole(model), folder, merged)
+
+    @cached_property
+    def _datasets(self) -> dict[str, Any]:
+        return {}
+
+    def _dataset(self, items: Sequence[Any], targets: Sequence[int]) -> Any:
+        if not items:
+            return None
+        if self.tune != "head":
+            return StackDataset(items, torch.tensor(targets))  # pyright: ignore[reportArgumentType]: any sequence works
+        features = self._outputs(self._with_head(nn.Identity()), items)
+        if features.ndim != 2:
+            raise OperatorError('this base has no features for tune = "head": set tune = "lora"').without_data()
+        return TensorDataset(features, torch.tensor(targets))
 
     def _collate(self, examples: list[Any]) -> tuple[dict[str, Tensor], Tensor]:
         return self.batch([item for item, _ in examples]), default_collate([target for _, target in examples])

@@ -58,16 +58,27 @@ class RowFiles(Options):
             )
         return test if split == "test" else rows
 
+    def people(self, rows: Rows) -> list[str]:
+        """The person of each row. Without the option, each row is another one."""
+        return [cell(number, row, self.person) if self.person else str(number) for number, row in rows.items()]
+
     def findings(self, show: bool) -> Iterator[CheckResult]:
-        """What the reader of tables left out or assumed."""
+        """What the reader of tables left out or assumed, and texts of different people that are in both splits."""
         for path in map(Path, filter(None, (self.file, self.test_file))):
             for note in read_table(path, self.columns()).notes if ".jsonl" not in path.suffixes else ():
                 yield CheckResult("table", "yellow", f"{path.name}: {note}", "correct the file if that is wrong")
+        trained, test = {self._plain(*row) for row in self.rows("train").items()}, self.rows("test")
+        if both := [number for number, row in test.items() if self._plain(number, row) in trained]:
+            problem = f"{len(both):,} of {len(test):,} test rows have a text of the training data, first row {both[0]}"
+            yield CheckResult("splits", "yellow", problem, "remove copies, or the test's results will be too good")
 
     def _draw(self, number: int, row: dict[str, Any]) -> float:
         """A number in [0, 1) that does not change when rows are added or sorted."""
-        key = cell(number, row, self.person) if self.person else " ".join(self.text_of(number, row).casefold().split())
+        key = cell(number, row, self.person) if self.person else self._plain(number, row)
         return int.from_bytes(hashlib.sha256(key.encode()).digest()[:8]) / 2**64
+
+    def _plain(self, number: int, row: dict[str, Any]) -> str:
+        return " ".join(self.text_of(number, row).casefold().split())
 
 
 def read_rows(path: Path, columns: Sequence[str]) -> Rows:

@@ -46,10 +46,11 @@ class Case:
 
 
 class Problems:
-    """The names of the cases that break each rule."""
+    """The names of the cases that break each rule, and notes on what a reader left out or assumed."""
 
     def __init__(self) -> None:
         self.names = defaultdict[tuple[str, str], list[str]](list)
+        self.notes: list[str] = []
         self._splits: dict[tuple[str, bytes | str], Case] = {}
 
     @contextmanager

@@ -16,7 +16,6 @@ from torch.nn.utils.rnn import pad_sequence
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.export import write_rows
 
 from .pretrained import Classifier
 from .rows import RowFiles, Rows, cell, read_rows
@@ -50,15 +49,15 @@ class Texts(Classifier, RowFiles):
     def text_of(self, number: int, row: dict[str, Any]) -> str:
         return cell(number, row, self.text)
 
-    def data(self, split: str) -> Any:
+    def examples(self, split: str) -> tuple[list[Tensor], list[int]]:
         rows = self.rows(split)
         tokens, cut = self._tokens(rows)
         if cut:
             log.warning("texts are cut to the recipe's length", extra={"split": split, "texts": cut})
-        return self.dataset(tokens, self._targets(rows))
+        return tokens, self._targets(rows)
 
-    def groups(self, split: str) -> list[Any]:
-        return [cell(n, row, self.person) if self.person else n for n, row in self.rows(split).items()]
+    def groups(self, split: str) -> list[str]:
+        return self.people(self.rows(split))
 
     def batch(self, items: list[Tensor]) -> dict[str, Tensor]:
         return {
@@ -80,11 +79,8 @@ class Texts(Classifier, RowFiles):
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
         rows = read_rows(source, [self.text])
         tokens, cut = self._tokens(rows)
-        probabilities: list[list[float]] = self.probabilities(model, tokens).tolist() if rows else []
-        with out.open("w", encoding="utf-8", newline="") as file:
-            write_rows(file, [("row", self.text, "prediction", *(f"p_{name}" for name in self.classes))])
-            for (number, row), shares in zip(rows.items(), probabilities, strict=True):
-                write_rows(file, [(number, row[self.text], self.classes[shares.index(max(shares))], *shares)])
+        about = [("row", self.text), *((number, row[self.text]) for number, row in rows.items())]
+        self.write_predictions(model, tokens, about, out)
         return f"{out} has {len(rows):,} rows" + (f"; {cut:,} texts were cut to {self.length} tokens" if cut else "")
 
     def _targets(self, rows: Rows) -> list[int]:

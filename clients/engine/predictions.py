@@ -24,6 +24,7 @@ from .session import Session
 from .training.optimizer_step import resolve_precision
 
 _REGRESSIONS = (F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss)
+_CLASSIFIERS = ("binary", "classes")
 _OF_LOGITS = (F.binary_cross_entropy_with_logits, F.cross_entropy)
 
 
@@ -47,9 +48,9 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             outputs = session.model.outputs([inputs for inputs, _ in batches], precision) or ()
             for output, target in zip(outputs, (move(target, device) for _, target in batches), strict=True):
                 kind, *values = hook(output, target) if hook else _usual(output, target, loss)
-                logits, truth = map(_array, values)
+                logits, truth = map(_array, _token_losses(*values) if kind == "tokens" else values)
                 parts.append(Predictions.of(kind, logits, truth))
-                if hook and kind != "regression" and (kind != "segmentation" or np.size(logits) == np.size(truth)):
+                if hook and (kind in _CLASSIFIERS or (kind == "segmentation" and np.size(logits) == np.size(truth))):
                     lowest, highest = min(lowest, np.min(logits)), max(highest, np.max(logits))
             watch.after_batch(torch.zeros(()), 0, 0)
     if 0 <= lowest < highest <= 1 and not (loss and loss.function in _OF_LOGITS):
@@ -90,6 +91,17 @@ def _usual(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tenso
         "the task's loss and shapes don't show what the model predicts: give the task a method predictions(output, "
         "target), as in docs/evaluation.md"
     ).without_data()
+
+
+def _token_losses(logits_NTV: Tensor, target_NT: Tensor) -> tuple[Tensor, Tensor]:
+    """The sum of each example's losses, and their number. Negative targets don't count."""
+    if logits_NTV.ndim != 3 or logits_NTV.shape[:2] != target_NT.shape or target_NT.is_floating_point():
+        raise OperatorError("tokens need logits (N, T, V) and the next tokens (N, T)").without_data()
+    losses = [
+        F.cross_entropy(logits_TV[target_T >= 0].float(), target_T[target_T >= 0].long(), reduction="sum")
+        for logits_TV, target_T in zip(logits_NTV, target_NT, strict=True)
+    ]
+    return torch.stack(losses), (target_NT >= 0).sum(1)
 
 
 def _array(value: Any) -> Any:

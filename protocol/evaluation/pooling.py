@@ -115,7 +115,7 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
     blank: `Predictions.none`. limit: metrics, and steps of curves, of fewer people are left out.
     """
     products, sums, people = total[:-1], total[1], total[-1]
-    if blank.kind == "regression":
+    if blank.kind in ("regression", "tokens"):  # one person gives no interval
         limit = max(limit, 2)
     column, models = 2, list[dict[Key, tuple[Estimate, Array, int]]]()
     for at in range(len(cells)):
@@ -176,6 +176,9 @@ def _ratios(model: Predictions, frame: Frame, at: int) -> Iterator[tuple[Key, li
         yield ("mae", None), [(np.abs(errors), ones)]
         yield ("r2", None), [(errors**2, spread**2)]
         return
+    if model.kind == "tokens":
+        yield ("loss", None), [(model.predicted[:, 0], actual[:, 0])]
+        return
     if model.kind == "segmentation":  # a case is a person; one without the class in either mask has no Dice for it
         overlaps, sizes = model.by_person(model.predicted).T, model.by_person(actual).T
         dice = [(overlap / size.clip(1), 1.0 * (size > 0)) for overlap, size in zip(overlaps, sizes, strict=True)]
@@ -216,7 +219,7 @@ def _variance(gradient: Array, total: Array) -> float:
 
 def _interval(name: str, value: float, error: float, people: int) -> Array:
     """On the scale of logarithms for errors, and of log-odds for shares; Wilson's if all people have the same share."""
-    if name in ("rmse", "mae", "r2"):
+    if name in ("rmse", "mae", "r2", "loss"):
         return value * np.exp(np.array([-1, 1]) * NORMAL_REACH * error / (value or 1))
     if error < 1e-7 or not 0 < value < 1:
         extra = NORMAL_REACH**2 / people

@@ -22,7 +22,7 @@ class Predictions:
     """predicted, actual: (N, C) float64. people: (N,), a number for each example's person, from 0.
 
     binary, classes: log-odds, and 0 or 1. regression: values, with C = 1. segmentation: twice the size of the overlap
-    of prediction and truth, and the sum of their sizes.
+    of prediction and truth, and the sum of their sizes. tokens: the sum of their losses, and their number, with C = 1.
     """
 
     kind: Kind
@@ -36,6 +36,7 @@ class Predictions:
 
         binary: log-odds and labels of 0 or 1, both (N,) or (N, C). classes: logits (N, C) and class numbers (N,).
         regression: both (N,). segmentation: logits (N, C, …), and masks of that shape or class numbers (N, …).
+        tokens: the sum of their losses, and their number, both (N,).
         """
         output, target = np.asarray(output, np.float32 if kind == "segmentation" else np.float64), np.asarray(target)
         _require(not np.isnan(output).any() and np.isfinite(target).all(), "the outputs or targets contain NaN")
@@ -50,13 +51,16 @@ class Predictions:
             output, target = _log_odds(output), actual
             if output.shape[1] == 2:
                 kind, output, target = "binary", output[:, 1], target[:, 1]
-        if kind not in ("binary", "classes", "regression"):
-            raise OperatorError("the kind of predictions must be binary, classes, regression or segmentation")
+        if kind not in ("binary", "classes", "regression", "tokens"):
+            raise OperatorError("the kind of predictions must be binary, classes, regression, segmentation or tokens")
         _require(output.size == target.size and output.ndim <= 2, "outputs and targets need the shape (N,) or (N, C)")
         output = output[:, None] if output.ndim == 1 else output
         target = target.reshape(output.shape).astype(np.float64)
         if kind == "regression":
             _require(output.shape[1] == 1 and np.isfinite(output).all(), "a regression needs one finite output")
+            return Predictions(kind, output, target, people)
+        if kind == "tokens":
+            _require(np.isfinite(output).all(), "a true token has the probability 0")
             return Predictions(kind, output, target, people)
         _require(np.isin(target, (0, 1)).all(), "a binary target is neither 0 nor 1")
         return Predictions(kind, output.clip(-SUREST, SUREST), target, people)

@@ -8,9 +8,10 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict
 
 from ..fit_checks import RiskGroup
+from ..metrics import lower_is_better
 from .question import Request
 
-Kind = Literal["binary", "classes", "regression", "segmentation"]
+Kind = Literal["binary", "classes", "regression", "segmentation", "tokens"]
 MOST_CLASSES = 20  # with more, there are no figures for single classes
 
 
@@ -22,7 +23,7 @@ class Estimate(_Values):
     """A metric with its 95 % interval.
 
     Attributes:
-        name: auc, accuracy, brier, recall, specificity, precision, rmse, mae, r2 or dice.
+        name: auc, accuracy, brier, recall, specificity, precision, rmse, mae, r2, dice or loss.
         of: The class or output that it is about; None for the whole model.
         value: The metric, or the difference between two models in it. The interval is from `low` to `high`.
     """
@@ -38,7 +39,7 @@ class Estimate(_Values):
         """What a difference shows about the first model."""
         if self.low <= 0 <= self.high:
             return "unclear"
-        return "better" if (self.value < 0) == (self.name in ("brier", "rmse", "mae")) else "worse"
+        return "better" if (self.value < 0) == lower_is_better(self.name) else "worse"
 
 
 class Scores(_Values):

@@ -13,10 +13,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import nibabel as nib
+import numpy as np
 import pytest
 
 from murmur.tasks.bases import folder_of
 
+from ..tasks.scans import volumes
 from ..tasks.tiny_text import make_base, site_options
 from ..waiting import wait_until
 from .examples import ROOT, examples, run
@@ -128,3 +131,15 @@ def test_three_files_of_answers_lead_to_an_adapter(tmp_path: Path, monkeypatch: 
         Path(site_options("chat", tmp_path, 12 * number)["file"]).rename(f"{site}.jsonl")
     follow("chat")
     assert json.loads(Path("adapter/adapter_config.json").read_text())["r"] == 8
+
+
+def test_three_folders_of_scans_lead_to_masks() -> None:
+    """Each site stores its axes in another order."""
+    for number, (site, stored) in enumerate({"north": "SRP", "south": "RAS", "west": "LPS"}.items()):
+        volumes(Path("sites", site), cases=10, tested=10, seed=20 * number, stored=stored)
+        about = Path("sites", site, "dataset.json")
+        about.write_text(about.read_text().replace("left", "anterior").replace("right", "posterior"))
+    Path("recipe.toml").write_text(examples("toml", ROOT / "docs" / "tutorials" / "scans.md")[0].text)
+    follow("scans")
+    mask, true = (nib.load(f"{folder}/miller10.nii.gz").get_fdata() for folder in ("masks", "sites/north/labelsTs"))
+    assert np.equal(mask, true).mean() > 0.98 and Path("hippocampus.onnx").exists()

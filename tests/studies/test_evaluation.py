@@ -20,6 +20,7 @@ MODELS = {
     "classes": (SCORES, LABELS),
     "regression": (1e6 * (LABELS + NOISE[..., 0]), 1e6 * LABELS),
     "segmentation": (SCORES.reshape(2, 120, 4, 3).transpose(0, 1, 3, 2), LABELS.reshape(120, 4)),
+    "tokens": (NOISE[..., 0] ** 2 * (1 + 400 * LABELS), 1 + 400 * LABELS),
 }
 
 

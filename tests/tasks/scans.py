@@ -37,10 +37,12 @@ def save(values: np.ndarray, file: Path, affine: np.ndarray = AFFINE, stored: st
     return file
 
 
-def volumes(folder: Path, *, cases: int = 4, seed: int = 0, labels=("left", "right"), stored: str = "RAS") -> Path:
-    """A site with `cases` for training and two for the test. labels: in the order of the site's own numbers."""
+def volumes(
+    folder: Path, *, cases: int = 4, tested: int = 2, seed: int = 0, labels=("left", "right"), stored: str = "RAS"
+) -> Path:
+    """A site with `cases` for training and `tested` for the test. labels: in the order of the site's own numbers."""
     numbers = {name: number for number, name in enumerate(("background", *labels))}
-    for n in range(cases + 2):
+    for n in range(cases + tested):
         (image, mask), part = scan(seed + n), "Tr" if n < cases else "Ts"
         save(image, folder / f"images{part}" / f"miller{n}_0000.nii.gz", stored=stored)
         own = np.array([0, numbers["left"], numbers["right"]], np.uint8)[mask]

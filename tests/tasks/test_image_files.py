@@ -73,6 +73,8 @@ def test_a_table_keeps_each_person_in_one_split(tmp_path):
     (tmp_path / "labels.csv").write_text("\n".join(["File;Label;Person", *rows]))
     train, test = (task(table=str(tmp_path / "labels.csv")).groups(split) for split in ("train", "test"))
     assert len(train + test) == 18 and len({*train}) + len({*test}) == 4
+    (tmp_path / "labels.csv").write_text("\n".join(["file;label;person", rows[0], ";;", *rows[1:]]))
+    assert next(task(table=str(tmp_path / "labels.csv")).findings(False)).said == "labels.csv: 1 empty row was left out"
     (tmp_path / "labels.csv").write_text("\n".join(["file;label;person", f"{files[0]};dark;", *rows[1:]]))
     with pytest.raises(OperatorError, match="a row has no person"):
         task(table=str(tmp_path / "labels.csv")).data("train")

@@ -135,6 +135,16 @@ def test_no_text_or_person_is_in_both_splits(tmp_path: Path):
         Texts(file=file, test_file=write_lines(tmp_path / "b.jsonl", rows[:1])).rows("train")
 
 
+def test_the_check_counts_texts_that_different_people_have_in_both_splits(tmp_path: Path):
+    rows = [{"text": text, "label": "hot", "id": n} for n, text in enumerate(["hot 1", "hot 2", "wet", "HOT  2"])]
+    files = {
+        "file": write_lines(tmp_path / "a.jsonl", rows[:2]),
+        "test_file": write_lines(tmp_path / "b.jsonl", rows[2:]),
+    }
+    line = next(Texts(**files, person="id").findings(False))
+    assert (line.level, line.said) == ("yellow", "1 of 2 test rows have a text of the training data, first row 2")
+
+
 def test_classes_have_the_recipes_numbers_at_a_site_that_lacks_one(bases: str, tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("text,label\nwet 1,wet\n\nloud 2 2 2 2 2,loud\n")
     options = {"bases": bases, "file": str(file), "test_share": 0}
@@ -184,6 +194,16 @@ def test_adapters_move_and_the_exported_chat_model_has_the_same_logits(bases: st
     assert json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())["base_model_name_or_path"] == base
 
 
+def test_baselines_have_the_runs_loss_per_token_and_count_people(bases: str, tmp_path: Path):
+    history = run("chat", CHAT, bases, tmp_path, {"train": TRAIN | {"precision": "fp32"}}, baselines=True)
+    overall = history.baselines.overall.metrics
+    assert overall["federated"]["loss"].value == pytest.approx(history.final["loss"], rel=1e-4)
+    assert overall.keys() == {"alone", "pooled", "federated"}
+    rows = [{"question": "1", "answer": "yes " * n, "id": who} for n, who in ((1, "a"), (9, "b"), (2, "c"), (1, "a"))]
+    file = write_lines(tmp_path / "a.jsonl", rows)
+    assert Chat(bases=bases, **CHAT, file=file, test_share=0, person="id", length=8).groups("train") == [*"aca"]
+
+
 def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
     model = CHAT | {"targets": ["q_proj", "v_proj", "up_proj", "down_proj"], "length": 16}
     run("chat", model, bases, tmp_path, {"rounds": 4, "train": TRAIN | {"epochs": 3}})
@@ -206,7 +226,7 @@ def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tm
     command(bases, tmp_path, "predict", then=(tmp_path / "new.csv", "--out", tmp_path / "out.csv"))
     rows = [*csv.DictReader((tmp_path / "out.csv").read_text().splitlines())]
     assert rows[1]["text"] == "'=wet"
-    predicted = torch.tensor([[float(row[f"p_{name}"]) for name in CLASSES] for row in rows])
+    predicted = torch.tensor([[float(row[f"p({name})"]) for name in CLASSES] for row in rows])
     command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "merged", "--merged"))
     models = [Auto.from_pretrained(tmp_path / "merged")]
     assert [*models[0].config.id2label.values()] == CLASSES

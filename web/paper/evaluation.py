@@ -22,6 +22,7 @@ METRICS = {
     "mae": "MAE",
     "r2": "R²",
     "dice": "Dice",
+    "loss": "Loss per token",
 }
 VERDICTS = {"better": "better", "worse": "worse", "unclear": "no difference shown"}
 TOLERANCE = 0.002  # of an AUC; a larger possible error is stated

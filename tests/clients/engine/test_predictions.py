@@ -65,6 +65,18 @@ def test_the_kind_follows_from_the_loss_and_the_shapes(tmp_path: Path, criterion
     np.testing.assert_allclose([got.predicted, got.actual], [wanted.predicted, wanted.actual], atol=1e-5)
 
 
+def test_tokens_have_the_sum_of_their_losses_without_the_ignored_ones(tmp_path: Path):
+    logits, targets = torch.tensor([0.5, 0.25, 0.25]).log().expand(2, 3, 3), torch.tensor([[0, 1, -100], [-100, -1, 2]])
+    own = {
+        "loss": lambda output, target: output.sum(),
+        "predictions": lambda output, target: ("tokens", output, target),
+    }
+    got = predicted(tmp_path, logits, targets, **own)
+    np.testing.assert_allclose([got.predicted[:, 0], got.actual[:, 0]], [np.log([8, 4]), [2, 1]], rtol=1e-6)
+    with pytest.raises(OperatorError, match=r"logits \(N, T, V\)"):
+        predicted(tmp_path, logits, targets[:, 1:], **own)
+
+
 def test_another_task_names_its_kind_and_its_people(tmp_path: Path):
     own = {"criterion": lambda output, target: (output - target).exp().mean()}
     with pytest.raises(OperatorError, match=r"give the task a method predictions\(output, target\)"):

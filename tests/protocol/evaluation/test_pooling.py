@@ -124,6 +124,16 @@ def test_a_regression_has_the_errors_of_a_bootstrap(unit: float):
     assert scores.metric("r2").value == pytest.approx(sk.r2_score(y, guess))
 
 
+def test_the_loss_of_a_language_model_counts_tokens_and_its_interval_people():
+    tokens = np.random.default_rng(2).integers(1, 50, (N // 2, 2))
+    losses, worse = (tokens * (4 + 0.5 * x[::2, None] + more) for x, more in ((LOGITS, 0), (OTHER, 0.2)))
+    models = (Predictions.of("tokens", x.ravel(), tokens.ravel()) for x in (losses, worse))
+    scores = measure(*(Predictions.joined([one], np.arange(N) // 2) for one in models))
+    like_a_bootstrap(scores.metric("loss"), lambda r: losses[r].sum() / tokens[r].sum(), N // 2)
+    like_a_bootstrap(scores.differences[0], lambda r: (losses - worse)[r].sum() / tokens[r].sum(), N // 2)
+    assert scores.differences[0].verdict == "better"
+
+
 def test_dice_is_a_mean_over_cases_whose_slices_count_together():
     random = np.random.default_rng(3)
     masks = random.integers(3, size=(120, 4, 4))
