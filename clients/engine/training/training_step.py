@@ -6,13 +6,19 @@ simulations call it for one client after the other.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import warnings
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+
+from murmur.protocol.errors import OperatorError
 
 from ..data.batches import move
+
+_CUT_OFF = "None of the inputs have requires_grad=True"  # how torch warns of a reentrant checkpoint without gradients
 
 
 class Piece(NamedTuple):
@@ -46,16 +52,19 @@ class TrainingStep:
 
     def __init__(
         self,
-        model: Callable[[Any], Any],
+        model: nn.Module,
         loss: Callable[[Any, Any], Tensor],
         optimizer: Optimizer,
         device: torch.device,
     ) -> None:
         """loss: of output and target, a sum over a micro-batch."""
         self.model, self.loss, self.optimizer, self.device = model, loss, optimizer, device
+        self._first = True
 
     def __call__(self, batch: Sequence[Piece]) -> list[Tensor]:
-        losses = self.backward(batch)
+        with _refusing_lost_gradients(self.model) if self._first else nullcontext():
+            losses = self.backward(batch)
+        self._first = False
         self.optimizer.step()
         return losses
 
@@ -75,3 +84,23 @@ class TrainingStep:
         """The loss, and the value to differentiate."""
         loss = self.loss(self.model(inputs), target)
         return loss, loss
+
+
+@contextmanager
+def _refusing_lost_gradients(model: nn.Module) -> Generator[None]:
+    """Raise OperatorError if a reentrant checkpoint hides parameters from the block, such as a frozen base's adapters.
+
+    A parameter without a gradient is no proof of that, because a batch may not use it.
+    """
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", _CUT_OFF)
+        yield
+    others = [one for one in caught if not str(one.message).startswith(_CUT_OFF)]
+    for one in others:
+        warnings.showwarning(one.message, one.category, one.filename, one.lineno)
+    for name, parameter in model.named_parameters() if len(others) < len(caught) else ():
+        if parameter.requires_grad and parameter.grad is None:
+            raise OperatorError(
+                f"{name!r} gets no gradient, because reentrant gradient checkpointing skips layers after frozen ones: "
+                "set use_reentrant=False"
+            ).without_data()

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import warnings
+
+import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.training.gradient_hooks import FedAvg
 from murmur.clients.engine.training.optimizer_step import Stepper
 from murmur.clients.engine.training.rank_training import train_model, training_data
 from murmur.clients.engine.training.training_step import Piece, TrainingStep
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_sections import Train
 
 
@@ -23,6 +28,40 @@ def test_a_batch_in_two_pieces_is_one_step_of_its_mean() -> None:
     assert [float(loss) for loss in losses] == [2.0, 4.0]
     # The gradient of each weight is 2 / 3 * (1 + 2): from its own example, and from the shared one.
     assert torch.allclose(model.weight, torch.tensor([[0.0, 0.0]]), atol=1e-6)
+
+
+class Adapted(nn.ModuleDict):
+    """An adapter after a frozen layer, in a checkpoint, and a head."""
+
+    def __init__(self, reentrant: bool) -> None:
+        super().__init__({name: nn.Linear(2, 2) for name in ("frozen", "adapter", "head")})
+        self.frozen.requires_grad_(False)
+        self.reentrant = reentrant
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.head(checkpoint(self.adapter, self.frozen(inputs), use_reentrant=self.reentrant))
+
+
+def adapter_moves(model: Adapted) -> bool:
+    before, cpu = model.adapter.bias.clone(), torch.device("cpu")
+    stepper = Stepper([p for p in model.parameters() if p.requires_grad], Train(precision="fp32"), FedAvg({}), cpu)
+    TrainingStep(model, nn.MSELoss(reduction="sum"), stepper, cpu)([Piece(torch.ones(1, 2), torch.ones(1, 2), 1)])
+    return not model.adapter.bias.equal(before)
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs")
+def test_an_adapter_that_would_never_move_is_refused() -> None:
+    assert adapter_moves(Adapted(reentrant=False))
+    with pytest.raises(OperatorError, match=r"'adapter.weight' gets no gradient.*use_reentrant=False"):
+        adapter_moves(model := Adapted(reentrant=True))
+    model.adapter.requires_grad_(False)
+    assert not adapter_moves(model)
+
+
+def test_other_warnings_of_the_first_step_are_shown() -> None:
+    (model := Adapted(reentrant=False)).head.register_forward_hook(lambda *_: warnings.warn("own", stacklevel=1))
+    with pytest.warns(UserWarning, match="own"):
+        assert adapter_moves(model)
 
 
 class Halved(FedAvg):
