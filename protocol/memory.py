@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 from .optimizers import ELEMENTWISE
 from .recipe import Recipe
+from .tensors import Layout
 
 WORKER_BYTES = 430_000_000  # torch and a few pieces of the model
+PER_MASKED_INTEGER = 44  # bytes: masked rounds sum integer tensors exactly, and not in pieces
 
 
 class Need(NamedTuple):
@@ -16,8 +18,11 @@ class Need(NamedTuple):
     setting: str
     per_parameter: int
 
-    def bytes(self, parameters: int) -> int:
-        return WORKER_BYTES + self.per_parameter * parameters
+
+def worker_bytes(recipe: Recipe, model: Layout) -> int:
+    """The most memory that the worker usually needs for a round of this model."""
+    whole = need.per_parameter * model.float_numel if (need := whole_model_need(recipe)) else 0
+    return WORKER_BYTES + whole + PER_MASKED_INTEGER * model.integer_numel * recipe.secure.on
 
 
 def whole_model_need(recipe: Recipe) -> Need | None:

@@ -170,6 +170,7 @@ class AlgorithmServer:
             narrow = {t.name for t in layout.tensors if t.dtype != "F64"}
             given = Tensors({name: t.float() if name in narrow else t for name, t in mean.items()})
             self._call("step", lambda: self.algorithm.step(server, given))
+        server.mover = None  # it refers to the server, and this cycle would keep several models in memory
         version.model, version.sent, kept.values = Tensors(server.model), server.sent, server.state
 
     def _server(self, what: str, round: int, version: Version, kept: ServerState) -> Server:

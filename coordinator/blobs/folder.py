@@ -177,7 +177,10 @@ class FolderBlobs:
                     blobs, freed = blobs + 1, freed + size
         for path, _ in _older(self._parts.iterdir(), now - grace_s):
             if path.name not in live_parts:
-                self.discard(path.name)
+                if path.name.startswith("."):  # not an upload, but the temporary file of a killed process
+                    self._disk.unlink(path)
+                else:
+                    self.discard(path.name)
                 parts += 1
         return Swept(blobs=blobs, bytes=freed, parts=parts)
 

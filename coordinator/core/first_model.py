@@ -54,6 +54,10 @@ def prepare(
     layout = read_layout(path)
     if recipe.rounds and not recipe.strategy.custom and not any(t.dtype in FLOATS for t in layout.tensors):
         raise OperatorError("the model has no floating-point tensors to train")
+    if recipe.rounds and recipe.strategy.server == "Muon":
+        for t in layout.tensors:
+            if t.dtype in FLOATS and t.name not in layout.buffers and t.numel and len(t.shape) != 2:
+                raise OperatorError(f"Muon steps only matrices, and {t.name!r} is none: choose another strategy.server")
     check_run(recipe, without_extras(layout))
     if recipe.strategy.flower:
         check_flower(recipe, without_extras(layout))

@@ -10,7 +10,7 @@ from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
-from murmur.protocol.memory import WORKER_BYTES, whole_model_need
+from murmur.protocol.memory import worker_bytes
 from murmur.protocol.messages import OF_TRAINING, TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, masked_layout
@@ -31,9 +31,8 @@ def estimate(recipe: Recipe, model: Layout, there: Sequence[str], custom: Custom
     privacy = None
     if recipe.dp.of_clients:
         privacy = view_of(recipe, [replace(event_of(recipe.dp_of_round()), count=recipe.rounds)])
-    need = whole_model_need(recipe)
     return RunEstimate(
-        worker_bytes=need.bytes(version.float_numel) if need else WORKER_BYTES,
+        worker_bytes=worker_bytes(recipe, version),
         rounds=recipe.rounds,
         download_bytes=version.file_bytes,
         upload_bytes=_upload(recipe, custom.upload(version) if custom else version).file_bytes,

@@ -13,7 +13,7 @@ from murmur.clients.initial_weights import as_model_file
 from murmur.commands.run.watch import kind, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.memory import WORKER_BYTES, whole_model_need
+from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
 from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
@@ -70,14 +70,17 @@ def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
     """Say how much memory the coordinator will need, if that depends on the model and may be considerable."""
     from murmur.protocol.tensors import read_layout
 
-    if (need := whole_model_need(recipe)) is None:
-        return
-    amount = f"{size(WORKER_BYTES)} and {need.per_parameter} bytes per parameter"
-    if model is not None:
-        if (total := need.bytes(read_layout(model).float_numel)) < 1.25 * WORKER_BYTES:
-            return
+    need = whole_model_need(recipe)
+    if model is not None and (total := worker_bytes(recipe, read_layout(model))) > 1.25 * WORKER_BYTES:
         amount = size(total)
-    err.print(plain(f"with {need.setting}, the coordinator holds the whole model: plan {amount}"), soft_wrap=True)
+    elif model is None and need:
+        amount = f"{size(WORKER_BYTES)} and {need.per_parameter} bytes per parameter"
+    else:
+        return
+    setting, held = (need.setting, "the whole model") if need else ("masks", "all integer tensors")
+    err.print(plain(f"with {setting}, the coordinator holds {held}: plan {amount}"), soft_wrap=True)
+    if recipe.strategy.name in ("fedadam", "fedadagrad", "fedavgm"):
+        err.print("the same optimizer as strategy.server needs no more memory for a larger model", soft_wrap=True)
 
 
 find_version = Client.version

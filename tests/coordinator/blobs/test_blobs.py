@@ -297,8 +297,10 @@ def test_a_blob_that_is_stored_again_during_a_collection_stays(place: Place, way
     assert other.path(HELLO).read_bytes() == b"hello" and blobs.has(HELLO)
 
 
-def test_a_new_file_of_a_dead_process_is_collected(blobs: Blobs):
-    with blobs.new() as path:
+@pytest.mark.parametrize("name", ["{}", ".{}.123.tmp"], ids=["whole", "while it was written"])
+def test_a_new_file_of_a_dead_process_is_collected(blobs: Blobs, name: str):
+    with blobs.new() as new:
+        path = new.with_name(name.format(new.name))
         path.write_bytes(b"hello")
         sweep(blobs)
         assert path.exists()

@@ -1,14 +1,17 @@
 """A round of a model that is larger than a piece: its result, its memory, and what it leaves on disk."""
 
+import gc
 import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from murmur import Server
 from murmur.aggregation import server
 from murmur.coordinator.core import aggregate, cleanup
 from murmur.coordinator.store.attempts import Attempt
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import Need
 from murmur.protocol.messages import LONG_BLOCK, WIDE_RING
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -67,6 +70,24 @@ def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory
     assert (pieces.sha256, pieces.optimizer, pieces.manifest) == (whole.sha256, whole.optimizer, whole.manifest)
     assert pieces.facts == pytest.approx(whole.facts, rel=1e-3)
     assert peak_bytes < layout.nbytes * 0.8
+
+
+def test_an_algorithms_models_are_freed_without_a_search_for_cycles(world: World, agents: list[Agent]):
+    start(world, strategy={"name": "fedadam"}, **PLAIN)
+    gc.collect()
+    gc.disable()
+    try:
+        plain_round(world, agents, [1.0] * len(agents), [1.0] * len(agents))
+        assert world.store.rounds.open()[0].round == 2
+        assert not [one for one in gc.get_objects() if type(one) is Server]
+    finally:
+        gc.enable()
+
+
+def test_muon_is_refused_before_sites_train_a_model_with_a_bias(world: World):
+    layout = Layout((TensorSpec("bias", "F32", (3,)), TensorSpec("weight", "F32", (3, 3))))
+    with pytest.raises(OperatorError, match="only matrices, and 'bias' is none"):
+        start(world, layout, strategy={"server": "Muon"}, **PLAIN)
 
 
 def test_only_the_newest_server_state_stays(world: World, agents: list[Agent], monkeypatch: pytest.MonkeyPatch):

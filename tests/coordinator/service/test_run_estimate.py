@@ -104,3 +104,6 @@ def test_only_rules_that_need_the_whole_model_need_more_memory_for_a_larger_one(
     adam, median = ({"secure": {"on": False}, "strategy": s} for s in ({"server": "Adam"}, {"combine": "median"}))
     assert estimate(recipe_of(**adam), billion, HERE).worker_bytes == 430_000_000
     assert estimate(recipe_of(**median), billion, HERE).worker_bytes == 9_430_000_000
+    table = Layout((TensorSpec("ids", "I64", (10**7,)), TensorSpec("w", "F32", (30,))))
+    assert estimate(recipe_of(**adam), table, HERE).worker_bytes == 430_000_000
+    assert estimate(recipe_of(secure={"on": True}), table, HERE).worker_bytes == 870_000_000
