@@ -211,4 +211,13 @@ def _hidden(table: Counts) -> Tensor:
                 own |= line.with_complements(own)
                 if own.sum() == 1 and (others := ~own & (line.people > 0)).any():  # the total would give it
                     own[line.people.masked_fill(~others, MOST).argmin()] = True
-    return hidden
+    return hidden | bool((table.small() & _solvable(table, hidden)).any())
+
+
+def _solvable(table: Counts, hidden: Tensor) -> Tensor:
+    """The hidden cells that follow from the others, the totals of recall and precision, and a run's accuracy."""
+    diagonal = torch.eye(len(hidden), dtype=torch.float64)
+    rows = diagonal[:, :, None].expand(-1, -1, len(hidden))
+    known = [rows[table.people.sum(1) >= table.limit], rows.mT[~hidden.diagonal()], diagonal[None], rows.sum(0)[None]]
+    sums = torch.cat(known)[:, hidden]
+    return hidden.masked_scatter(hidden, (torch.linalg.pinv(sums) @ sums).diagonal() > 1 - 1e-6)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, select
 
@@ -76,6 +76,12 @@ class Evaluations:
                 json.loads(row.recipe["strategy"]["options"]["question"])
                 | (row.findings or {})
                 | {"run": row.id, "state": row.state, "created_at": utc(row.created_at)}
+                | {"classes": _classes(row.recipe.get("task_options", {}))}
             )
             for row in rows
         ]
+
+
+def _classes(options: dict[str, Any]) -> list[str]:
+    """A task of a user may have an option of this name that is a number."""
+    return [*map(str, names)] if isinstance(names := options.get("classes"), list) else []

@@ -100,11 +100,13 @@ class Evaluation(Findings, Request):
 
     Attributes:
         run: The id of the run that measures it, which is in the state `state`.
+        classes: The names in the recipe's `[model]`, if it has them; without a segmentation's background.
     """
 
     run: str
     state: str
     created_at: datetime
+    classes: list[str] = []
 
 
 class RunResults(_Values):

@@ -99,6 +99,17 @@ def test_a_small_cell_is_hidden_with_all_that_would_reveal_it():
     assert [one.name for one in findings.pooled.metrics] == ["auc", "accuracy", "brier"]  # 18 errors of both kinds
 
 
+def test_no_small_cell_follows_from_the_rest_of_the_matrix_and_the_runs_accuracy():
+    def shown(*table: list[int]) -> list[list[int | None]]:
+        actual, chosen = np.repeat(np.array([*np.ndindex(len(table), len(table))]), np.ravel(table), 0).T
+        logits = np.eye(len(table))[chosen]
+        own = {site: [Predictions.of("classes", logits[at::3], actual[at::3])] for at, site in enumerate("abc")}
+        return evaluate(own).pooled.confusion
+
+    assert shown([0, 8, 1], [0, 14, 6], [0, 2, 14]) == [[None] * 3] * 3  # else 28 right would give 14, then 2 and 1
+    assert shown([20, 0, 2, 6], [0, 20, 6, 7], [0, 0, 20, 0], [0, 0, 0, 20])[3][3] == 20
+
+
 def test_curves_show_no_group_below_the_limit():
     pooled = evaluate(sites()).pooled
     steps = np.diff(pooled.roc[0], axis=0) * pooled.outcomes

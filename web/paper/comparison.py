@@ -33,7 +33,7 @@ def site_section(of: SiteComparison) -> Section:
             notes.append(_("The range includes zero, so these data can't tell which model is better. That does not mean that they are equal."))  # noqa: E501 # fmt: skip
         if main.name == "accuracy":
             warnings.append(_("The AUC is not compared: that needs {n} people with each outcome. Accuracy says little if one outcome is rare.", n=FEWEST))  # noqa: E501 # fmt: skip
-    notes.append(_("Training alone had the run's model, settings and number of rounds ({rounds}); fine-tuning had {more}. A model designed for this site may do better.", rounds=of.rounds, more=of.fine_tune))  # noqa: E501 # fmt: skip
+    notes.append(_("Training alone had the run's model, training settings and number of rounds ({rounds}), but not its algorithm; fine-tuning had {more}. A model designed for this site may do better.", rounds=of.rounds, more=of.fine_tune))  # noqa: E501 # fmt: skip
     if of.other_start:
         warnings.append(_("The run may have started from other weights than the training alone. If they were pretrained, that favors the federated model: compare again with --init FILE."))  # noqa: E501 # fmt: skip
     caption = _("{model} on this site's test data: {n} people, 95 % intervals", model=of.model, n=of.people)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from murmur.protocol.evaluation.results import MOST_CLASSES, Estimate, Evaluation, Scores
@@ -38,8 +39,9 @@ def text(one: Estimate | None) -> str:
     if one is None:
         return "–"
     small = one.name not in ("rmse", "mae")
-    value, low, high = (f"{x:.3f}" if small else number(x) for x in (one.value, one.low, one.high))
-    return _("{value} ({low} to {high})", value=value, low=low, high=high).replace("-0.", "−0.")
+    digits = (f"{x:.3f}" if small else number(x) for x in (one.value, one.low, one.high))
+    value, low, high = (re.sub("^-", "−", x) for x in digits)
+    return _("{value} ({low} to {high})", value=value, low=low, high=high)
 
 
 def current(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
@@ -61,6 +63,7 @@ def evaluation_section(of: Evaluation, names: Mapping[str, str] | None = None) -
         parts += scores_parts(pooled, _("Pooled"), of.against_name)
         notes += [_("The pooled sites are {sites}.", sites=listed(of.sites or ())), *scores_notes(pooled)]
         notes += [_("The ROC curve moves in steps of {n} people.", n=of.min_people)] * bool(pooled.roc)
+        notes += _class_names(pooled, of.classes)
     for name, mean in of.site_means.items():
         notes.append(
             _(
@@ -135,6 +138,14 @@ def scores_notes(scores: Scores) -> Iterator[str]:
         yield _("With more than {n} classes, there are no figures for single classes.", n=MOST_CLASSES)
     if scores.auc_error > TOLERANCE:
         yield _("Nearly equal predictions count as ties, which may change an AUC by {n}.", n=scores.auc_error)
+
+
+def _class_names(scores: Scores, classes: Sequence[str]) -> Iterator[str]:
+    first = int(scores.kind == "segmentation")
+    if scores.kind == "binary" and (scores.outputs, len(classes)) == (1, 2):
+        yield _("The outcome, or class 1, is {name}.", name=classes[1])
+    elif 1 < scores.outputs == first + len(classes) <= MOST_CLASSES:
+        yield _("The classes are {names}.", names=", ".join(f"{n} {name}" for n, name in enumerate(classes, first)))
 
 
 def versions_table(evaluations: Sequence[Evaluation]) -> Section | None:

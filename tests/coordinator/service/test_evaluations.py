@@ -7,6 +7,7 @@ from sqlalchemy import update
 
 from murmur.coordinator.core.algorithms import Algorithms, begin
 from murmur.coordinator.service.service import Service
+from murmur.coordinator.store import tables
 from murmur.coordinator.store.results import add_metrics
 from murmur.coordinator.store.runs import end_run
 from murmur.coordinator.store.tables import evaluation
@@ -14,7 +15,7 @@ from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.evaluation.question import Request
 from murmur.protocol.evaluation.results import Estimate, Findings, Scores
 from murmur.protocol.recipe import parse_recipe
-from murmur.web.paper.evaluation import versions_table
+from murmur.web.paper.evaluation import evaluation_section, versions_table
 
 from ..harness import Agent, World, service
 
@@ -59,6 +60,22 @@ def test_the_sites_are_those_of_the_run_and_no_model_appears(world: World, conso
         ["d", cell],
     ]
     assert f"| site 4 (external) | 50 | {cell} |" in console.card("run0", 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "outputs", "note"),
+    [
+        ("binary", 1, "The outcome, or class 1, is b."),
+        ("classes", 2, "The classes are 0 a, 1 b."),
+        ("segmentation", 3, "The classes are 1 a, 2 b."),
+    ],
+)
+def test_classes_have_the_names_of_the_recipe(world: World, console: Service, kind: str, outputs: int, note: str):
+    finish(world, run := start(console), pooled=SCORES.model_copy(update={"kind": kind, "outputs": outputs}))
+    with world.store.db.write() as t:
+        recipe = world.store.runs.recipe(run).model_dump(mode="json") | {"task_options": {"classes": ["a", "b"]}}
+        t.execute(update(tables.run).where(tables.run.c.id == run).values(recipe=recipe))
+    assert note in evaluation_section(console.evaluation(run)).notes
 
 
 @pytest.mark.parametrize(
