@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from PIL import Image, ImageOps
@@ -35,16 +36,20 @@ def _dicom(file: Path, window: Window) -> Image.Image:
     scan, pixels = library("pydicom").dcmread(file), library("pydicom.pixels")
     if int(scan.get("NumberOfFrames") or 1) > 1:
         raise Unusable("a file has several frames", "export one, or convert it with dcm2niix for the task volumes")
-    syntax = scan.file_meta.TransferSyntaxUID
-    if not pixels.get_decoder(syntax).is_available:
-        raise Unusable("a DICOM file's compression needs a decoder", "pip install python-gdcm")
-    values, kind = scan.pixel_array, scan.PhotometricInterpretation
+    try:
+        stored, kind = scan.pixel_array, scan.PhotometricInterpretation
+    except RuntimeError:  # no decoder for its compression is installed, or all have failed
+        remedy = "pip install python-gdcm; for JPEG with 12 bits, pylibjpeg and pylibjpeg-libjpeg"
+        raise Unusable("a compressed DICOM file needs another decoder, or is damaged", remedy) from None
     if kind == "PALETTE COLOR":
-        colors = pixels.apply_color_lut(values, scan)[..., :3]
+        colors = pixels.apply_color_lut(stored, scan)[..., :3]
         return Image.fromarray(_gray(colors, (0, 255 if colors.max() < 256 else 65535)))
     if not kind.startswith("MONOCHROME"):  # pydicom has converted YBR to RGB
-        return Image.fromarray(_gray(values, (0, 2**scan.BitsStored - 1)))
-    values = pixels.apply_modality_lut(values, scan)
+        return Image.fromarray(_gray(stored, (0, 2**scan.BitsStored - 1)))
+    for groups in (*scan.get("SharedFunctionalGroupsSequence", ()), *scan.get("PerFrameFunctionalGroupsSequence", ())):
+        for item in (*groups.get("PixelValueTransformationSequence", ()), *groups.get("FrameVOILUTSequence", ())):
+            scan.update(item)  # enhanced files have their rescaling and window here
+    values, padding = pixels.apply_modality_lut(stored, scan), _padding(scan, stored)
     if not window and scan.get("VOILUTSequence"):
         values = pixels.apply_voi(np.rint(values).astype(np.int64), scan)
         window = 0, 2 ** scan.VOILUTSequence[0].LUTDescriptor[2] - 1
@@ -54,8 +59,17 @@ def _dicom(file: Path, window: Window) -> Image.Image:
         window = center - width / 2, center + width / 2 - (function == "LINEAR")
         if function == "SIGMOID":
             values, window = np.tanh(2 * (values - center) / width), (-1, 1)
-    gray = _gray(values, window)
-    return Image.fromarray(255 - gray if kind == "MONOCHROME1" else gray)
+    shown = values if padding.all() else values[~padding]
+    gray = _gray(values, window or (float(shown.min()), float(shown.max())))
+    inverted = kind == "MONOCHROME1" or scan.get("PresentationLUTShape") == "INVERSE"
+    return Image.fromarray((255 - gray if inverted else gray) * ~padding)
+
+
+def _padding(scan: Any, stored: Array) -> Array:
+    """The pixels that only fill the rectangle. DICOM PS3.3, C.7.5.1.1.2."""
+    ends = [value for name in ("PixelPaddingValue", "PixelPaddingRangeLimit") if (value := scan.get(name)) is not None]
+    ends = np.array(ends, np.int64).astype(stored.dtype)  # writers confuse signed and unsigned values
+    return (ends.min() <= stored) & (stored <= ends.max()) if len(ends) else np.zeros(stored.shape, bool)
 
 
 def _gray(values: Array, window: Window) -> Array:

@@ -26,7 +26,8 @@ from .image_files import read_image
 from .pretrained import Classifier
 from .scan_files import TILE, Array, Case, Problems, Unusable, files_in, on_disk, person_of, sheet, split_of
 
-SPLITS = {"train": "train", "test": "test", "validation": "validation", "val": "validation"}
+SPLITS = {"train": "train", "test": "test", "validation": "validation", "valid": "validation", "val": "validation"}
+COLUMNS = ("file", "label", "person", "split")
 RESAMPLE = Image.Resampling.BICUBIC
 SHOWN = 6  # images of each class in the picture of a check
 
@@ -82,9 +83,9 @@ class Images(Classifier):
         tiles = [(f"{cases[at].label}: {cases[at].files[0].name}", Image.fromarray(pixels[at])) for at in shown[:60]]
         picture = sheet([(name, tile.resize((TILE, TILE), Image.Resampling.NEAREST)) for name, tile in tiles], SHOWN)
         if cases:
-            yield CheckResult(
-                "classes", "green", ", ".join(f"{c} {counts[c]:,}" for c in self.classes), picture=picture
-            )
+            classes, people = ", ".join(f"{c} {counts[c]:,}" for c in self.classes), {case.person for case in cases}
+            each = f"{len(people):,} people" if len(people) < len(cases) else "each image counts as another person"
+            yield CheckResult("classes", "green", f"{classes}; {each}", picture=picture)
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
         """Write each file's likeliest class and the probabilities. source: a folder, or a table with a column file."""
@@ -93,7 +94,7 @@ class Images(Classifier):
         elif source.suffix.lower() in (".png", ".jpg", ".jpeg", ".dcm"):
             files = [(source.name, source)]
         else:
-            files = [(name, source.parent / name) for name in read_table(source, ["file"]).columns["file"]]
+            files = [(name, _named(source.parent, name)) for name in read_table(source, ["file"]).columns["file"]]
         if not files:
             raise OperatorError(f"{source} has no images")
         problems = Problems()
@@ -108,9 +109,10 @@ class Images(Classifier):
         self.write_predictions(model, pixels, [("file",), *((name,) for name, _ in files)], out)
         return f"{out} has predictions for {len(files):,} images"
 
-    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
-        super().save_pretrained(model, folder, merged)
+    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> str:
+        usage = super().save_pretrained(model, folder, merged)
         (folder / "preprocessor_config.json").write_text(json.dumps(self._processor, indent=2) + "\n")
+        return usage
 
     def for_onnx(self, model: nn.Module) -> tuple[nn.Module, dict[str, Tensor]]:
         return self.whole(model), {"pixel_values": torch.randn(2, 3, self.size, self.size)}
@@ -142,18 +144,17 @@ class Images(Classifier):
 
         def images() -> Iterator[Array]:
             for name, file, row in self._table_rows(problems) if self.table else self._folder_rows():
-                with problems.of(name):
-                    if row["label"] not in self.classes:
+                label = self.spelled(row["label"])
+                with problems.of(name if label in self.classes else f"{name} ({label!r})"):
+                    if label not in self.classes:
                         raise Unusable("a class is not in the recipe's [model]", f"use {', '.join(self.classes)}")
-                    if "split" in row and row["split"] not in SPLITS:
+                    if "split" in row and row["split"].lower() not in SPLITS:
                         raise Unusable("a split is not train, test or validation", "correct the column split")
                     if row.get("person") == "":
                         raise Unusable("a row has no person", "fill in the column person")
                     person = row.get("person") or person_of(name, self.person)
-                    split = SPLITS[row["split"]] if "split" in row else split_of(person)
-                    problems.keep_apart(
-                        case := Case(name, (file,), row["label"], split, person), x := self._pixels(file)
-                    )
+                    split = SPLITS[row["split"].lower()] if "split" in row else split_of(person)
+                    problems.keep_apart(case := Case(name, (file,), label, split, person), x := self._pixels(file))
                     cases.append(case)
                     yield x
 
@@ -164,7 +165,8 @@ class Images(Classifier):
             raise OperatorError("set the task's option folder to a folder that exists, or set table").without_data()
         for file in files_in(folder):
             parts = file.relative_to(folder).parts
-            keys = ("split", "label") if parts[0] in SPLITS.keys() - {*self.classes} else ("label",)
+            is_split = parts[0].lower() in SPLITS and self.spelled(parts[0]) not in self.classes
+            keys = ("split", "label") if is_split else ("label",)
             yield "/".join(parts), file, {"label": ""} | dict(zip(keys, parts[:-1], strict=False))
 
     def _table_rows(self, problems: Problems) -> Iterator[tuple[str, Path, dict[str, str]]]:
@@ -175,6 +177,14 @@ class Images(Classifier):
             problems.names["the table can't be read", "it needs the columns file and label"].append(str(error))
             return
         problems.notes += (f"{path.name}: {note}" for note in table.notes)
+        names = [name.lower() for name in table.columns]
+        if (unused := [name for name in names if name not in COLUMNS]) and "person" not in names and not self.person:
+            problems.notes.append(f"{path.name}: no column is named person, and {', '.join(unused)} is not used")
         for cells in zip(*table.columns.values(), strict=True):
-            row = {name.strip().lower(): cell.strip() for name, cell in zip(table.columns, cells, strict=True)}
-            yield row["file"], Path(self.folder or path.parent).expanduser() / row["file"], row
+            row = dict(zip(names, map(str.strip, cells), strict=True))
+            yield row["file"], _named(Path(self.folder or path.parent).expanduser(), row["file"]), row
+
+
+def _named(folder: Path, name: str) -> Path:
+    """The file that a table names, which may have been written on Windows."""
+    return folder / name.strip().replace("\\", "/")

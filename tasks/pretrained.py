@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -40,6 +41,7 @@ class Pretrained(Options):
     """A task that starts from a base. bases: the site's folder of bases, if it is not the default one."""
 
     shared_options: ClassVar[tuple[str, ...]] = ("base", "sha256", "tune", "rank", "alpha", "targets")
+    auto_class: ClassVar[str]  # of transformers, for the model
 
     bases: str = ""
     base: str = ""
@@ -68,16 +70,23 @@ class Pretrained(Options):
 
     def from_base(self, auto_class: str, **arguments: Any) -> Any:
         """A model, tokenizer or processor of the base, without network access or remote code."""
+        if '"model_type"' not in (self.base_folder / "config.json").read_text(errors="replace"):  # such as timm's
+            raise OperatorError(f"{self.base} is not a model of transformers: choose another base").without_data()
         transformers = library("transformers")
         transformers.logging.set_verbosity_error()  # it warns of the new head
         transformers.logging.disable_progress_bar()
         loader = getattr(transformers, auto_class)
         return loader.from_pretrained(self.base_folder, local_files_only=True, trust_remote_code=False, **arguments)
 
-    def load(self, auto_class: str, **config: Any) -> tuple[Any, set[str]]:
+    @property
+    def changes(self) -> dict[str, Any]:
+        """The arguments of `from_pretrained` that make this task's model from the base."""
+        return {}
+
+    def load(self) -> tuple[Any, set[str]]:
         """The base's model in float32, and the names of the tensors that the base has no values for."""
-        fixed = {"use_safetensors": True, "dtype": torch.float32, "ignore_mismatched_sizes": True}
-        model, report = self.from_base(auto_class, output_loading_info=True, **fixed, **config)
+        fixed = {"use_safetensors": True, "dtype": torch.float32, "output_loading_info": True}
+        model, report = self.from_base(self.auto_class, **fixed, **self.changes)
         model.name_or_path = model.config.name_or_path = self.base  # exports must not name a local path
         return model, {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
 
@@ -99,25 +108,32 @@ class Pretrained(Options):
         )
         return peft.get_peft_model(model, config)
 
-    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
-        """Write a folder for `from_pretrained`, with the base's tokenizer or processor and its licence."""
+    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> str:
+        """Write a folder with the base's tokenizer or processor and its licence; returns its usage for the card."""
+        code = [f"from transformers import {self.auto_class}", "", f"model = {self.auto_class}.from_pretrained(folder)"]
         if self.tune == "lora" and not merged:
             model.inner.save_pretrained(folder, save_embedding_layers=False)  # by default, PEFT asks the hub
+            arguments = ", ".join([repr(self.base), *(f"{name}={value!r}" for name, value in self.changes.items())])
+            code[-1] = f"base = {self.auto_class}.from_pretrained({arguments})"
+            code = ["from peft import PeftModel", *code, "model = PeftModel.from_pretrained(base, folder)"]
         else:
-            (model.inner.merge_and_unload() if self.tune == "lora" else model.inner).save_pretrained(folder)
+            (_merged(model.inner) if self.tune == "lora" else model.inner).save_pretrained(folder)
         for file in self.base_folder.iterdir():
             of_weights = file.name in ("config.json", MANIFEST) or ".safetensors" in file.name
             if not of_weights and not file.name.startswith("."):
                 shutil.copyfile(file, folder / file.name.replace("README", "BASE_README"))
         terms = self.agreed() | {"base_licence": self.installed.licence}
         (folder / "murmur.json").write_text(json.dumps(terms, indent=2) + "\n")
+        about = (
+            f"The base is {self.base}, with the license {self.installed.licence}. murmur.json has the recipe's [model]."
+        )
+        return "\n".join(["## Use", "", about, "", "```python", *code, "```", ""])
 
 
 class Classifier(Pretrained):
     """A base with a new head for `classes`. Subclasses define `auto_class`, `examples` and `batch`."""
 
     shared_options: ClassVar[tuple[str, ...]] = (*Pretrained.shared_options, "classes")
-    auto_class: ClassVar[str]
 
     tune: Literal["head", "lora", "all"] = "head"
     classes: tuple[str, ...] = ()
@@ -130,6 +146,11 @@ class Classifier(Pretrained):
             raise ValueError("a list of two or more different names is needed")
         return names
 
+    @property
+    def changes(self) -> dict[str, Any]:
+        numbers = {name: number for number, name in enumerate(self.classes)}
+        return {"id2label": dict(enumerate(self.classes)), "label2id": numbers, "ignore_mismatched_sizes": True}
+
     def examples(self, split: str) -> tuple[Sequence[Any], Sequence[int]]:
         """The items of a split, and the numbers of their classes."""
         raise NotImplementedError
@@ -138,9 +159,14 @@ class Classifier(Pretrained):
         """The model's inputs for these items."""
         raise NotImplementedError
 
+    def spelled(self, name: str) -> str:
+        """The recipe's spelling of a class that a site writes in another letter case."""
+        alike = [known for known in self.classes if known.casefold() == name.casefold()]
+        return alike[0] if len(alike) == 1 else name
+
     def class_number(self, name: str) -> int:
         """The position of a class in the recipe, which does not depend on the classes that a site has."""
-        if name not in self.classes:
+        if (name := self.spelled(name)) not in self.classes:
             known = ", ".join(self.classes) or "none"
             raise OperatorError(f"the class {name!r} is not in the recipe's [model] ({known}): rename it, or add it")
         return self.classes.index(name)
@@ -194,8 +220,8 @@ class Classifier(Pretrained):
         with out.open("w", encoding="utf-8", newline="") as file:
             write_rows(file, ((*first, *rest) for first, rest in zip(about, rows, strict=True)))
 
-    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
-        super().save_pretrained(self.whole(model), folder, merged)
+    def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> str:
+        return super().save_pretrained(self.whole(model), folder, merged)
 
     @cached_property
     def _datasets(self) -> dict[str, Any]:
@@ -218,8 +244,7 @@ class Classifier(Pretrained):
         """The base with a random head; the head's name; and the names of other new layers, which pass values on."""
         if not self.classes:
             raise OperatorError("this task needs a recipe with classes in its [model] table").without_data()
-        numbers = {name: number for number, name in enumerate(self.classes)}
-        network, missing = self.load(self.auto_class, id2label=dict(enumerate(self.classes)), label2id=numbers)
+        network, missing = self.load()
         head = [name for name, layer in network.named_modules() if isinstance(layer, nn.Linear)][-1]
         network.get_submodule(head).reset_parameters()  # the base may have a head for other classes
         new_layers = sorted({name.rpartition(".")[0] for name in missing} - {head})
@@ -247,3 +272,13 @@ class Classifier(Pretrained):
             outputs.append(module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu())
         module.cpu()
         return torch.cat(outputs)
+
+
+def _merged(adapted: Any) -> Any:
+    """The model with its adapters added to its weights. An adapter of one layer must not change a tied one."""
+    uses = Counter(id(parameter) for _, parameter in adapted.named_parameters(remove_duplicate=False))
+    for layer in (module.base_layer for module in adapted.modules() if hasattr(module, "base_layer")):
+        if uses[id(layer.weight)] > 1:
+            layer.weight = nn.Parameter(layer.weight.clone(), requires_grad=False)
+            adapted.config.tie_word_embeddings = False
+    return adapted.merge_and_unload()

@@ -1,4 +1,4 @@
-"""The rows of a site's table or JSON Lines file, divided into training and test data."""
+"""The rows of a site's table or JSON file, divided into training and test data."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import json
 import logging
+from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from pydantic import Field
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
-from murmur.tables.read import read_table
+from murmur.tables.read import places, read_table
 
 from .options import Options
 
@@ -58,14 +59,14 @@ class RowFiles(Options):
             )
         return test if split == "test" else rows
 
-    def people(self, rows: Rows) -> list[str]:
+    def people(self, split: str) -> dict[int, str]:
         """The person of each row. Without the option, each row is another one."""
-        return [cell(number, row, self.person) if self.person else str(number) for number, row in rows.items()]
+        return {n: cell(n, row, self.person) if self.person else str(n) for n, row in self.rows(split).items()}
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
         """What the reader of tables left out or assumed, and texts of different people that are in both splits."""
         for path in map(Path, filter(None, (self.file, self.test_file))):
-            for note in read_table(path, self.columns()).notes if ".jsonl" not in path.suffixes else ():
+            for note in read_table(path, self.columns()).notes if not _is_json(path) else ():
                 yield CheckResult("table", "yellow", f"{path.name}: {note}", "correct the file if that is wrong")
         trained, test = {self._plain(*row) for row in self.rows("train").items()}, self.rows("test")
         if both := [number for number, row in test.items() if self._plain(number, row) in trained]:
@@ -82,30 +83,54 @@ class RowFiles(Options):
 
 
 def read_rows(path: Path, columns: Sequence[str]) -> Rows:
-    """All rows of a .jsonl or .jsonl.gz file, or of a table that has these columns."""
+    """All rows of a JSON or JSON Lines file, or of a table. columns: those that a table must have, in any spelling."""
     if not path.is_file():
         raise OperatorError(f"there is no file {path}: correct the task's options")
-    if ".jsonl" not in path.suffixes:
-        table = read_table(path, columns)
-        for note in table.notes:
-            log.warning("%s: %s", path.name, note)
-        return {number: {name: table.columns[name][at] for name in columns} for at, number in enumerate(table.rows)}
-    rows: Rows = {}
-    with (gzip.open if path.suffix == ".gz" else open)(path, "rb") as file:
-        for number, line in enumerate(file, 1):
-            if line.strip():
-                try:
-                    rows[number] = {**json.loads(line)}
-                except (ValueError, TypeError):
-                    raise OperatorError(f"line {number} of {path.name} is not a JSON object in UTF-8") from None
-    return rows
+    if _is_json(path):
+        return _json_rows(path)
+    table = read_table(path, columns, whole=True)
+    for note in table.notes:
+        log.warning("%s: %s", path.name, note)
+    spelled = {at: name for name, at in places(path, table.there, columns).items()}
+    names = [spelled.get(at, name) for at, name in enumerate(table.columns)]
+    lines = zip(table.rows, *table.columns.values(), strict=True)
+    return {number: dict(zip(names, cells, strict=True)) for number, *cells in lines}
+
+
+def as_table(rows: Rows) -> list[Sequence[Any]]:
+    """A header, and each row with its number."""
+    names = [*dict.fromkeys(name for row in rows.values() for name in row)]
+    return [("row", *names), *((number, *(row.get(name, "") for name in names)) for number, row in rows.items())]
 
 
 def cell(number: int, row: dict[str, Any], column: str) -> str:
     """A value as text; raises OperatorError if it is empty."""
-    value = row.get(column)
+    if column not in row:
+        raise OperatorError(f"row {number} has no {column!r}, only {', '.join(row)}: name one of these in the options")
+    value = row[column]
+    value = int(value) if isinstance(value, float) and value.is_integer() else value  # as pandas writes labels
     if not isinstance(value, str | int) or not str(value).strip():
-        raise OperatorError(
-            f"row {number} has no text in {column!r}: fill it in, or name another column in the options"
-        )
+        raise OperatorError(f"row {number} has no text in {column!r}: fill it in, or remove the row")
     return str(value).strip()
+
+
+def _is_json(path: Path) -> bool:
+    return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
+
+
+def _json_rows(path: Path) -> Rows:
+    """One object on each line, or one list of objects."""
+    content = gzip.decompress(path.read_bytes()) if path.suffix.lower() == ".gz" else path.read_bytes()
+    if content.removeprefix(BOM_UTF8).lstrip().startswith(b"["):
+        try:
+            return {number: {**row} for number, row in enumerate(json.loads(content), 1)}
+        except (ValueError, TypeError) as error:
+            raise OperatorError(f"{path.name} is not a JSON list of objects in UTF-8: {error}") from None
+    rows: Rows = {}
+    for number, line in enumerate(content.splitlines(), 1):
+        if line.strip():
+            try:
+                rows[number] = {**json.loads(line)}
+            except (ValueError, TypeError):
+                raise OperatorError(f"line {number} of {path.name} is not a JSON object in UTF-8") from None
+    return rows

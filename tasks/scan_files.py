@@ -27,6 +27,7 @@ from murmur.protocol.errors import OperatorError
 
 Array = np.ndarray[Any, Any]
 TILE = 192  # pixels of one picture in a preview
+OF_WINDOWS = ("thumbs.db", "desktop.ini")
 NAMED = 5  # files in one line of a check
 
 
@@ -76,10 +77,10 @@ class Problems:
             more = f" and {len(names) - NAMED} more" * (len(names) > NAMED)
             yield f"{rule}: {', '.join(names[:NAMED])}{more}", remedy
 
-    def refuse(self, *, names: bool = False) -> None:
-        """Raise OperatorError if there is a problem. names: for a command that sends nothing."""
+    def refuse(self, *, names: bool = False, but: str = "") -> None:
+        """Raise OperatorError if there is a problem. names: for a command that sends nothing; but: what it has done."""
         if self.names and names:
-            raise OperatorError("; ".join(f"{line} ({remedy})" for line, remedy in self.lines()))
+            raise OperatorError("; ".join(f"{line} ({remedy})" for line, remedy in self.lines()) + (but and f". {but}"))
         if self.names:
             rules = "; ".join(rule for rule, _ in self.names)
             raise OperatorError(f"{rules}: murmur client check names the files at the site").without_data()
@@ -93,6 +94,8 @@ def reading(remedy: str) -> Generator[None]:
             yield
     except (Unusable, OperatorError, MemoryError):
         raise
+    except FileNotFoundError:
+        raise Unusable("a file does not exist", "correct its path, or the option folder") from None
     except Exception:
         raise Unusable("a file can't be read", remedy) from None
 
@@ -101,7 +104,7 @@ def files_in(folder: Path) -> list[Path]:
     """All files below a folder, also through links, except hidden ones."""
     if not folder.is_dir():
         return []
-    entries = sorted(path for path in folder.iterdir() if not path.name.startswith(".") and path.name != "Thumbs.db")
+    entries = sorted(path for path in folder.iterdir() if path.name[0] != "." and path.name.lower() not in OF_WINDOWS)
     return [file for path in entries for file in (files_in(path) if path.is_dir() else [path])]
 
 

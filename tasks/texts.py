@@ -18,7 +18,7 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 
 from .pretrained import Classifier
-from .rows import RowFiles, Rows, cell, read_rows
+from .rows import RowFiles, Rows, as_table, cell, read_rows
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class Texts(Classifier, RowFiles):
         return tokens, self._targets(rows)
 
     def groups(self, split: str) -> list[str]:
-        return self.people(self.rows(split))
+        return [*self.people(split).values()]
 
     def batch(self, items: list[Tensor]) -> dict[str, Tensor]:
         return {
@@ -79,8 +79,7 @@ class Texts(Classifier, RowFiles):
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
         rows = read_rows(source, [self.text])
         tokens, cut = self._tokens(rows)
-        about = [("row", self.text), *((number, row[self.text]) for number, row in rows.items())]
-        self.write_predictions(model, tokens, about, out)
+        self.write_predictions(model, tokens, as_table(rows), out)
         return f"{out} has {len(rows):,} rows" + (f"; {cut:,} texts were cut to {self.length} tokens" if cut else "")
 
     def _targets(self, rows: Rows) -> list[int]:

@@ -75,11 +75,14 @@ class Volume:
         """(X, Y, Z) uint8: this volume's mask. numbers: the model's class for each label of the site."""
         mask = _read(file)
         self.require_fit(mask, "a mask differs from its image in size, spacing or position")
-        if len(mask.values_CXYZ) > 1 or not np.isin(mask.values_CXYZ, [*numbers]).all():
+        labels_CXYZ = np.rint(mask.values_CXYZ)
+        if np.abs(labels_CXYZ - mask.values_CXYZ).max() > 1e-3:  # scaled files have small errors
+            raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
+        if len(labels_CXYZ) > 1 or not np.isin(labels_CXYZ, [*numbers]).all():
             raise Unusable("a mask has a label that dataset.json does not name", "correct the mask or dataset.json")
         classes_XYZ = np.zeros(mask.values_CXYZ.shape[1:], np.uint8)
         for label, number in numbers.items():
-            classes_XYZ[mask.values_CXYZ[0] == label] = number
+            classes_XYZ[labels_CXYZ[0] == label] = number
         return classes_XYZ
 
     def resampled(self, values_CXYZ: Array, spacing: Sequence[float], mode: str = "trilinear") -> Array:
@@ -179,7 +182,7 @@ def _by_name(folder: Path, problems: Problems) -> dict[str, Path]:
     files: dict[str, Path] = {}
     for file in [folder] if folder.is_file() else files_in(folder):
         with problems.of(file.name):
-            name, is_nifti = re.subn(r"\.nii(\.gz)?$", "", file.name)
+            name, is_nifti = re.subn(r"\.nii(\.gz)?$", "", file.name, flags=re.IGNORECASE)
             if file.suffix != ".json" and not is_nifti:  # dcm2niix writes a .json beside each volume
                 raise Unusable("a file is not NIfTI", "remove it, or convert a DICOM series with dcm2niix")
             if is_nifti and files.setdefault(name, file) != file:

@@ -130,10 +130,11 @@ class Volumes(Options):
                 image_CXYZ = torch.from_numpy(self._prepared(volume, values_CXYZ))
                 volume.write_mask(model(image_CXYZ[None].to(device))[0].cpu(), out / f"{name}.nii.gz")
                 scans.append(_scan(Case(name, files), volume, values_CXYZ, np.zeros(0)))
-        problems.refuse(names=True)
         labels = ", ".join(f"{number} {name}" for number, name in enumerate(self.classes, 1))
         warnings = [f"Warning: {line}" for line, _ in self._far_from_plan(scans).lines()]
-        return "\n".join([f"{out} has {len(scans)} masks, with the labels {labels}", *warnings])
+        written = "\n".join([f"{out} has {len(scans)} masks, with the labels {labels}", *warnings])
+        problems.refuse(names=True, but=written)
+        return written
 
     def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> None:
         """Write the weights and arguments of `monai.networks.nets.UNet`, and the plan."""

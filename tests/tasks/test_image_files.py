@@ -46,6 +46,20 @@ def test_dicom_is_rescaled_windowed_and_inverted(tmp_path):
         read_image(dicom(file, np.stack([stored, stored])))
 
 
+def test_enhanced_files_padding_and_an_inverse_presentation_are_shown_as_a_viewer_does(tmp_path):
+    stored, file = GRAY.astype(np.int16) * 2 + 1000, tmp_path / "I10"
+    units, window, groups = Dataset(), Dataset(), Dataset()
+    units.RescaleSlope, units.RescaleIntercept, window.WindowCenter, window.WindowWidth = 0.5, -600, 28, 52
+    groups.PixelValueTransformationSequence, groups.FrameVOILUTSequence = [units], [window]
+    for name in ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence"):
+        assert gray(dicom(file, stored, **{name: [groups]})) == [[0, 0, 0], [255, 255, 255]]
+        assert gray(file, (-100, 665)) == (GRAY // 3).tolist()
+    assert gray(dicom(file, stored, PresentationLUTShape="INVERSE")) == (255 - GRAY).tolist()
+    assert gray(dicom(file, stored, "MONOCHROME1", PresentationLUTShape="INVERSE")) == (255 - GRAY).tolist()
+    padded = np.vstack([stored, np.int16([-2000, -2000, -2000])])
+    assert gray(dicom(file, padded, PixelPaddingValue=-2000)) == [*GRAY.tolist(), [0, 0, 0]]
+
+
 def test_16_bits_are_scaled_and_not_cut_off(tmp_path):
     Image.fromarray(GRAY.astype(np.uint16) * 16).save(tmp_path / "a.png")
     assert gray(tmp_path / "a.png") == GRAY.tolist() and gray(tmp_path / "a.png", (0, 12240)) == (GRAY // 3).tolist()
@@ -64,7 +78,30 @@ def task(**options):
 def test_a_site_without_a_class_numbers_the_others_as_the_recipe_does(tmp_path):
     site = task(folder=str(images(tmp_path, ("gray", "light"))))
     assert site.labels("test") == [1, 1, 2, 2]
-    assert [line.said for line in site.findings(False)] == ["dark 0, gray 6, light 6"]
+    assert [line.said for line in site.findings(False)] == [
+        "dark 0, gray 6, light 6; each image counts as another person"
+    ]
+
+
+def test_folders_and_tables_from_windows_give_the_same_classes(tmp_path):
+    (images(tmp_path, ("light",)) / "test").rename(tmp_path / "Valid")
+    (tmp_path / "Valid" / "light").rename(tmp_path / "Valid" / "LIGHT")
+    (tmp_path / "Valid" / "desktop.ini").touch()
+    assert task(folder=str(tmp_path)).labels("validation") == [2, 2]
+    rows = [
+        "file,label,split,patient_id",
+        r"Valid\LIGHT\miller0.png,Light,Test,7",
+        "gone.png,light,test,8",
+        "a,lihgt,test,9",
+    ]
+    (tmp_path / "labels.csv").write_text("\n".join(rows))
+    site = task(table=str(tmp_path / "labels.csv"))
+    assert site.labels("test") == [2]
+    assert [line.said for line in site.findings(False)][:3] == [
+        "a file does not exist: gone.png",
+        "a class is not in the recipe's [model]: a ('lihgt')",
+        "labels.csv: no column is named person, and patient_id is not used",
+    ]
 
 
 def test_a_table_keeps_each_person_in_one_split(tmp_path):

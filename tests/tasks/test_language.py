@@ -18,6 +18,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.system import toml
+from murmur.tasks.bases import register
 from murmur.tasks.chat import IGNORE, Chat
 from murmur.tasks.texts import Texts
 from tests.command import murmur
@@ -87,6 +88,49 @@ def test_only_answers_and_their_end_tokens_are_trained(bases: str, tmp_path: Pat
     assert task.count(targets) == 7
 
 
+def marked(bases: str, file: Any, base: str = "llama", **options: Any) -> list[str]:
+    """Each training example, with its trained words in capitals."""
+    examples = Chat(bases=bases, base=base, file=str(file), test_share=0, **options).data("train")
+    pairs = (zip(tokens[1:], targets, strict=False) for tokens, targets in examples)
+    return [" ".join(WORDS[seen] if target == IGNORE else WORDS[seen].upper() for seen, target in one) for one in pairs]
+
+
+def test_usual_formats_give_the_same_conversation(bases: str, tmp_path: Path):
+    parts = [{"type": "text", "text": "1"}, {"type": "text", "text": "2"}]
+    rows = [
+        {"instruction": "1", "input": "2", "output": "yes"},
+        {"instruction": "1 2", "input": "", "output": "yes"},
+        {"conversations": [{"from": "human", "value": "1 2"}, {"from": "gpt", "value": "yes"}]},
+        {"messages": [{"role": "user", "content": parts}, {"role": "assistant", "content": "yes"}]},
+    ]
+    (tmp_path / "a.json").write_text(json.dumps(rows, indent=1), encoding="utf-8-sig")
+    (tmp_path / "a.csv").write_text("Output;Instruction;Input\nyes;1;2\n")
+    for name, count in (("a.json", 4), ("a.csv", 1)):
+        both = marked(bases, tmp_path / name, question_column=["instruction", "input"], answer_column="output")
+        assert both == ["1 2 [END] assistant YES"] * count
+        with pytest.raises(OperatorError, match=r"would not see '[Ii]nput' of row \d: add it to the list"):
+            marked(bases, tmp_path / name, question_column="instruction", answer_column="output")
+
+
+def test_an_answer_with_the_weight_0_is_not_trained_and_a_rows_system_prompt_counts(bases: str, tmp_path: Path):
+    turns = [("user", "1", 1), ("assistant", "no", 0), ("user", "2", 1), ("assistant", "yes", 1)]
+    row = {"system": "3", "messages": [{"role": r, "content": c, "weight": w} for r, c, w in turns]}
+    assert marked(bases, write_lines(tmp_path / "a.jsonl", [row]), system="4") == [
+        "3 [END] user 1 [END] assistant no [END] user 2 [END] assistant YES"
+    ]
+
+
+def test_a_template_that_changes_earlier_answers_gives_an_example_for_each(tmp_path: Path):
+    thinking = "{% if loop.last and m.role == 'assistant' %}hot {% endif %}{{ m.content }}"
+    make_base(tmp_path / "llama", "llama", template=TEMPLATE.replace("{{ m.content }}", thinking))
+    turns = [("user", "1"), ("assistant", "no"), ("user", "2"), ("assistant", "yes")]
+    file = write_lines(tmp_path / "a.jsonl", [{"messages": [{"role": r, "content": c} for r, c in turns]}])
+    assert marked(str(tmp_path), file) == [
+        "1 [END] assistant HOT NO",
+        "1 [END] assistant no [END] user 2 [END] assistant HOT YES",
+    ]
+
+
 def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_path: Path):
     rows = [{"question": "1", "answer": "yes"}, {"question": "2", "answer": "no " * 9}]
     options = {"bases": bases, "file": write_lines(tmp_path / "a.jsonl", rows), "test_share": 0}
@@ -100,9 +144,11 @@ def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_pat
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ({"question": "1"}, "row 1 has no text in 'answer'"),
+        ({"question": "1"}, "row 1 has no 'answer', only question"),
+        ({"question": "1", "answer": " "}, "row 1 has no text in 'answer'"),
+        ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "not text"),
         ({"question": "1", "answer": "yes [END] no"}, "special token"),
-        ({"messages": [{"role": "human", "content": "1"}, {"role": "gpt", "content": "no"}]}, "needs the roles"),
+        ({"messages": [{"role": "patient", "content": "1"}, {"role": "gpt", "content": "no"}]}, "needs the roles"),
         ({"messages": "1"}, "list of objects"),
         ({"question": "1", "answer": "no " * 2000}, "too long"),
     ],
@@ -112,10 +158,18 @@ def test_unusable_conversations_are_refused(bases: str, tmp_path: Path, row: dic
         Chat(bases=bases, **CHAT, file=write_lines(tmp_path / "a.jsonl", [row]), test_share=0).data("train")
 
 
-@pytest.mark.parametrize("template", [TEMPLATE.replace("[END]", ""), TEMPLATE.replace("%}assistant", "%}no")])
-def test_a_template_that_hides_the_answer_or_its_end_is_refused(tmp_path: Path, template: str):
+@pytest.mark.parametrize(
+    ("template", "cause"),
+    [
+        (TEMPLATE.replace("[END]", ""), r"ends no answer with \[END\]"),
+        (TEMPLATE.replace("%}assistant", "%}no"), "changes the prompt"),
+        ("{{ raise_exception('no system role') }}", "no system role.*remove system"),
+    ],
+    ids=["end", "prompt", "error"],
+)
+def test_a_template_that_hides_the_answer_or_its_end_is_refused(tmp_path: Path, template: str, cause: str):
     make_base(tmp_path / "llama", "llama", template=template)
-    with pytest.raises(OperatorError, match="chat template"):
+    with pytest.raises(OperatorError, match=cause):
         Chat(bases=str(tmp_path), **CHAT, **site_options("chat", tmp_path)).data("train")
 
 
@@ -146,7 +200,7 @@ def test_the_check_counts_texts_that_different_people_have_in_both_splits(tmp_pa
 
 
 def test_classes_have_the_recipes_numbers_at_a_site_that_lacks_one(bases: str, tmp_path: Path):
-    (file := tmp_path / "a.csv").write_text("text,label\nwet 1,wet\n\nloud 2 2 2 2 2,loud\n")
+    (file := tmp_path / "a.csv").write_text("text,label\nwet 1,WET\n\nloud 2 2 2 2 2,loud\n")
     options = {"bases": bases, "file": str(file), "test_share": 0}
     assert Texts(**options, **TEXTS).data("train").tensors[1].tolist() == [1, 2]
     lines = checked("texts", options, TEXTS | {"tune": "lora", "length": 4}, tmp_path)
@@ -155,6 +209,19 @@ def test_classes_have_the_recipes_numbers_at_a_site_that_lacks_one(bases: str, t
     assert not [line for line in lines if line.level == "red"]
     last = checked("texts", options, TEXTS | {"classes": ["hot", "wet"]}, tmp_path)[-1]
     assert last.level == "red" and "'loud' is not in the recipe" in last.said
+
+
+def test_labels_that_pandas_wrote_as_floats_are_whole_numbers(bases: str, tmp_path: Path):
+    file = write_lines(tmp_path / "a.jsonl", [{"text": "hot", "label": 1.0}, {"text": "wet", "label": 0}])
+    assert Texts(bases=bases, base="bert", classes=[0, 1], file=file, test_share=0).examples("train")[1] == [1, 0]
+
+
+def test_a_base_of_another_library_is_refused(tmp_path: Path):
+    make_base(folder := tmp_path / "bert", "bert")
+    (folder / "config.json").write_text('{"architecture": "resnet18"}')
+    register(folder, "bert", licence="mit")
+    with pytest.raises(OperatorError, match="not a model of transformers"):
+        Texts(bases=str(tmp_path), **TEXTS).model()
 
 
 def test_a_head_does_not_load_with_another_base_or_class_order(bases: str, tmp_path: Path):
@@ -204,19 +271,30 @@ def test_baselines_have_the_runs_loss_per_token_and_count_people(bases: str, tmp
     assert Chat(bases=bases, **CHAT, file=file, test_share=0, person="id", length=8).groups("train") == [*"aca"]
 
 
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+def test_merging_an_adapter_of_the_last_layer_leaves_tied_embeddings_alone(bases: str, tmp_path: Path):
+    from transformers import AutoModelForCausalLM
+
+    model = (task := Chat(bases=bases, **CHAT, targets=["lm_head"])).model().eval()
+    for adapter in (p for p in model.parameters() if p.requires_grad):
+        torch.nn.init.normal_(adapter, std=0.3)
+    expected = model(inputs := {"input_ids": torch.arange(9)[None]})
+    task.save_pretrained(model, tmp_path, merged=True)
+    assert AutoModelForCausalLM.from_pretrained(tmp_path)(**inputs).logits.allclose(expected, atol=1e-4)
+
+
 def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
     model = CHAT | {"targets": ["q_proj", "v_proj", "up_proj", "down_proj"], "length": 16}
     run("chat", model, bases, tmp_path, {"rounds": 4, "train": TRAIN | {"epochs": 3}})
     answers = json.loads(command(bases, tmp_path, "model", "ask", then=("6", "--tokens", "5", "--json")))
     assert answers["tuned"] == "yes" and answers["base"] != answers["tuned"]
-    questions = write_lines(tmp_path / "new.jsonl", [{"question": "6"}])
+    questions = write_lines(tmp_path / "new.jsonl", [{"id": "a", "question": "6"}])
     command(bases, tmp_path, "predict", then=(questions, "--out", tmp_path / "out.csv"))
-    assert (tmp_path / "out.csv").read_text() == f"row,question,answer\n1,6,{answers['tuned']}\n"
+    assert (tmp_path / "out.csv").read_text() == f"row,id,question,prediction\n1,a,6,{answers['tuned']}\n"
 
 
 @pytest.mark.parametrize("tune", ["head", "lora", pytest.param("all", marks=pytest.mark.slow)])
 def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tmp_path: Path, tune: str):
-    from peft import PeftModel
     from transformers import AutoModelForSequenceClassification as Auto
     from transformers import AutoTokenizer
 
@@ -229,14 +307,14 @@ def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tm
     predicted = torch.tensor([[float(row[f"p({name})"]) for name in CLASSES] for row in rows])
     command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "merged", "--merged"))
     models = [Auto.from_pretrained(tmp_path / "merged")]
-    assert [*models[0].config.id2label.values()] == CLASSES
     if tune == "lora":
         command(bases, tmp_path, "model", "export", then=("--hf", tmp_path / "adapter"))
-        models.append(
-            PeftModel.from_pretrained(Auto.from_pretrained(Path(bases, "bert"), num_labels=3), tmp_path / "adapter")
-        )
+        code = (tmp_path / "adapter" / "README.md").read_text().split("```")[1].removeprefix("python")
+        exec(code.replace("'bert'", repr(f"{bases}/bert")), names := {"folder": tmp_path / "adapter"})
+        models.append(names["model"])
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "merged")
     for model in models:  # one text at a time, so padding must not matter
+        assert [*model.config.id2label.values()] == CLASSES
         logits = [model(tokenizer(text, return_tensors="pt")["input_ids"]).logits for text in ("hot 1 2 3", "=wet")]
         assert torch.cat(logits).softmax(1).allclose(predicted, atol=1e-5)
 

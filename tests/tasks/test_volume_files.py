@@ -33,6 +33,12 @@ def test_the_model_gets_the_same_however_a_site_stores_axes_and_numbers_labels(t
     assert np.array_equal(mask, MASK)
 
 
+def test_upper_case_names_and_masks_with_rounding_errors_are_read(tmp_path):
+    (volumes(tmp_path, cases=1) / "imagesTr" / "miller0_0000.nii.gz").rename(tmp_path / "imagesTr" / "miller0.NII.GZ")
+    save(MASK * np.float32(0.9999999), tmp_path / "labelsTr" / "miller0.nii.gz")
+    assert np.array_equal(task(tmp_path).data("train")[0][1], MASK)
+
+
 def test_resampling_keeps_places_and_invents_no_label(tmp_path):
     image, mask = task(volumes(tmp_path, cases=1, stored="SRP"), spacing=[0.5, 1, 1]).data("test")[0]
     assert np.array_equal(mask, MASK.repeat(2, 0).repeat(2, 2)) and image[0][mask == 2].min() > image[0].median()
@@ -83,7 +89,7 @@ LABEL, PICTURE = "labelsTr/miller0.nii.gz", "imagesTr/miller0_0000.nii.gz"
         (LABEL, lambda file: save(MASK, file, AFFINE @ np.diag([1, 1, 1.05, 1])), "a mask differs"),
         (LABEL, lambda file: save(MASK[1:], file), "a mask differs"),
         (LABEL, lambda file: save(MASK * 3, file), "a label that dataset.json does not name"),
-        (LABEL, lambda file: save(MASK / 2, file), "a label that dataset.json does not name"),
+        (LABEL, lambda file: save(MASK / 2, file), "values between its labels"),
         (LABEL, lambda file: file.unlink(), "has no mask"),
         (PICTURE, lambda file: save(scan(2)[0], file, stored="LPS"), "the same image is in two splits"),
         (PICTURE, lambda file: save(IMAGE * np.nan, file), "NaN"),

@@ -94,8 +94,9 @@ def _write_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path
         check_empty(to)
         model, contents = load_model(task, tuned.file), "the model in its library's format"
         to.mkdir(parents=True, exist_ok=True)
-        save(model, to, merged)
-        (to / CARD).write_text(card or f"Exported by Murmur from {tuned.file.name}.\n")
+        usage = save(model, to, merged)
+        card = card or f"Exported by Murmur from {tuned.file.name}.\n"
+        (to / CARD).write_text(f"{card}\n{usage}" if isinstance(usage, str) else card, encoding="utf-8")
     elif lineage is None or merged:
         fail("--merged, and --hf for a file, need a task with save_pretrained(): add --task and --recipe", USAGE)
     else:
