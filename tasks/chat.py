@@ -136,7 +136,7 @@ class Chat(Pretrained, RowFiles):
 
     def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> str:
         usage = super().save_pretrained(model, folder, merged)
-        return usage + f"\nBegin conversations with the system prompt {self.system!r}.\n" * bool(self.system)
+        return usage + f"\nBegin conversations with this system prompt: {self.system}\n" * bool(self.system)
 
     @property
     def _questions(self) -> tuple[str, ...]:
@@ -148,9 +148,7 @@ class Chat(Pretrained, RowFiles):
         messages = [{"role": turn.role, "content": turn.content} for turn in (*system, *turns)]
         asks = turns[-1].role != "assistant"
         try:
-            return self.tokenizer.apply_chat_template(messages, add_generation_prompt=asks, return_dict=True)[
-                "input_ids"
-            ]
+            return self.tokenizer.apply_chat_template(messages, add_generation_prompt=asks, return_dict=False)
         except TemplateError as error:
             remedy = "correct the roles, remove system from the recipe's [model], or use another base"
             raise OperatorError(f"the base's chat template refuses a conversation ({error}): {remedy}") from None
@@ -170,7 +168,7 @@ class Chat(Pretrained, RowFiles):
             ends = [n + 1 for n in range(len(asked), len(answered)) if answered[n] in self.end_tokens]
             if not ends:
                 raise OperatorError(
-                    f"the chat template ends no answer with {self.tokenizer.decode(self.end_tokens[0])}, at which the "
+                    f"the chat template ends no answer with {self.tokenizer.decode(self.end_tokens[:1])}, at which the "
                     "base stops: choose an instruction-tuned model, or correct eos_token_id in generation_config.json"
                 ).without_data()
             continues = examples and asked[: len(examples[-1][0])] == examples[-1][0]

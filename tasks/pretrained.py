@@ -214,7 +214,7 @@ class Classifier(Pretrained):
         self, model: nn.Module, items: Sequence[Any], about: Sequence[Sequence[Any]], out: Path
     ) -> None:
         """Write a table of each item's likeliest class and probabilities. about: the first columns, with names."""
-        shares: list[list[float]] = self._outputs(self.whole(model), items).softmax(1).tolist() if items else []
+        shares: list[list[float]] = self._outputs(self.whole(model), items).softmax(1).tolist()
         rows: list[Sequence[Any]] = [("prediction", *(f"p({name})" for name in self.classes))]
         rows += [(self.classes[p.index(max(p))], *(round(value, 6) for value in p)) for p in shares]
         with out.open("w", encoding="utf-8", newline="") as file:

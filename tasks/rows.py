@@ -87,7 +87,9 @@ def read_rows(path: Path, columns: Sequence[str]) -> Rows:
     if not path.is_file():
         raise OperatorError(f"there is no file {path}: correct the task's options")
     if _is_json(path):
-        return _json_rows(path)
+        if rows := _json_rows(path):
+            return rows
+        raise OperatorError(f"{path.name} is empty")
     table = read_table(path, columns, whole=True)
     for note in table.notes:
         log.warning("%s: %s", path.name, note)

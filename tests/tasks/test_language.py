@@ -187,6 +187,8 @@ def test_no_text_or_person_is_in_both_splits(tmp_path: Path):
         assert train and test and not train & test
     with pytest.raises(OperatorError, match="1 test rows have a text or person of the training data"):
         Texts(file=file, test_file=write_lines(tmp_path / "b.jsonl", rows[:1])).rows("train")
+    with pytest.raises(OperatorError, match=r"b\.jsonl is empty"):
+        Texts(file=file, test_file=write_lines(tmp_path / "b.jsonl", [])).rows("train")
 
 
 def test_the_check_counts_texts_that_different_people_have_in_both_splits(tmp_path: Path):

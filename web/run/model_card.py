@@ -142,7 +142,7 @@ def _metrics(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str
     yield ""
     if of.metrics:
         yield from _table(
-            ("metric", "value", "examples or tokens"),
+            ("metric", "value", "examples"),
             sorted((m.name, labels.number(m.value), f"{m.count:,.0f}" if m.count else "hidden") for m in of.metrics),
         )
         yield (
