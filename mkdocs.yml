@@ -113,5 +113,5 @@ nav:
       - Chest X-rays: examples/xray/README.md
       - Hippocampus MRI: examples/hippocampus/README.md
       - Medical questions and answers: examples/chat/README.md
-      - Kinds of medical questions: examples/texts/README.md
+      - Topics of medical answers: examples/texts/README.md
       - Inversion: examples/inversion/README.md

@@ -65,12 +65,8 @@ def train_baselines(
             notes.append("There is no pooled model and no cross-site matrix: parts of the model stay at each client.")
         elif trains_by_itself(members[0]) or any(isinstance(_data(task, "train"), Stream | Sets) for task in members):
             notes.append("There is no pooled model: custom loops, streams and mixed data sets can't be joined.")
-        else:  # with train.steps, it gets those of a whole cohort
-            steps = recipe.train.steps * len(members[: recipe.cohort.size or None])
-            train = recipe.train.model_copy(update={"steps": steps})
-            settings, task = recipe.model_copy(update={"train": train}), cast(Task, _Pooled(members))
-            with task_imports(members[0]):
-                pooled = train_alone(task, POOLED, settings, Path(folder, POOLED), init)
+        else:
+            pooled = train_pooled(members, recipe, Path(folder, POOLED), init)
             predicted[POOLED] = {at: predictions(tasks[at], recipe, [pooled])[0] for at in tested}
     return predicted, matrix, notes
 
@@ -99,6 +95,13 @@ def train_alone(
         while len(simulation.done) < settings.rounds and not simulation.why_stop():
             simulation.done.append(simulation.round(len(simulation.done) + 1))
     return Weights(simulation.version, state.before(client, len(simulation.done) + 1))
+
+
+def train_pooled(tasks: Sequence[Task], recipe: Recipe, folder: Path, init: Path | None = None) -> Weights:
+    """`train_alone` on the data of all these tasks. With train.steps, it takes those of a whole cohort."""
+    train = recipe.train.model_copy(update={"steps": recipe.train.steps * len(tasks[: recipe.cohort.size or None])})
+    with task_imports(tasks[0]):
+        return train_alone(cast(Task, _Pooled(tasks)), POOLED, recipe.model_copy(update={"train": train}), folder, init)
 
 
 def predict_at_clients(

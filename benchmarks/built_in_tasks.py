@@ -1,0 +1,107 @@
+"""Compares training alone, federated and pooled for a built-in task, or its round with a bare loop.
+
+python -m benchmarks.built_in_tasks recipe.toml sites/* --model model.safetensors
+python -m benchmarks.built_in_tasks recipe.toml sites/north --cost
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from murmur.clients.engine.loop import run_job
+from murmur.clients.engine.session import Session
+from murmur.clients.engine.state import initial_model
+from murmur.clients.job import Job
+from murmur.clients.task import load_task
+from murmur.options import parse_values
+from murmur.protocol.evaluation.comparison import FEDERATED, POOLED, by_name
+from murmur.protocol.evaluation.pooling import measure
+from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.recipe import Recipe, load_recipe
+from murmur.simulation.baselines import Weights, predictions, train_alone, train_pooled
+from murmur.web.paper.evaluation import METRICS, text
+
+REPEATS = 3
+
+
+def compare(tasks: dict[str, Any], recipe: Recipe, federated: Path, folder: Path) -> None:
+    """Print each model's figures on the test data of all sites, with the federated model's paired differences."""
+    models = {f"{site} alone": train_alone(task, site, recipe, folder / site) for site, task in tasks.items()}
+    models |= {POOLED: train_pooled([*tasks.values()], recipe, folder / POOLED), FEDERATED: Weights(federated)}
+    by_site = [predictions(task, recipe, [*models.values()]) for task in tasks.values()]
+    people = np.concatenate([own[0].people * len(tasks) + at for at, own in enumerate(by_site)])
+    together = {name: Predictions.joined(parts, people) for name, *parts in zip(models, *by_site, strict=True)}
+    print(f"{len(people)} test examples of {len({*people})} people")
+    for metric in [*by_name(measure(together[FEDERATED]).metrics)][:2]:
+        print(f"\n| Model | {METRICS[metric]} | Federated minus this |\n|---|---|---|")
+        for name, one in together.items():
+            scores = measure(together[FEDERATED], one)
+            difference = text(by_name(scores.differences)[metric]) * (name != FEDERATED)
+            print(f"| {name} | {text(by_name(scores.against)[metric])} | {difference} |")
+
+
+def cost(task: Any, recipe: Recipe, folder: Path) -> None:
+    """Print the CPU seconds of a site's round, with its test, and of a bare loop over the same batches, in float32."""
+    train, session = recipe.train.model_copy(update={"precision": "fp32"}), Session()
+    initial_model(task, 0, folder / "first")
+    job = Job(id="", kind="train", model=folder / "first", update=folder / "update", train=train, mu=0.0,
+              metrics=recipe.metrics, seed=0, round=1, rounds=recipe.rounds, client="a")  # fmt: skip
+    run_job(task, job, session=session)  # loads model and data
+    model, data, test = task.model(), task.data("train"), task.data("test")
+    batches = [rows.tolist() for rows in session.schedule(job, data, len(data)).pieces()]
+    loss, collate = getattr(task, "criterion", None) or task.loss, getattr(task, "collate", None)
+
+    def bare() -> None:
+        model.eval()
+        with torch.no_grad():
+            for x, y in DataLoader(test, 1 if recipe.task == "volumes" else train.batch_size, collate_fn=collate):
+                loss(output := model(x), y)
+                task.metrics(output, y)
+        optimizer = getattr(torch.optim, train.optimizer)(model.train().parameters(), lr=train.lr)
+        for x, y in DataLoader(data, batch_sampler=batches, collate_fn=collate):
+            optimizer.zero_grad()
+            loss(model(x), y).backward()
+            optimizer.step()
+
+    seconds: dict[str, list[float]] = {"bare": [], "round": []}
+    for n in range(REPEATS):
+        for name, times in seconds.items():
+            started = time.process_time()
+            bare() if name == "bare" else run_job(task, replace(job, id=str(n)), session=session)
+            times.append(round(time.process_time() - started, 3))
+    print(seconds, f"ratio of the best {min(seconds['round']) / min(seconds['bare']):.2f}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("recipe", type=Path)
+    parser.add_argument("sites", nargs="+", type=Path, help="the file or folder of each site")
+    parser.add_argument("--option", action="append", default=[], help="NAME=VALUE, for the task of each site")
+    chosen = parser.add_mutually_exclusive_group(required=True)
+    chosen.add_argument("--model", type=Path, help="the result of a run with this recipe, to compare")
+    chosen.add_argument("--cost", action="store_true", help="time the first site's round and a bare loop")
+    options = parser.parse_args()
+    recipe, shared = load_recipe(options.recipe), parse_values(options.option)
+    tasks = {
+        site.stem: load_task(
+            recipe.task, shared | {"folder" if site.is_dir() else "file": str(site)}, recipe.task_options
+        )
+        for site in options.sites
+    }
+    with TemporaryDirectory() as folder:
+        if options.cost:
+            return cost(tasks[options.sites[0].stem], recipe, Path(folder))
+        compare(tasks, recipe, options.model, Path(folder))
+
+
+if __name__ == "__main__":
+    main()
