@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple, Protocol
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from murmur.protocol.errors import OperatorError
 from ..data.batches import move
 
 _CUT_OFF = "None of the inputs have requires_grad=True"  # how torch warns of a reentrant checkpoint without gradients
+_CHECKED = WeakSet[nn.Module]()  # each check makes Python repeat the warnings that it has already shown
 
 
 class Piece(NamedTuple):
@@ -59,12 +61,10 @@ class TrainingStep:
     ) -> None:
         """loss: of output and target, a sum over a micro-batch."""
         self.model, self.loss, self.optimizer, self.device = model, loss, optimizer, device
-        self._first = True
 
     def __call__(self, batch: Sequence[Piece]) -> list[Tensor]:
-        with _refusing_lost_gradients(self.model) if self._first else nullcontext():
+        with nullcontext() if self.model in _CHECKED else _refusing_lost_gradients(self.model):
             losses = self.backward(batch)
-        self._first = False
         self.optimizer.step()
         return losses
 
@@ -104,3 +104,4 @@ def _refusing_lost_gradients(model: nn.Module) -> Generator[None]:
                 f"{name!r} gets no gradient, because reentrant gradient checkpointing skips layers after frozen ones: "
                 "set use_reentrant=False"
             ).without_data()
+    _CHECKED.add(model)

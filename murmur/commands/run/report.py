@@ -80,7 +80,7 @@ def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
     setting, held = (need.setting, "the whole model") if need else ("masks", "all integer tensors")
     err.print(plain(f"with {setting}, the coordinator holds {held}: plan {amount}"), soft_wrap=True)
     if recipe.strategy.name in ("fedadam", "fedadagrad", "fedavgm"):
-        err.print("the same optimizer as strategy.server needs no more memory for a larger model", soft_wrap=True)
+        err.print(f"name its optimizer in strategy.server instead, and {size(WORKER_BYTES)} suffice", soft_wrap=True)
 
 
 find_version = Client.version

@@ -58,10 +58,11 @@ def test_an_adapter_that_would_never_move_is_refused() -> None:
     assert not adapter_moves(model)
 
 
-def test_other_warnings_of_the_first_step_are_shown() -> None:
+def test_other_warnings_are_not_repeated_for_each_simulated_client() -> None:
     (model := Adapted(reentrant=False)).head.register_forward_hook(lambda *_: warnings.warn("own", stacklevel=1))
-    with pytest.warns(UserWarning, match="own"):
-        assert adapter_moves(model)
+    with warnings.catch_warnings(record=True, action="default") as shown:
+        assert all(adapter_moves(model) for _ in range(5))
+    assert [str(one.message) for one in shown] == ["own"] * 2  # in the check, and once after it
 
 
 class Halved(FedAvg):
