@@ -20,7 +20,7 @@ import pytest
 from murmur.tasks.bases import folder_of
 
 from ..tasks.scans import volumes
-from ..tasks.tiny_text import make_base, site_options
+from ..tasks.tiny_text import make_base, write_lines
 from ..waiting import wait_until
 from .examples import ROOT, examples, run
 from .processes import running, succeeds
@@ -128,7 +128,9 @@ def test_three_files_of_answers_lead_to_an_adapter(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("HOME", str(tmp_path))
     make_base(folder_of("HuggingFaceTB/SmolLM2-135M-Instruct"), "llama")
     for number, site in enumerate("abc"):
-        Path(site_options("chat", tmp_path, 12 * number)["file"]).rename(f"{site}.jsonl")
+        write_lines(
+            Path(f"{site}.jsonl"), [{"question": f"{number} {n // 10} {n % 10}", "answer": "yes"} for n in range(100)]
+        )
     follow("chat")
     assert json.loads(Path("adapter/adapter_config.json").read_text())["r"] == 8
 

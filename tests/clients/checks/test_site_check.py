@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -240,6 +241,13 @@ def test_a_round_is_predicted_from_what_was_measured():
     site = SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe(train={"epochs": 2}))
     checking.predict(site, report)
     assert report.facts["round_s"] == 20 + 2 + 3 + 4
+    checking.predict(replace(site, recipe=recipe(train={"steps": 5, "batch_size": 8})), report)
+    assert report.facts["round_s"] == 4 + 2 + 3 + 4
+
+
+def test_a_slow_loss_is_tried_on_fewer_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("murmur.clients.engine.inspect.inspection.LOOK_S", -1.0)
+    assert next(f.said for f in inspected(tmp_path).findings if f.subject == "loss").endswith("with 8 examples")
 
 
 def test_memory_is_counted_and_activations_measured(tmp_path: Path):
