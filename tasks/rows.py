@@ -8,6 +8,7 @@ import json
 import logging
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -46,18 +47,7 @@ class RowFiles(Options):
         """Raises OperatorError if the two files share a text or person, because test results would be too good."""
         if not self.file:
             raise OperatorError("name the site's data with the task's option file").without_data()
-        if split not in ("train", "test"):
-            return {}
-        columns = (*self.columns(), *filter(None, [self.person]))
-        rows = read_rows(Path(self.file), columns)
-        if not self.test_file:
-            return {n: row for n, row in rows.items() if (self._draw(n, row) < self.test_share) == (split == "test")}
-        test, trained = read_rows(Path(self.test_file), columns), {self._draw(n, row) for n, row in rows.items()}
-        if both := [n for n, row in test.items() if self._draw(n, row) in trained]:
-            raise OperatorError(
-                f"{len(both)} test rows have a text or person of the training data, first row {both[0]}: remove them"
-            )
-        return test if split == "test" else rows
+        return self._splits[split] if split in ("train", "test") else {}
 
     def people(self, split: str) -> dict[int, str]:
         """The person of each row. Without the option, each row is another one."""
@@ -72,6 +62,20 @@ class RowFiles(Options):
         if both := [number for number, row in test.items() if self._plain(number, row) in trained]:
             problem = f"{len(both):,} of {len(test):,} test rows have a text of the training data, first row {both[0]}"
             yield CheckResult("splits", "yellow", problem, "remove copies, or the test's results will be too good")
+
+    @cached_property
+    def _splits(self) -> dict[str, Rows]:
+        columns = (*self.columns(), *filter(None, [self.person]))
+        rows = read_rows(Path(self.file), columns)
+        if not self.test_file:
+            test = {n: row for n, row in rows.items() if self._draw(n, row) < self.test_share}
+            return {"train": {n: row for n, row in rows.items() if n not in test}, "test": test}
+        test, trained = read_rows(Path(self.test_file), columns), {self._draw(n, row) for n, row in rows.items()}
+        if both := [n for n, row in test.items() if self._draw(n, row) in trained]:
+            raise OperatorError(
+                f"{len(both)} test rows have a text or person of the training data, first row {both[0]}: remove them"
+            )
+        return {"train": rows, "test": test}
 
     def _draw(self, number: int, row: dict[str, Any]) -> float:
         """A number in [0, 1) that does not change when rows are added or sorted."""
