@@ -57,7 +57,7 @@ def prepare(
     if recipe.rounds and recipe.strategy.server == "Muon":
         for t in layout.tensors:
             if t.dtype in FLOATS and t.name not in layout.buffers and t.numel and len(t.shape) != 2:
-                raise OperatorError(f"Muon steps only matrices, and {t.name!r} is none: choose another strategy.server")
+                raise OperatorError(f"Muon needs matrices, and {t.name!r} is not one: choose another strategy.server")
     check_run(recipe, without_extras(layout))
     if recipe.strategy.flower:
         check_flower(recipe, without_extras(layout))

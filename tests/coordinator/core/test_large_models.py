@@ -86,7 +86,7 @@ def test_an_algorithms_models_are_freed_without_a_search_for_cycles(world: World
 
 def test_muon_is_refused_before_sites_train_a_model_with_a_bias(world: World):
     layout = Layout((TensorSpec("bias", "F32", (3,)), TensorSpec("weight", "F32", (3, 3))))
-    with pytest.raises(OperatorError, match="only matrices, and 'bias' is none"):
+    with pytest.raises(OperatorError, match="needs matrices, and 'bias' is not one"):
         start(world, layout, strategy={"server": "Muon"}, **PLAIN)
 
 
