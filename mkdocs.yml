@@ -25,7 +25,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [.venv/types]  # the folders under the names that they are imported by: see the Makefile
+          paths: [build/types]  # the folders under the names that they are imported by: see the Makefile
           options:
             show_root_heading: true
             show_root_full_path: false
