@@ -56,15 +56,18 @@ def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int =
 
 def pieces_of(vector: Iterable[Array], layout: Layout, size: int) -> Iterator[Piece]:
     """Cut a vector at the borders of its tensors, and within them every `size` elements. Reads it to its end."""
-    arrays, rest = iter(vector), np.empty(0)
+    arrays = iter(vector)
+    rest = np.empty(0)
     for t in layout.tensors:
         for first in range(0, t.numel, size):
-            parts, missing = list[Array](), min(size, t.numel - first)
+            parts = list[Array]()
+            missing = min(size, t.numel - first)
             while missing:
                 while not len(rest):
                     rest = next(arrays)
                 parts.append(rest[:missing])
-                rest, missing = rest[missing:], missing - len(parts[-1])
+                rest = rest[missing:]
+                missing = missing - len(parts[-1])
             yield Piece(t.name, first, parts[0] if len(parts) == 1 else np.concatenate(parts))
     if len(rest) or sum(map(len, arrays)):
         raise ValueError("the vector is longer than its layout")

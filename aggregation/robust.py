@@ -56,7 +56,8 @@ def median(sorted_KP: Array) -> Array:
 
     Source: Yin et al. 2018, "Byzantine-Robust Distributed Learning", Definition 1, arXiv:1803.01498.
     """
-    low, high = sorted_KP[(len(sorted_KP) - 1) // 2], sorted_KP[len(sorted_KP) // 2]
+    low = sorted_KP[(len(sorted_KP) - 1) // 2]
+    high = sorted_KP[len(sorted_KP) // 2]
     if low.dtype.kind == "f":
         return low / 2 + high / 2
     down = (low & high) + ((low ^ high) >> 1)  # the mean rounded down, without overflow

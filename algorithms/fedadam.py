@@ -24,11 +24,14 @@ class FedAdam(Algorithm):
     bias_correction: bool = True
 
     def step(self, server: Server, mean: Tensors) -> None:
-        state, zero = server.state, mean * 0
+        state = server.state
+        zero = mean * 0
         state["m"] = self.beta1 * state.get("m", zero) + (1 - self.beta1) * mean
         state["v"] = self.beta2 * state.get("v", zero) + (1 - self.beta2) * mean**2
         state["t"] = state.get("t", 0) + 1
-        m, v = state["m"], state["v"]
+        m = state["m"]
+        v = state["v"]
         if self.bias_correction:
-            m, v = m / (1 - self.beta1 ** state["t"]), v / (1 - self.beta2 ** state["t"])
+            m = m / (1 - self.beta1 ** state["t"])
+            v = v / (1 - self.beta2 ** state["t"])
         server.model = server.model + self.lr * m / (v.sqrt() + self.tau)

@@ -24,7 +24,8 @@ class Scaffold(Algorithm):
         return {**model, **{f"c/{name}": Sent(t.shape, most=100, wide=False) for name, t in model.items()}}
 
     def work(self, site: Site) -> Tensors:
-        c, mine = site.sent["c"], site.state.get("c", site.before * 0)
+        c = site.sent["c"]
+        mine = site.state.get("c", site.before * 0)
         site.train(lambda gradients, weights: gradients + c - mine)
         new = mine - c + (site.before - site.weights) / (site.steps * site.lr)
         site.state["c"] = new

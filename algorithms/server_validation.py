@@ -18,7 +18,9 @@ class ServerValidation(Algorithm):
     sees = "updates"
 
     def step(self, server: Server, mean: Tensors) -> None:
-        data, module, before = load_file(self.data), server.module(), server.model
+        data = load_file(self.data)
+        module = server.module()
+        before = server.model
 
         def correct(change: Tensors) -> int:
             module.load_state_dict(before + change, strict=False)

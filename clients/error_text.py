@@ -34,7 +34,8 @@ def headline(error: BaseException) -> str:
     cause = error.__cause__ if isinstance(error, MurmurError) and error.__cause__ else error
     if isinstance(cause, MurmurError):
         return cause.detail
-    at, message = _task_frame(cause), str(cause).rstrip(".")
+    at = _task_frame(cause)
+    message = str(cause).rstrip(".")
     code = f": `{(at.line or linecache.getline(at.filename, at.lineno or 0)).strip()}`" if at else ""
     line = type(cause).__name__ + (f": {message}" if message else "") + (f" at {_place(at)}{code}" if at else "")
     return "; ".join([line, *(note for note in getattr(cause, "__notes__", ()) if "\n" not in note)])

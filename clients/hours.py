@@ -9,7 +9,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 DAY, WEEK = 24 * 60, 7 * 24 * 60  # minutes
-_NAME, _TIME = f"(?:{'|'.join(DAYS)})", r"(?:[01]?\d|2[0-3]):[0-5]\d"
+_NAME = f"(?:{'|'.join(DAYS)})"
+_TIME = r"(?:[01]?\d|2[0-3]):[0-5]\d"
 _DAYS = f"{_NAME}(?:-{_NAME})?"
 _ENTRY = re.compile(f"(?P<days>{_DAYS}(?:,{_DAYS})*)?(?:(?P<start>{_TIME})-(?P<end>{_TIME}|24:00))?")
 
@@ -49,7 +50,8 @@ def _spans(entry: str) -> list[tuple[int, int]]:
     start, end = (_minutes(text) for text in (match["start"] or "0:00", match["end"] or "24:00"))
     days: list[int] = []
     for part in (match["days"] or "mon-sun").split(","):
-        first, last = DAYS.index(part[:3]), DAYS.index(part[-3:])
+        first = DAYS.index(part[:3])
+        last = DAYS.index(part[-3:])
         days += range(first, first + (last - first) % 7 + 1)
     return [(day * DAY + start, (end - start) % DAY or DAY) for day in days]
 

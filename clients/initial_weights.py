@@ -38,7 +38,9 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
         write_tensors(weights, converted, _statistics(weights))
         return converted
     module = built(task)
-    roles, tensors, tied = parts_of(module, local_of(task)), named_tensors(module), tied_names(module)
+    roles = parts_of(module, local_of(task))
+    tensors = named_tensors(module)
+    tied = tied_names(module)
     weights = {tied.get(name, name): tensor for name, tensor in weights.items()}
     if missing := [name for name in roles.travels if name not in weights]:
         raise OperatorError(f"{given.name} has no tensor {missing[0]!r}, which the task's model needs")

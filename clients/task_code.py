@@ -23,7 +23,8 @@ def code_digest(reference: str) -> str:
 
     If the file imports others from its folder or package, it is the SHA-256 of their sorted hashes.
     """
-    where, package = _target(reference)[0], ""
+    where = _target(reference)[0]
+    package = ""
     try:
         if where.endswith(".py"):
             files = [Path(where).expanduser().resolve()]
@@ -59,10 +60,12 @@ def _target(reference: str) -> tuple[str, str]:
 @lru_cache(maxsize=4096)
 def _read(file: Path, root: Path, package: str, _stamp: tuple[int, int]) -> tuple[str, frozenset[Path]]:
     """A file's hash, and the files that it imports from below `root`; only those of `package`, if there is one."""
-    text, imported = file.read_bytes().replace(b"\r\n", b"\n"), set[Path]()
+    text = file.read_bytes().replace(b"\r\n", b"\n")
+    imported = set[Path]()
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import | ast.ImportFrom):
-            level, parent = getattr(node, "level", 0), getattr(node, "module", None)
+            level = getattr(node, "level", 0)
+            parent = getattr(node, "module", None)
             for name in (f"{parent}.{alias.name}" if parent else alias.name for alias in node.names):
                 if level or package in ("", name.partition(".")[0]):
                     imported.update(_files_of(file.parents[level - 1] if level else root, name))

@@ -62,12 +62,16 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
         last = settings.data / LAST_SETTINGS
         with whole_file(new / FILE, mode=0o600) as file:
             file.write(last.read_bytes() if last.exists() else _settings_file(settings))
-        blobs, copies = open_blobs(settings.blobs_location, settings.data / "cache"), FolderBlobs(new / "blobs")
-        named, missing, versions = set[str](), set[str](), dict[str, str]()
+        blobs = open_blobs(settings.blobs_location, settings.data / "cache")
+        copies = FolderBlobs(new / "blobs")
+        named = set[str]()
+        missing = set[str]()
+        versions = dict[str, str]()
         for _ in range(TRIES):
             named, versions = _snapshot(settings.database_url, new / DATABASE)
             _copy_blobs(blobs.path, copies, named)
-            before, missing = missing, named - copies.stored()
+            before = missing
+            missing = named - copies.stored()
             if missing == before:  # otherwise some were deleted after the snapshot, such as updates of a finished round
                 break
         _check_complete(copies.has, versions, incomplete)

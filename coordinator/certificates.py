@@ -25,7 +25,9 @@ class Keeper:
 
     def __init__(self, chain: Path, key: Path, *, renew: Callable[[dt.datetime], object] | None = None) -> None:
         """renew: renews the coordinator's own certificate if it is due; None for an operator's certificate."""
-        self._chain, self._key, self._renew = chain, key, renew
+        self._chain = chain
+        self._key = key
+        self._renew = renew
         self._seen: object = None
         self._expires = dt.datetime.max.replace(tzinfo=dt.UTC)
         self._context: ssl.SSLContext | None = None

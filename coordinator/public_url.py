@@ -67,8 +67,11 @@ class AtPublicUrl:
     """
 
     def __init__(self, app: ASGIApp, url: PublicUrl, hsts: bool) -> None:
-        self.app, self._url, self._hsts = app, url, hsts
-        self._host, self._origin = (b"host", url.netloc.encode()), f"{url.scheme}://{url.netloc}"
+        self.app = app
+        self._url = url
+        self._hsts = hsts
+        self._host = (b"host", url.netloc.encode())
+        self._origin = f"{url.scheme}://{url.netloc}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

@@ -67,7 +67,9 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     bound = _bind(settings)
     port = bound.getsockname()[1]
     hosts = _hosts(settings)
-    name, folder, certificates = hosts[0], settings.data / "tls", None
+    name = hosts[0]
+    folder = settings.data / "tls"
+    certificates = None
     renew = partial(tls.ensure, folder, hosts)
     if not settings.insecure_http and settings.tls_cert is None:
         certificates = renew(now=dt.datetime.now(dt.UTC))
@@ -79,7 +81,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     if names := parts.store.second_factors.unreadable():
         remedy = "restore tls/ or secret_key, or use `murmur coordinator sign-in --reset NAME`"
         log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
-    public, system = settings.public, SYSTEM if settings.https else None
+    public = settings.public
+    system = SYSTEM if settings.https else None
     trusted = certificates.fingerprint if certificates and settings.pins_ca else system
     parts.service.address = (name, public.port if public else port, trusted)
     if public and settings.pins_ca:
@@ -103,7 +106,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         keeper.start(config.ssl)
         parts.service.watched = lambda: keeper.warning(dt.datetime.now(dt.UTC))
     scheme = "http" if settings.insecure_http else "https"
-    url, local = f"{scheme}://{_netloc(name, port)}", f"{scheme}://{_netloc(_local(settings.host), port)}"
+    url = f"{scheme}://{_netloc(name, port)}"
+    local = f"{scheme}://{_netloc(_local(settings.host), port)}"
     url = str(public) if public else url
     ca = str(certificates.ca.absolute()) if certificates else ""
     server = _Server(config, parts, lambda: started(_introduce(parts, settings, url, ca, local)))
@@ -175,7 +179,8 @@ def _netloc(host: str, port: int) -> str:
 class _Server(uvicorn.Server):
     def __init__(self, config: uvicorn.Config, parts: Parts, started: Callable[[], None]) -> None:
         super().__init__(config)
-        self._parts, self._started = parts, started
+        self._parts = parts
+        self._started = started
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)

@@ -38,7 +38,8 @@ def ensure(folder: Path, hosts: tuple[str, ...], *, now: dt.datetime, without: s
     The new certificate keeps the previous one's names except `without`, because agents may use them.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    ca, ca_key = folder / "ca.pem", folder / "ca-key.pem"
+    ca = folder / "ca.pem"
+    ca_key = folder / "ca-key.pem"
     found = Certificates(folder / "server.pem", folder / "server-key.pem", ca)
     if not ca.exists():
         _make_ca(ca, ca_key, now)

@@ -213,8 +213,10 @@ class Client:
             access = _read_access(self._access.file)
         except (OSError, ValueError):  # it is being written
             return False
-        changed, self._access = access != self._access, access
-        self.url, self._http.base_url = access.url, access.local or access.url
+        changed = access != self._access
+        self._access = access
+        self.url = access.url
+        self._http.base_url = access.local or access.url
         return changed
 
     def __enter__(self) -> Client:
@@ -356,7 +358,8 @@ class Client:
         unset: dict[str, Any] = {"train": {"lr", "epochs", "batch_size"} - recipe.train.model_fields_set}
         unset |= {} if "seed" in recipe.model_fields_set else {"seed": True}
         wanted = {"recipe": recipe.model_dump(mode="json", exclude=unset), "model": sha256}
-        key, params = secrets.token_hex(16), {"code": code} if code else {}
+        key = secrets.token_hex(16)
+        params = {"code": code} if code else {}
         try:
             return until_done(lambda: self._answer("PUT", f"/runs/{key}", json=wanted, params=params)).json()["id"]
         except MurmurError as error:
@@ -583,7 +586,8 @@ class Client:
             found = next((a for a in self.aliases(name) if a.alias == which), None)
             if found is None:
                 raise NotFound(f"{name!r} has no alias {which!r}: see `murmur model history {name}`")
-            name, which = found.version.run, str(found.version.n)
+            name = found.version.run
+            which = str(found.version.n)
         of_run = self.versions(name) or self._of_name(name, which)
         for version in of_run:
             if not which or str(version.n) == which:
@@ -763,7 +767,8 @@ class Client:
     def _stream(self, run: str, after: int, until: float | None = None) -> Iterator[EventView | None]:
         """Events, and None for each keep-alive message; ends at `until` at the latest."""
         read = READ_S if until is None else max(0.01, min(READ_S, until - time.monotonic()))
-        asked, timeout = {"run": run, "after": after}, httpx.Timeout(30, read=read)
+        asked = {"run": run, "after": after}
+        timeout = httpx.Timeout(30, read=read)
         with self._http.stream("GET", "/v1/admin/events/stream", params=asked, timeout=timeout) as response:
             self._check(response)
             for line in response.iter_lines():

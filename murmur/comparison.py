@@ -59,7 +59,8 @@ def compare_at_site(
         raise OperatorError(f"can't save the fine-tuned model as {save}: name a file in an existing folder")
     if last and last.custom:
         refuse_personal_weights(load(installed(settings.algorithms)[last.custom.name], last.custom))
-    entry, me = settings.tasks[recipe.task], settings.name
+    entry = settings.tasks[recipe.task]
+    me = settings.name
     task = load_task(entry.reference, entry.options, recipe.task_options)
     own = LocalState(settings.workdir / "own").before(last.run, last.round) if last and local_of(task) else None
     if local_of(task) and own is None:

@@ -76,7 +76,8 @@ def make_wheel(one: Distribution, folder: Path) -> Path:
             f"{one.name} {obstacle}, so it would not work on another machine. Install Murmur with pip into a new "
             "`python -m venv` and make the bundle there, or pack an image with --image"
         )
-    info, name = one.read_text("WHEEL") or "", one.metadata["Name"].replace("-", "_").replace(".", "_")
+    info = one.read_text("WHEEL") or ""
+    name = one.metadata["Name"].replace("-", "_").replace(".", "_")
     path = folder / f"{name}-{one.version}-{_compressed(info)}.whl"
     own = PurePosixPath(f"{name}-{one.version}")
     record: list[str] = []
@@ -93,7 +94,8 @@ def make_wheel(one: Distribution, folder: Path) -> Path:
 
 
 def _obstacle(one: Distribution) -> str | None:
-    tags, record = _compressed(one.read_text("WHEEL") or ""), one.read_text("RECORD")
+    tags = _compressed(one.read_text("WHEEL") or "")
+    record = one.read_text("RECORD")
     installer = (one.read_text("INSTALLER") or "").strip()
     if not record or tags == "--":
         return "was not installed from a wheel"

@@ -112,7 +112,8 @@ def memory(info: dict[str, int]) -> Iterator[CheckResult]:
     """info: bytes by their name in /proc/meminfo; empty if there is none."""
     if "MemAvailable" not in info:
         return
-    free, total = info["MemAvailable"], info["MemTotal"]
+    free = info["MemAvailable"]
+    total = info["MemTotal"]
     said = f"{free / 1e9:.1f} of {total / 1e9:.1f} GB free"
     if free < LEAST_MEMORY:
         yield yellow("memory", said, "close other programs: a training process needs at least 0.5 GB")
@@ -138,9 +139,11 @@ def network_disk(place: Path, mounts: str | None = None) -> str:
             mounts = Path("/proc/mounts").read_text()
         except OSError:
             return ""
-    best, kind = "", ""
+    best = ""
+    kind = ""
     for fields in (line.split() for line in mounts.splitlines()):
         at = fields[1].replace("\\040", " ") if len(fields) > 2 else ""
         if at and len(at) >= len(best) and place.resolve().is_relative_to(at):
-            best, kind = at, fields[2]
+            best = at
+            kind = fields[2]
     return kind if kind.startswith(NETWORK) else ""

@@ -28,7 +28,8 @@ class SendRequest(Protocol):
 def send_model(ask: SendRequest, path: Path) -> str:
     """Upload a canonical safetensors file unless the coordinator has it; returns its SHA-256."""
     with path.open("rb") as file:
-        sha256, size = hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
+        sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+        size = file.tell()
         try:
             offset = int(ask("POST", "/uploads", json={"sha256": sha256, "size": size}).json()["offset"])
         except MurmurError as error:
@@ -36,7 +37,8 @@ def send_model(ask: SendRequest, path: Path) -> str:
                 raise
             file.seek(0)
             return str(ask("PUT", "/models", content=file).json()["sha256"])
-        piece, moved_at = PIECE_BYTES, time.monotonic()
+        piece = PIECE_BYTES
+        moved_at = time.monotonic()
         while offset < size:
             file.seek(offset)
             data = file.read(piece)

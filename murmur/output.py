@@ -23,7 +23,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-FAILED, USAGE, TIMED_OUT, UNREACHABLE, INTERRUPTED = 1, 2, 3, 4, 130
+FAILED = 1
+USAGE = 2
+TIMED_OUT = 3
+UNREACHABLE = 4
+INTERRUPTED = 130
 
 OF_FILES = {  # errors that the user can correct: disk, path or permissions
     errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES, errno.EPERM,

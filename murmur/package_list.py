@@ -56,7 +56,8 @@ def _read(archive: tarfile.TarFile, member: str | tarfile.TarInfo) -> bytes:
 
 def _library(metadata: bytes) -> Component:
     fields = message_from_bytes(metadata)
-    name, version = str(fields["Name"]), str(fields["Version"])
+    name = str(fields["Name"])
+    version = str(fields["Version"])
     purl = f"pkg:pypi/{canonicalize_name(name)}@{quote(version)}"
     component: Component = {"type": "library", "name": name, "version": version, "purl": purl}
     classified = [line.rpartition(":: ")[2] for line in fields.get_all("Classifier", []) if line.startswith("License")]

@@ -83,7 +83,8 @@ class SavedModel(SavedResult, Model):
         from murmur.studies.predict import load_model, write_predictions
         from murmur.tables.study import Mapping, load_mapping
 
-        table, out = Path(table), Path(out)
+        table = Path(table)
+        out = Path(out)
         if out.suffix.lower() in (".xlsx", ".xls", ".ods", ".parquet") or out.resolve() == table.resolve():
             raise OperatorError("--out needs a .csv file other than the table, for example risk.csv")
         model, study = load_model(self._tensors)

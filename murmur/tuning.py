@@ -156,7 +156,8 @@ class SimulatedTrials:
     def run(self, attempt: RunningTrial) -> Mapping[str, float]:
         from murmur.simulation import simulate
 
-        recipe, before = attempt.recipe, dict(attempt.spent)
+        recipe = attempt.recipe
+        before = dict(attempt.spent)
 
         def on_round(done: Round) -> None:
             now: Spent = self._training(recipe, done.cohort)
@@ -198,7 +199,9 @@ class OnCoordinator:
     def __init__(
         self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search: str
     ) -> None:
-        self._client, self._first_model, self._search = client, first_model, search
+        self._client = client
+        self._first_model = first_model
+        self._search = search
 
     def cost(self, recipe: Recipe) -> Spent:
         """The cost of client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""

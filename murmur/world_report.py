@@ -12,7 +12,8 @@ SHOWN = 20  # maximum number of attempts in the table, evenly selected
 def show_world(timeline: Timeline) -> None:
     """Print a table of the attempts, then duration, bytes and the clients' contributions."""
     attempts = timeline.attempts
-    stale, partial = any(a.staleness for a in attempts), any(a.partial for a in attempts)
+    stale = any(a.staleness for a in attempts)
+    partial = any(a.partial for a in attempts)
     names = ["round", "after", "took", "asked", "heard", *(["partial"] if partial else ()), "lost", "late"]
     names += ["stale"] if stale else []
     rows = [
@@ -38,7 +39,8 @@ def show_world(timeline: Timeline) -> None:
     out.print(f"{took(timeline.seconds)} of simulated time, {size(down)} to the clients, {size(up)} from them")
     fair = timeline.fairness()
     never = f", {many(int(fair['never']), 'client')} never" if fair["never"] else ""
-    least, most = int(fair["least"]), int(fair["most"])
+    least = int(fair["least"])
+    most = int(fair["most"])
     times = (
         f"{many(most, 'time')} each" if least == most else f"{least} to {most} times, {fair['median']:g} at the median"
     )

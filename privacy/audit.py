@@ -69,7 +69,8 @@ def count_correct(scores_M: Array, included_M: Array, guesses: int) -> int:
     if not 1 <= guesses <= len(scores_M):
         raise ValueError(f"{guesses} guesses of {len(scores_M)} canaries")
     order = np.argsort(scores_M, kind="stable")
-    low, high = order[: guesses // 2], order[len(order) - (guesses - guesses // 2) :]
+    low = order[: guesses // 2]
+    high = order[len(order) - (guesses - guesses // 2) :]
     return int(np.count_nonzero(included_M[high]) + np.count_nonzero(~included_M[low]))
 
 
@@ -82,9 +83,11 @@ def lower_bound(m: int, guesses: int, correct: int, *, delta: float, beta: float
         raise ValueError(f"beta = {beta}, delta = {delta}: both must be between 0 and 1")
     if p_value(m, guesses, correct, epsilon=0.0, delta=delta) >= beta:
         return 0.0
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     while p_value(m, guesses, correct, epsilon=high, delta=delta) < beta:
-        low, high = high, 2 * high
+        low = high
+        high = 2 * high
     while high - low > _PRECISION:
         middle = (low + high) / 2
         if p_value(m, guesses, correct, epsilon=middle, delta=delta) < beta:
@@ -100,7 +103,8 @@ def p_value(m: int, guesses: int, correct: int, *, epsilon: float, delta: float)
     Source: corollary 5.4 of the paper. With W ~ Binomial(r, e^epsilon / (1 + e^epsilon)) it is
     P[W >= v] + delta m alpha, where alpha = max over i = 1 .. m of (2 / i) P[v > W >= v - i].
     """
-    r, v = guesses, correct
+    r = guesses
+    v = correct
     if not 0 <= v <= r <= m:
         raise ValueError(f"{v} right of {r} guesses of {m} canaries")
     pmf = _binomial(r, epsilon)

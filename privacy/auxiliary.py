@@ -103,7 +103,8 @@ class Block:
             for j, (value, what) in enumerate(zip(metrics.get(name, (0.0, 0.0)), ("sum", "count"), strict=True)):
                 if not math.isfinite(value):
                     raise BadUpdate(f"the {what} of the metric {name!r} is {value}", metric=name)
-                low, about = round(value * METRIC_SCALE), f"the {what} of the metric {name!r}"
+                low = round(value * METRIC_SCALE)
+                about = f"the {what} of the metric {name!r}"
                 if self.long:
                     high = round(low / self._base)
                     low -= high * int(self._base)

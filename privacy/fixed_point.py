@@ -109,7 +109,8 @@ class Quantizer:
         self._noise: Keystream | None = None
         if needs_rounding(n, ring_bits):
             self._noise = Keystream(rounding)
-            self._random, self._drawn = np.empty(CHUNK, _NOISE), np.empty(CHUNK, np.float64)
+            self._random = np.empty(CHUNK, _NOISE)
+            self._drawn = np.empty(CHUNK, np.float64)
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None:
         """Write the words of a piece, (m,) float32 or float64, into `out`, (m,) of `ring_dtype`.
@@ -130,7 +131,8 @@ class Quantizer:
         if self._noise is None:
             np.rint(work, out=work)
         else:
-            drawn, random = self._drawn[: len(values)], self._random[: len(values)]
+            drawn = self._drawn[: len(values)]
+            random = self._random[: len(values)]
             self._noise.seek(position * _NOISE.itemsize)
             self._noise.into(random.view(np.uint8).data)
             np.add(random, 0.5, out=drawn)
@@ -152,17 +154,21 @@ def chunks(values_D: Iterable[Array], dim: int) -> Iterator[tuple[int, Array]]:
     before is then useless.
     """
     parts: list[Array] = []
-    position, filled = 0, 0
+    position = 0
+    filled = 0
     for values in values_D:
         if position + filled + len(values) > dim:
             raise BadUpdate(f"the update has more than the {dim} elements of its layout")
         while len(values):
             part = values[: CHUNK - filled]
             parts.append(part)
-            filled, values = filled + len(part), values[len(part) :]
+            filled = filled + len(part)
+            values = values[len(part) :]
             if filled == CHUNK:
                 yield position, _joined(parts)
-                position, filled, parts = position + CHUNK, 0, []
+                position = position + CHUNK
+                filled = 0
+                parts = []
     if position + filled < dim:
         raise BadUpdate(f"the update has {position + filled} elements, its layout has {dim}")
     if filled:

@@ -30,7 +30,8 @@ def _neighbours(session: bytes, clients: tuple[str, ...], degree: int) -> Near:
         everyone = frozenset(clients)
         return {u: everyone - {u} for u in clients}
     ring = sorted(clients, key=lambda u: hashlib.sha256(session + u.encode()).digest())
-    n, around = len(ring), [*range(-(degree // 2), 0), *range(1, degree // 2 + 1)]
+    n = len(ring)
+    around = [*range(-(degree // 2), 0), *range(1, degree // 2 + 1)]
     return {u: frozenset(ring[(i + j) % n] for j in around) for i, u in enumerate(ring)}
 
 

@@ -164,7 +164,8 @@ class SumDigest:
     """`sum_digest` of a ring vector that arrives in pieces."""
 
     def __init__(self, aux_sum: Array, ring_bits: int) -> None:
-        self._hash, self._bits = hashlib.sha256(aux_sum.astype("<u8", copy=False).data), ring_bits
+        self._hash = hashlib.sha256(aux_sum.astype("<u8", copy=False).data)
+        self._bits = ring_bits
 
     def add(self, ring_sum: Array) -> None:
         words = ring_sum.astype(ring_dtype(self._bits), copy=False)

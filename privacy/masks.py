@@ -67,10 +67,12 @@ class Masks:
         if values.dtype != self._dtype or values.ndim != 1:
             raise ValueError(f"masks of {self._dtype} can't be added to {values.ndim} dimensions of {values.dtype}")
         step = _PIECE_BYTES // self._dtype.itemsize
-        view, mask = memoryview(self._buffer), np.frombuffer(self._buffer, self._dtype)
+        view = memoryview(self._buffer)
+        mask = np.frombuffer(self._buffer, self._dtype)
         for first in range(0, len(values), step):
             piece = values[first : first + step]
-            part, raw = mask[: len(piece)], view[: piece.nbytes]
+            part = mask[: len(piece)]
+            raw = view[: piece.nbytes]
             for stream, operation in self._streams:
                 stream.into(raw)
                 operation(piece, part, out=piece)

@@ -25,7 +25,8 @@ class Policy:
 
     def check(self, context: Context) -> None:
         """Raise PrivacyRefusal for terms that this policy does not allow."""
-        t, shares = context.threshold, context.holders
+        t = context.threshold
+        shares = context.holders
         if context.min_clients < self.min_clients:
             detail = f"a sum of {context.min_clients} clients may be unmasked, the policy asks for {self.min_clients}"
             raise refusal("policy_min_clients", detail)

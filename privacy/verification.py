@@ -96,7 +96,8 @@ class Report:
 class _Broken(Exception):
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(code)
-        self.code, self.detail = code, detail
+        self.code = code
+        self.detail = detail
 
 
 @dataclass

@@ -71,57 +71,80 @@ class MurmurError(Exception):
 
 
 class PeerError(MurmurError):
-    code, status, title = "peer_error", 400, "Request rejected"
+    code = "peer_error"
+    status = 400
+    title = "Request rejected"
 
 
 class ProtocolMismatch(PeerError):
-    code, status, title = "protocol_mismatch", 426, "The other side uses another protocol version"
+    code = "protocol_mismatch"
+    status = 426
+    title = "The other side uses another protocol version"
 
 
 class NotAuthenticated(PeerError):
-    code, status, title = "not_authenticated", 401, "Not authenticated"
+    code = "not_authenticated"
+    status = 401
+    title = "Not authenticated"
 
 
 class Replayed(NotAuthenticated):
-    code, title = "replayed", "A signed request was repeated or is too old"
+    code = "replayed"
+    title = "A signed request was repeated or is too old"
 
 
 class NotAllowed(PeerError):
-    code, status, title = "not_allowed", 403, "Not allowed"
+    code = "not_allowed"
+    status = 403
+    title = "Not allowed"
 
 
 class NotApproved(NotAllowed):
-    code, title = "not_approved", "An admin has not approved this client yet"
+    code = "not_approved"
+    title = "An admin has not approved this client yet"
 
 
 class NotFound(PeerError):
-    code, status, title = "not_found", 404, "Not found"
+    code = "not_found"
+    status = 404
+    title = "Not found"
 
 
 class Conflict(PeerError):
-    code, status, title = "conflict", 409, "This contradicts something already accepted"
+    code = "conflict"
+    status = 409
+    title = "This contradicts something already accepted"
 
 
 class WrongOffset(Conflict):
-    code, title = "wrong_offset", "The upload continues at another byte"
+    code = "wrong_offset"
+    title = "The upload continues at another byte"
 
 
 class TooLate(PeerError):
-    code, status, title = "too_late", 410, "The round continued without this"
+    code = "too_late"
+    status = 410
+    title = "The round continued without this"
 
 
 class TooLarge(PeerError):
-    code, status, title = "too_large", 413, "Larger than allowed"
+    code = "too_large"
+    status = 413
+    title = "Larger than allowed"
 
 
 class BadRequest(PeerError):
-    code, status, title = "bad_request", 422, "Invalid request"
+    code = "bad_request"
+    status = 422
+    title = "Invalid request"
 
 
 class TooManyTries(PeerError):
     """Too many attempts; nothing was checked. retry_after_s: whole seconds until the next attempt is allowed."""
 
-    code, status, title = "too_many_tries", 429, "Too many tries"
+    code = "too_many_tries"
+    status = 429
+    title = "Too many tries"
 
     @property
     def retry_after_s(self) -> int | None:
@@ -129,17 +152,22 @@ class TooManyTries(PeerError):
 
 
 class BadUpdate(PeerError):
-    code, status, title = "bad_update", 422, "Invalid update"
+    code = "bad_update"
+    status = 422
+    title = "Invalid update"
 
 
 class SumTooLarge(BadUpdate):
-    code, title = "sum_too_large", "The masked sum may have overflowed"
+    code = "sum_too_large"
+    title = "The masked sum may have overflowed"
 
 
 class PrivacyRefusal(MurmurError):
     """Raised by either side of secure aggregation. `reason` is one of a fixed set, for which pages have texts."""
 
-    code, status, title = "privacy_refusal", 409, "Refused: continuing could reveal an individual update"
+    code = "privacy_refusal"
+    status = 409
+    title = "Refused: continuing could reveal an individual update"
 
     def __init__(self, reason: str, detail: str) -> None:
         super().__init__(detail, reason=reason)
@@ -147,23 +175,29 @@ class PrivacyRefusal(MurmurError):
 
 
 class OperatorError(MurmurError):
-    code, status, title = "operator_error", 400, "Invalid settings"
+    code = "operator_error"
+    status = 400
+    title = "Invalid settings"
 
 
 class ContractViolated(OperatorError):
     """A site trains nothing on such data. facts: `public`, what the coordinator may read: the rules, no values."""
 
-    code, title = "contract_violated", "The site's data can't be used"
+    code = "contract_violated"
+    title = "The site's data can't be used"
 
 
 class NoTrainingData(OperatorError):
     """The run's later training rounds leave this site out."""
 
-    code, title = "no_training_data", "This site has only test data, so it measures only the final version"
+    code = "no_training_data"
+    title = "This site has only test data, so it measures only the final version"
 
 
 class Unavailable(MurmurError):
-    code, status, title = "unavailable", 503, "Temporarily unavailable, try again"
+    code = "unavailable"
+    status = 503
+    title = "Temporarily unavailable, try again"
 
     @property
     def retry_after_s(self) -> int | None:
@@ -173,15 +207,20 @@ class Unavailable(MurmurError):
 class StorageFull(Unavailable):
     """Nothing was stored, and existing data is intact. Facts: `free_bytes` and `needed_bytes`."""
 
-    code, status, title = "storage_full", 507, "Not enough disk space"
+    code = "storage_full"
+    status = 507
+    title = "Not enough disk space"
 
 
 class InternalError(MurmurError):
-    code, status, title = "internal", 500, "Internal error"
+    code = "internal"
+    status = 500
+    title = "Internal error"
 
 
 class IllegalTransition(InternalError):
-    code, title = "illegal_transition", "Invalid state transition"
+    code = "illegal_transition"
+    title = "Invalid state transition"
 
 
 def without_markers(text: str) -> str:

@@ -65,7 +65,8 @@ def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:
 
 def selecting_metric(metrics: Iterable[str], stop_metric: str) -> str:
     """The validation metric that selects a run's best version: that of early stopping, or the first; empty without."""
-    names, wanted = on_validation(metrics), stop_metric.removeprefix(VALIDATION)
+    names = on_validation(metrics)
+    wanted = stop_metric.removeprefix(VALIDATION)
     return VALIDATION + (wanted if wanted in names else names[0]) if names else ""
 
 

@@ -84,7 +84,8 @@ def _models(annotation: Any) -> Iterator[type[BaseModel]]:
 def line_of(text: str, path: tuple[str, ...]) -> int | None:
     """The line, from 1, of a key in a TOML text, or of the nearest table above it."""
     table: tuple[str, ...] = ()
-    best, found = 0, None
+    best = 0
+    found = None
     for number, line in enumerate(text.splitlines(), 1):
         if header := re.match(r"\s*\[+\s*([^\]]+?)\s*\]", line):
             table = tuple(part.strip().strip("\"'") for part in header[1].split("."))
@@ -94,5 +95,6 @@ def line_of(text: str, path: tuple[str, ...]) -> int | None:
         else:
             continue
         if len(here) > best and here == path[: len(here)]:
-            best, found = len(here), number
+            best = len(here)
+            found = number
     return found

@@ -298,7 +298,8 @@ class Reason(str):
 
     def __new__(cls, text: str, code: Why | None = None, values: Mapping[str, Value] | None = None) -> Self:
         reason = super().__new__(cls, text)
-        reason.code, reason.values = code, values or {}
+        reason.code = code
+        reason.values = values or {}
         return reason
 
     @property

@@ -73,7 +73,8 @@ def exposure(n: int, degree: int, threshold: int, corrupt: float) -> float:
       ones among them were dropped with the help of t holders outside the row. At most h + 1 of these and the corrupt
       clients of the row exist, so the row has at least t - h - 1 corrupt ones.
     """
-    c, h = _count(n, corrupt), degree // 2
+    c = _count(n, corrupt)
+    h = degree // 2
     there = fewest(n, degree, threshold, 0)
     if there <= degree + 1:  # the roster is a complete graph
         return float(2 * threshold <= degree + 1 + c)
@@ -94,7 +95,8 @@ def tail(n: int, marked: int, drawn: int, least: int) -> float:
 
     The terms are summed from the first one; scipy's quantiles of this distribution are wrong for n >= 10^4.
     """
-    x, most = max(least, 0, drawn + marked - n), min(marked, drawn)
+    x = max(least, 0, drawn + marked - n)
+    most = min(marked, drawn)
     if x > most:
         return 0.0
     if x < (drawn + 1) * (marked + 1) // (n + 2):  # below the mode, the other tail is the smaller one

@@ -36,7 +36,8 @@ def from_bf16(bits: Array) -> Array:
 
 def narrow(update: Path, model: Layout, to: Path) -> None:
     """Convert a plain update to bfloat16. update: a checked file of `Layout.update()`."""
-    arrays, wire = map_file(update, model.update()), model.update("bf16")
+    arrays = map_file(update, model.update())
+    wire = model.update("bf16")
 
     def pieces() -> Iterator[memoryview]:
         for t in wire.tensors:

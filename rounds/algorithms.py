@@ -95,7 +95,8 @@ class AlgorithmServer:
 
         Raises OperatorError for a recipe that the algorithm does not support.
         """
-        sees, secure = self.algorithm.sees, self.recipe.secure
+        sees = self.algorithm.sees
+        secure = self.recipe.secure
         if sees != "sum" and secure.on:
             raise OperatorError(
                 f"{self.who} looks at the {sees} of single sites, which secure aggregation hides: set secure.on = false"
@@ -129,7 +130,8 @@ class AlgorithmServer:
             raise BadUpdate(Why.NO_EXAMPLES())
 
         def stepped() -> tuple[Version, ServerState]:
-            before, kept = read_version(version), read_state(state)
+            before = read_version(version)
+            kept = read_state(state)
             kept.asked = asked
             kept.reports |= seen.reports if seen else {}
             if plan.kind == "train":
@@ -158,7 +160,8 @@ class AlgorithmServer:
     ) -> None:
         """Take the step, in place."""
         server = self._server("step", round, version, kept)
-        server.weight, server.updates = found.total_weight, seen.updates if seen else {}
+        server.weight = found.total_weight
+        server.updates = seen.updates if seen else {}
         as_sums = self.algorithm.weighting == "sum"
         mean = from_sums(plan.custom, found.tensors, found.totals, found.total_weight, as_sums=as_sums)
         for name in version.buffers.keys() & mean.keys():
@@ -171,7 +174,9 @@ class AlgorithmServer:
             given = Tensors({name: t.float() if name in narrow else t for name, t in mean.items()})
             self._call("step", lambda: self.algorithm.step(server, given))
         server.mover = None  # it refers to the server, and this cycle would keep several models in memory
-        version.model, version.sent, kept.values = Tensors(server.model), server.sent, server.state
+        version.model = Tensors(server.model)
+        version.sent = server.sent
+        kept.values = server.state
 
     def _server(self, what: str, round: int, version: Version, kept: ServerState) -> Server:
         return Server(

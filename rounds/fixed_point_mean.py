@@ -25,13 +25,15 @@ def decoded(
 
     Raises SumTooLarge if the sum may have wrapped around.
     """
-    terms, spans = assignment.secure, float_spans(layout)
+    terms = assignment.secure
+    spans = float_spans(layout)
     assert terms is not None, "a plain round has no terms"
     bounds = context_of(assignment, layout, terms).bounds
     exact = statistics_of(layout).values() if terms.long_block else ()
     # A short block has only the total number of clipped values. Then values that reach the bound show the tensor.
     clipped_T = totals.clipped_T / totals.clients if terms.long_block else np.zeros(len(spans))
-    first, norm = 0, 0.0
+    first = 0
+    norm = 0.0
     for words in ring:
         mean_P = mean(words, weight=totals.weight, dtype=layout.widest_float, **bounds)
         norm = math.hypot(norm, float(np.linalg.norm(mean_P)))

@@ -32,7 +32,8 @@ def fingerprint(algorithm: Algorithm) -> str:
 class _Found:
     def __init__(self, module: str) -> None:
         self.parts: list[tuple[Any, ...]] = []
-        self._module, self._seen = module, set[Any]()
+        self._module = module
+        self._seen = set[Any]()
 
     def kind(self, kind: type[Any]) -> None:
         """Add a class and its parents, up to `Algorithm`."""

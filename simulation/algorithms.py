@@ -26,7 +26,8 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
     """
     if not isinstance(algorithm, Algorithm):  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
         raise OperatorError(f"algorithm is a {type(algorithm).__name__}: give an object, as in FedDyn(alpha=0.1)")
-    base, included = base or Strategy(), _included_name(algorithm)
+    base = base or Strategy()
+    included = _included_name(algorithm)
     if base.custom or works_at_sites(algorithm):
         base = Strategy.model_validate(base.model_dump(exclude=_OF_ALGORITHM)).with_given(base.given)
     if included and (fast := fast_version(included, vars(algorithm), base)):

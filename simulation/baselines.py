@@ -52,10 +52,12 @@ def train_baselines(
         for split, count in (("training", len(tasks) - len(trained)), ("test", len(tasks) - len(tested)))
         if count
     ]
-    members, personal = [tasks[c] for c in recipe.cohort.among(trained)], any(map(local_of, tasks.values()))
+    members = [tasks[c] for c in recipe.cohort.among(trained)]
+    personal = any(map(local_of, tasks.values()))
     with TemporaryDirectory(prefix="murmur-") as folder:
         models = {c: train_alone(tasks[c], c, recipe, Path(folder, ALONE, c), init) for c in trained}
-        predicted, matrix = {ALONE: dict[str, Predictions]()}, Matrix({c: {} for c in trained})
+        predicted = {ALONE: dict[str, Predictions]()}
+        matrix = Matrix({c: {} for c in trained})
         for at in tested:
             chosen = [c for c in trained if c == at or not personal]
             for c, one in zip(chosen, predictions(tasks[at], recipe, [models[c] for c in chosen]), strict=True):
@@ -120,7 +122,8 @@ def predictions(task: Task, recipe: Recipe, models: Sequence[Weights]) -> list[P
     """The predictions of each model for the task's test data."""
     if optional(task, "work") or not optional(task, "model"):
         raise OperatorError("comparing models needs a task with model() and data(split), which a Flower app is not")
-    session, results = Session(), list[Predictions]()
+    session = Session()
+    results = list[Predictions]()
     with task_imports(task):
         for model, own in models:
             job = Job(id="compare", kind="evaluate", model=model, update=model.with_name("unused"), own=own, client="",

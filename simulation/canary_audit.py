@@ -75,7 +75,8 @@ def audit_run(
     if isinstance(federation, str | Path):
         made, found = find_federation(str(federation), clients, options)
     else:
-        made, found = as_federation(federation, clients, options), None
+        made = as_federation(federation, clients, options)
+        found = None
     settled = recipe or found or parse_recipe({"name": "audit", "task": "audit"})
     rng = np.random.default_rng(seed)
     included_M = rng.random(canaries) < 0.5
@@ -110,7 +111,8 @@ class _Examples:
         self._canaries: dict[int, Pair] = {}
         self.clients: dict[str, Task] = {}
         for k, client in enumerate(federation.ids):
-            task, mine = federation.task(client), range(k, len(included_M), len(federation))
+            task = federation.task(client)
+            mine = range(k, len(included_M), len(federation))
             train = _train_data(task, client)
             if len(train) <= len(mine):
                 raise OperatorError(
@@ -127,7 +129,8 @@ class _Examples:
     @torch.no_grad()
     def scores(self, first: Tensors, last: Tensors) -> Array:
         """(M,): the lower the loss in the final model, the more likely the canary took part."""
-        model, objective = built(self._task), Objective(self._task)
+        model = built(self._task)
+        objective = Objective(self._task)
         model.load_state_dict(last)
         model.eval()
         collate = optional(self._task, "collate") or default_collate
@@ -142,7 +145,8 @@ class _Clients:
     """Canary clients: each one's loss decreases along its random direction only."""
 
     def __init__(self, federation: Federation, included_M: Array, seed: int, examples: int, recipe: Recipe) -> None:
-        self._seed, self._count = seed, len(included_M)
+        self._seed = seed
+        self._count = len(included_M)
         norm = recipe.dp.clip_norm if recipe.dp.mode != "off" else 1.0
         # SGD's update has this norm, with one step per epoch
         push = norm / (recipe.train.lr * recipe.train.steps_over(1))
@@ -171,7 +175,8 @@ class _Pushed(nn.Module):
 
     def __init__(self, model: nn.Module, seed: int) -> None:
         super().__init__()
-        self.model, self._seed = model, seed
+        self.model = model
+        self._seed = seed
 
     def forward(self, inputs: Any) -> Any:
         if not (isinstance(inputs, dict) and "canary" in inputs):
@@ -184,7 +189,9 @@ class _Canary:
     """A client with one example, its number, whose gradient is `-push` times its direction."""
 
     def __init__(self, model: Callable[[], nn.Module], number: int, push: float) -> None:
-        self.model, self._number, self._push = model, number, push
+        self.model = model
+        self._number = number
+        self._push = push
 
     def data(self, split: str) -> Dataset[Any] | None:
         return _data([({"canary": torch.tensor(self._number)}, torch.tensor(0))]) if split == "train" else None
@@ -197,7 +204,8 @@ class _With:
     """A task with other training data and no test data; perhaps with a wrapped model."""
 
     def __init__(self, task: Task, train: list[Pair], *, model: Callable[[], nn.Module] | None = None) -> None:
-        self._task, self._train = task, _data(train)
+        self._task = task
+        self._train = _data(train)
         self.model = model or task.model
 
     def data(self, split: str) -> Dataset[Any] | None:

@@ -58,8 +58,10 @@ class CentralTestRunner:
 
     def __init__(self, test: CentralTest, held: Federation | None, recipe: Recipe) -> None:
         """held: the clients that are held out. Raises OperatorError for a task that can't be evaluated here."""
-        self._test, self._rounds = test, recipe.rounds
-        self._name, self._directions = parse_metric(test.metric)[0], recipe.directions
+        self._test = test
+        self._rounds = recipe.rounds
+        self._name = parse_metric(test.metric)[0]
+        self._directions = recipe.directions
         self._metrics = tuple(dict.fromkeys((*recipe.metrics, self._name)))
         if held:
             tasks = {client: held.task(client) for client in held.ids}

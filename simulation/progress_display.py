@@ -62,7 +62,10 @@ class _Notebook:
     def __init__(self, rounds: int) -> None:
         from IPython.display import display  # pyright: ignore
 
-        self._rounds, self._began, self._done, self._figures = rounds, time.monotonic(), 0, ""
+        self._rounds = rounds
+        self._began = time.monotonic()
+        self._done = 0
+        self._figures = ""
         self._display: Any = display(self, display_id=True)  # pyright: ignore
 
     def update(self, done: Round) -> None:

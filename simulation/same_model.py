@@ -45,7 +45,10 @@ class SameModel:
         if keeps or (self._first and summary != self._attributes):
             self.interchangeable = False
         if not self._first:
-            self._first, self._shapes, self._model, self._attributes = client, shapes, function, summary
+            self._first = client
+            self._shapes = shapes
+            self._model = function
+            self._attributes = summary
         elif shapes != self._shapes:
             names = (n for n in {**self._shapes, **shapes} if shapes.get(n) != self._shapes.get(n))
             name = next(names)

@@ -81,12 +81,16 @@ def blurred(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
 
 def _quantiles(column: Column, cells: Tensor, fewest: int) -> list[float]:
     assert column.range, "models only have numbers with a range"
-    low, span = column.range[0], column.range[1] - column.range[0]
-    inside, remaining, starts = 0.0, float(cells.sum()), list[float]()
+    low = column.range[0]
+    span = column.range[1] - column.range[0]
+    inside = 0.0
+    remaining = float(cells.sum())
+    starts = list[float]()
     for rows, (start, end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
         inside += rows
         if inside >= max(fewest, remaining / (MISSING - len(starts))) and remaining - inside >= fewest:
-            edge, digits = low + end * span, 1 - math.floor(math.log10((end - start) * span))
+            edge = low + end * span
+            digits = 1 - math.floor(math.log10((end - start) * span))
             starts.append(math.ceil(edge) if column.type == "whole" else round(edge, digits))
             inside, remaining = 0.0, remaining - inside
     return starts

@@ -54,7 +54,8 @@ class Curves(RiskModel):
         )
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
-        model, state = server.model, server.state
+        model = server.model
+        state = server.state
         penalty_KBB = torch.stack([*map(self._penalty, self.columns.values(), sizes(model["edges"]))])
         pull_KB = torch.einsum("kab,kb->ka", penalty_KBB, model["curve"])
         loss = float(total["loss"] + (model["curve"] * pull_KB).sum() / 2)
@@ -74,10 +75,12 @@ class Curves(RiskModel):
 
     def findings(self, server: Server) -> dict[str, Any]:
         """curves: for each column, pairs of a bin's name and what it adds to the log-odds."""
-        model, curves = server.model, dict[str, list[tuple[str, float]]]()
+        model = server.model
+        curves = dict[str, list[tuple[str, float]]]()
         for at, (name, column) in enumerate(self.columns.items()):
             if model["used"][at]:
-                curve, labels = model["curve"][at].tolist(), _labels(column, model["edges"][at])
+                curve = model["curve"][at].tolist()
+                labels = _labels(column, model["edges"][at])
                 curves[name] = [(label, curve[min(n, MISSING - 1)]) for n, label in enumerate(labels)]
                 curves[name] += [("missing", curve[MISSING])] if curve[MISSING] else []
         return {"importance": self.shares((model["curve"].abs() * model["cover"]).sum(1)), "curves": curves}

@@ -40,8 +40,10 @@ def described(
 
 def _number(column: Column, own: Mapping[str, Any]) -> dict[str, Any]:
     low, high = column.range or (-1.0, 1.0)
-    half, middle = (high - low) / 2, (high + low) / 2
-    least, quartiles = 0.5 if column.type == "whole" else 0.0, list[float]()
+    half = (high - low) / 2
+    middle = (high + low) / 2
+    least = 0.5 if column.type == "whole" else 0.0
+    quartiles = list[float]()
     for neighbours in own["neighbours"] if own["quartiles"] else ():
         values = [(_shortest(x * half + middle, max(error * half, least)), weight) for x, error, weight in neighbours]
         quartiles.append(float(f"{sum(value * weight for value, weight in values):.15g}"))

@@ -137,7 +137,9 @@ class Design:
 
     def sample(self, columns: Columns, people: Array, kept: Array) -> Sample:
         """The rows of an (N,) mask, all of them complete."""
-        columns, rows, formula = {name: columns[name][kept] for name in self.columns}, int(kept.sum()), self.formula
+        columns = {name: columns[name][kept] for name in self.columns}
+        rows = int(kept.sum())
+        formula = self.formula
         optional = ((self.row_weights, 1.0), (formula.time, 0.0), (formula.entry, -np.inf))
         parts = [self.inputs(columns, rows), self.outcome.of(columns, rows), self.offset(columns, rows)]
         parts += [one.values(columns) if one else np.full(rows, default) for one, default in optional]
@@ -147,7 +149,8 @@ class Design:
 def parse(text: str, study: Study, family: Family, row_weights: str = "") -> Design:
     """The design of a formula. study: a run's dictionary, as `plan` makes it. Raises OperatorError."""
     formula = parse_formula(text, study)
-    outcome, categories = formula.outcome, formula.outcome.column.categories
+    outcome = formula.outcome
+    categories = formula.outcome.column.categories
     if len(categories) > 2:
         raise OperatorError(f"{outcome.name} has {len(categories)} categories: an outcome is a number or has two")
     rates = categories and formula.offsets and family.name == "poisson"  # of events for the time of the offset
@@ -216,7 +219,8 @@ def _categories(one: Variable, unused: Mapping[str, Sequence[str]]) -> list[str]
 
 def _terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple[Term, ...]:
     """As in R, a variable has no reference category in an effect whose other variables are not an effect themselves."""
-    terms, present = [Term()], [set[Variable]()] * formula.constant
+    terms = [Term()]
+    present = [set[Variable]()] * formula.constant
 
     def factors(one: Variable, effect: Effect) -> list[Factor]:
         if one.column.categories:

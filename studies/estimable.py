@@ -24,7 +24,8 @@ def check_terms(design: Design, information: Tensor, *, within: bool) -> None:
     first = 0 if design.formula.constant else 1
     variation = information.diagonal() if first else spread(information).square()
     for at, term in enumerate(design.terms[1:], 1):
-        own, others = information[at, at], information[first:at, at]
+        own = information[at, at]
+        others = information[first:at, at]
         if variation[at] <= DISTINCT * own.clamp(min=1 if term.categorical or term.centre else 1e-2):
             where = " of each site" if within else ""
             if term.categorical:

@@ -54,7 +54,8 @@ class Evaluation(Algorithm):
         return None if FINDINGS in server.model else Ask()
 
     def sends(self, model: Tensors) -> Mapping[str, Sent]:
-        m, s = 1 + bool(self.asked.against), len(self.asked.cohort)
+        m = 1 + bool(self.asked.against)
+        s = len(self.asked.cohort)
         if "scales" not in model:
             shapes = {"tasks": (s, 3), "limits": (2, MOST_MIN_PEOPLE + 1), "location": (m, *pooling.LOCATION)}
             return precise_sums.declare(shapes, MOST) | {"people": Counts.sent(1)}
@@ -67,14 +68,19 @@ class Evaluation(Algorithm):
         return precise_sums.declare(shapes, MOST)
 
     def work(self, site: Site) -> Tensors:
-        asked, verdict, state = self.asked, site.before.to("cpu"), site.state
+        asked = self.asked
+        verdict = site.before.to("cpu")
+        state = site.state
         if "kind" not in state:
             raise OperatorError("this site has no predictions for the run: start it with murmur model evaluate")
         predicted, actual, people = (state[name].cpu().numpy() for name in ("predicted", "actual", "people"))
         models = [Predictions(state["kind"], *pair, people) for pair in zip(predicted, actual, strict=True)]
-        data, me, declared = SiteData({}, people), asked.cohort.index(site.client), self.sends(verdict)
+        data = SiteData({}, people)
+        me = asked.cohort.index(site.client)
+        declared = self.sends(verdict)
         sums = {name: torch.zeros(sent.shape, dtype=torch.float64) for name, sent in declared.items()}
-        pooled, least = bool(asked.pooled([site.client])), max(ENOUGH_PEOPLE, state["min_people"])
+        pooled = bool(asked.pooled([site.client]))
+        least = max(ENOUGH_PEOPLE, state["min_people"])
         willing = state["shares"] and people.max() + 1 >= least
         if "scales" not in verdict:
             sums["tasks"][me] = torch.tensor([KINDS.index(models[0].kind), models[0].width, bool(willing)])
@@ -88,7 +94,8 @@ class Evaluation(Algorithm):
                 sums["confusion"] = data.count(chain(*map(_masks, models)))
         else:
             shared = pooling.measure(models[0], limit=least)
-            names, named = MAIN.get(shared.kind, CLASSIFIERS), bool(verdict["released"][me])
+            names = MAIN.get(shared.kind, CLASSIFIERS)
+            named = bool(verdict["released"][me])
             if named and not willing:
                 raise OperatorError("this site no longer shares its results: evaluate again").without_data()
             if named:
@@ -107,7 +114,8 @@ class Evaluation(Algorithm):
         return Tensors(sums)
 
     def step(self, server: Server, mean: Tensors) -> None:
-        total, model = precise_sums.join(mean), server.model
+        total = precise_sums.join(mean)
+        model = server.model
         if "tasks" in total:
             self._begin(server, total)
         elif "cells" in total:
@@ -119,11 +127,13 @@ class Evaluation(Algorithm):
             server.state.clear()
 
     def _begin(self, server: Server, total: Tensors) -> None:
-        asked, tasks = self.asked, total["tasks"].long()
+        asked = self.asked
+        tasks = total["tasks"].long()
         if (tasks[:, :2] != tasks[0, :2]).any():
             raise OperatorError("the sites' tasks make different kinds of predictions: install the same task at all")
         limit, fewest = (int(row.nonzero().max()) for row in total["limits"])
-        fewest, (kind, width, _) = max(fewest, FEWEST_SITES), tasks[0].tolist()
+        fewest = max(fewest, FEWEST_SITES)
+        (kind, width, _) = tasks[0].tolist()
         if asked.sites and not Counts(total["people"], limit).widespread:
             raise OperatorError(
                 f"fewer than {FEWEST_SITES} sites have {ENOUGH_PEOPLE} or more people in their test data, or they are "
@@ -144,8 +154,10 @@ class Evaluation(Algorithm):
             server.model["placements"] = torch.zeros(len(total["location"]), curves, 2, CELLS, dtype=torch.float64)
 
     def _findings(self, model: Tensors, state: Mapping[str, Any], total: Tensors) -> Findings:
-        blank, limit = Predictions.none(KINDS[len(model["kind"])], len(model["width"])), state["limit"]
-        names, by_site = MAIN.get(blank.kind, CLASSIFIERS), dict[str, Scores]()
+        blank = Predictions.none(KINDS[len(model["kind"])], len(model["width"]))
+        limit = state["limit"]
+        names = MAIN.get(blank.kind, CLASSIFIERS)
+        by_site = dict[str, Scores]()
         for site, (*rows, (examples, people, *_)) in zip(self.asked.cohort, total["named"].tolist(), strict=True):
             metrics = [
                 Estimate(name=name, value=value, low=low, high=high)
@@ -204,7 +216,8 @@ def _without_small_cells(scores: Scores, counts: Counts) -> Scores:
 
 def _hidden(table: Counts) -> Tensor:
     """The small cells, and those that would reveal them with the total of their row or column."""
-    hidden, before = table.small(), -1
+    hidden = table.small()
+    before = -1
     while before < (before := int(hidden.sum())):
         for at in range(len(hidden)):
             for line, own in ((table[at], hidden[at]), (table[:, at], hidden[:, at])):

@@ -114,7 +114,8 @@ def cox(rows: Sample, weights: Tensor, within: bool) -> Evaluation:
     own = totals(group, moments[events])[group]
     at_risk = (totals(end, moments) - totals(first, moments)).flip(0).cumsum(0).flip(0)[group + 1] - part * own
     size = at_risk[:, :1].maximum((1 - part) * own[:, :1])  # late entry subtracts, which can round to 0
-    mean, count = at_risk[:, 1:] / size, tied_mean(share[events, None])
+    mean = at_risk[:, 1:] / size
+    count = tied_mean(share[events, None])
     steps = torch.cat([count, count * mean], 1) / size  # (E, 1 + P): of the cumulative hazard
     cumulative = totals(group + 1, steps).cumsum(0)
     exposure = (cumulative[end] - cumulative[first]).index_add(0, events, -totals(group, part * steps)[group])
@@ -129,7 +130,9 @@ def cox(rows: Sample, weights: Tensor, within: bool) -> Evaluation:
 
 def _glm(rows: Sample, mean: Tensor, variance: Tensor, deviances: Tensor, within: bool, extreme: int = 0) -> Evaluation:
     """Of a generalized linear model with its canonical link."""
-    x, working, residuals = rows.x, rows.share * variance, rows.y - mean
+    x = rows.x
+    working = rows.share * variance
+    residuals = rows.y - mean
     if within:  # centring gives the score and the information of the profile likelihood
         x = x - (working @ x / working.sum()).nan_to_num()
     information = (x * working[:, None]).T @ x
@@ -144,7 +147,9 @@ def _log_odds(rows: Sample, eta: Tensor) -> float:
     """The intercept with which the risks add up to the events: Newton's method inside a shrinking interval."""
     events = rows.share @ rows.y
     middle = (events / rows.share.sum()).logit()
-    low, high, intercept = float(middle - eta.max()), float(middle - eta.min()), float(middle - eta.mean())
+    low = float(middle - eta.max())
+    high = float(middle - eta.min())
+    intercept = float(middle - eta.mean())
     for _ in range(200):
         risk = (eta + intercept).sigmoid()
         step = float((events - rows.share @ risk) / (rows.share @ (risk * (1 - risk))))

@@ -97,7 +97,8 @@ class _Task:
 
     def change(self, train: Train, seed: int, round: int) -> Tensors:
         with TemporaryDirectory() as folder:
-            model, update = Path(folder, "model"), Path(folder, "update")
+            model = Path(folder, "model")
+            update = Path(folder, "update")
             write_model(self.network, model)
             job = Job(
                 id="network", kind="train", model=model, update=update, train=train, mu=0.0, metrics=(), seed=seed,

@@ -49,7 +49,8 @@ class Newton:
 
         dispersion: the variance of the residuals in a linear regression, otherwise 1.
         """
-        state, deviance = self._state, summed.deviance
+        state = self._state
+        deviance = summed.deviance
         if summed.extreme and "move" not in state:
             raise OperatorError("the offset is too large: it is usually a logarithm, as in offset(log(days))")
         if summed.extreme or deviance > state.get("deviance", torch.inf) + NOISE * (1 + deviance):

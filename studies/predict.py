@@ -63,7 +63,8 @@ class RegressionModel:
     weights: Tensor
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        design, rows = self.design, len(columns[self.columns[0]])
+        design = self.design
+        rows = len(columns[self.columns[0]])
         eta = design.inputs(columns, rows) @ self.weights.numpy() + design.offset(columns, rows)
         for one in design.formula.variables:
             levels = [one.column.categories.index(code) for code in self.unused.get(one.name, ())]
@@ -117,7 +118,9 @@ def write_predictions(
     Returns the number of rows, and of those without a prediction. A block of rows is in memory at a time.
     Raises OperatorError for what `murmur table check` refuses.
     """
-    rows, unpredicted, mark = 0, 0, "."
+    rows = 0
+    unpredicted = 0
+    mark = "."
     with open_mapped(path, study.part(model.columns), mapping) as table:
         separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
@@ -141,7 +144,8 @@ def write_predictions(
                 write_rows(file, [header], separator)
             predictions = model(columns)
             write_rows(file, _rows(predictions, columns, block, mark), separator)
-            rows, unpredicted = rows + len(predictions), unpredicted + int(np.isnan(predictions).sum())
+            rows = rows + len(predictions)
+            unpredicted = unpredicted + int(np.isnan(predictions).sum())
     if not rows:
         write_rows(file, [header], separator)
     return rows, unpredicted

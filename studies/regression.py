@@ -41,7 +41,8 @@ COMPLETE = "complete"
 MAIN, ADJUSTED = "weights", "adjusted"  # the model's weights, and those that it would have with site effects
 STARTED, FITTED, CHECKED, UNADJUSTED = "started", "fitted", "checked", "unadjusted"  # empty tensors
 FOR_SITES = "for_sites/"  # prefix of what sites need during the run; the last version has zeros
-INFORMATION, POOLED = FOR_SITES + "information", FOR_SITES + "pooled"
+INFORMATION = FOR_SITES + "information"
+POOLED = FOR_SITES + "pooled"
 
 
 class Regression(Filtered):
@@ -71,7 +72,9 @@ class Regression(Filtered):
         return {COMPLETE: self._complete(data)}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        design, rows, lost = self.design, data.rows[COMPLETE], self.selected(data) & ~self._complete(data)
+        design = self.design
+        rows = data.rows[COMPLETE]
+        lost = self.selected(data) & ~self._complete(data)
         missing = [lost & ~data.known(name) for name in design.columns]
         derived = (one for one in design.variables if one.derived)
         missing += [lost & data.known(*one.columns) & np.isnan(one.values(data.columns)) for one in derived]
@@ -81,12 +84,16 @@ class Regression(Filtered):
         return cells | {"missing": missing} | guards.cells(design, data, rows) | self.exclusion_cells(data, rows)
 
     def begin(self, server: Server, census: Census) -> None:
-        whole, state, remedy = self.design, server.state, "leave out terms that sites lack"
+        whole = self.design
+        state = server.state
+        remedy = "leave out terms that sites lack"
         complete = census.require(COMPLETE, "complete rows", remedy + ", or widen the filter" * bool(self.where))
         self._check_values(census)
         self.record_exclusions(server, census)
         state["unused"] = guards.check_cells(whole, census)
-        design, rows, missing = whole.without(state["unused"]), int(complete.rows), census.cells["missing"]
+        design = whole.without(state["unused"])
+        rows = int(complete.rows)
+        missing = census.cells["missing"]
         state["places"] = [whole.terms.index(term) for term in design.terms]  # the other weights stay 0
         state["facts"] = facts = {
             "rows": rows,
@@ -103,7 +110,8 @@ class Regression(Filtered):
             if varying[at].small(FEWEST_SITES):
                 name = term.name if at else "the outcome"
                 raise OperatorError(f"{name} varies within fewer than {FEWEST_SITES} sites: omit --site-effects")
-        zeros, used = torch.zeros(len(whole.terms), dtype=torch.float64), torch.zeros(len(whole.terms))
+        zeros = torch.zeros(len(whole.terms), dtype=torch.float64)
+        used = torch.zeros(len(whole.terms))
         server.model |= Tensors(
             weights=zeros,
             complete_rows=complete.rows,
@@ -116,9 +124,12 @@ class Regression(Filtered):
             server.model[ADJUSTED] = zeros.clone()
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
-        size, design, blank = len(model[MAIN]), self.design, self.blank()
+        size = len(model[MAIN])
+        design = self.design
+        blank = self.blank()
         own: dict[str, tuple[int, ...]] = {"deviance": (), "score": (size,), "information": (size, size), "extreme": ()}
-        shapes, plain = dict[str, tuple[int, ...]](), dict[str, Sent]()
+        shapes = dict[str, tuple[int, ...]]()
+        plain = dict[str, Sent]()
         if STARTED not in model:
             shapes["totals"] = (2,)
             plain["crossed"] = Counts.sent(len(guards.crossed(design, blank, blank.known())))
@@ -136,8 +147,11 @@ class Regression(Filtered):
         return precise_sums.declare(shapes, self.most) | plain
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
-        design, rows = self.design, data.rows[COMPLETE]
-        sample, sums, plain = design.sample(data.columns, data.people, rows), dict[str, Tensor](), Tensors()
+        design = self.design
+        rows = data.rows[COMPLETE]
+        sample = design.sample(data.columns, data.people, rows)
+        sums = dict[str, Tensor]()
+        plain = Tensors()
         clusters = {"robust": torch.arange(len(sample.y)), "sites": sample.people * 0}.get(self.errors, sample.people)
         if FITTED in model and self.site_effects:
             places = model[FOR_SITES + "terms"].nonzero()[1:, 0].tolist()
@@ -164,7 +178,9 @@ class Regression(Filtered):
         return precise_sums.split(**sums) | plain
 
     def advance(self, server: Server, total: Tensors) -> Fit | None:
-        total, model, state = precise_sums.join(total), server.model, server.state
+        total = precise_sums.join(total)
+        model = server.model
+        state = server.state
         design = self.design.without(state["unused"])
         if FITTED not in model:
             return self._step(server, total, design)
@@ -178,7 +194,8 @@ class Regression(Filtered):
 
     def missing(self, model: Mapping[str, Tensor]) -> dict[str, int | None]:
         """The rows in which each column is missing, or a derived variable is not defined; None for a hidden count."""
-        columns, derived = self.design.columns, [one.name for one in self.design.variables if one.derived]
+        columns = self.design.columns
+        derived = [one.name for one in self.design.variables if one.derived]
         counts = zip((*columns, *derived), model["missing_rows"].long().tolist(), strict=True)
         return {name: n if n >= 0 else None for name, n in counts if n or name in columns}
 
@@ -216,14 +233,17 @@ class Regression(Filtered):
         sums = performance.pooled_sums(own.means, sample.y, shares).prefixed("performance/")
         if INFORMATION in model:  # one Newton step from the estimate leads to nearly that of the other sites
             places = model[INFORMATION].diagonal().nonzero()[:, 0].tolist()
-            mine, weights = own.likelihood.of_terms(places), model[MAIN].clone()
+            mine = own.likelihood.of_terms(places)
+            weights = model[MAIN].clone()
             weights[places] -= torch.linalg.solve(model[INFORMATION][places][:, places] - mine.information, mine.score)
             risks = self.design.family.likelihood(sample, weights, False).means
             sums |= performance.within_sums(risks, sample.y).prefixed("validation/")
         return sums
 
     def _step(self, server: Server, total: Tensors, design: Design) -> None:
-        model, state, is_first = server.model, server.state, STARTED not in server.model
+        model = server.model
+        state = server.state
+        is_first = STARTED not in server.model
         if is_first:
             guards.check_crossed(design, self.blank(), self.counts(server, total, "crossed"))
             guards.check_distances(design, self.blank(), total["distances"], limit_of(model))
@@ -253,8 +273,11 @@ class Regression(Filtered):
 
     def _improve(self, server: Server, total: Tensors, design: Design, fit: str) -> None:
         """Take a step for one of the two fits. Its state has `information` once it has converged."""
-        state, places, within = server.state, self._places(server.state, fit), self._within(fit)
-        own, whole = state[fit], Likelihood(*(total[f"{fit}/{name}"] for name in Likelihood._fields))
+        state = server.state
+        places = self._places(server.state, fit)
+        within = self._within(fit)
+        own = state[fit]
+        whole = Likelihood(*(total[f"{fit}/{name}"] for name in Likelihood._fields))
         server.model[fit] = weights = server.model[fit].clone()
         if "spread" not in own:
             check_terms(design, whole.of_terms(state["places"]).information, within=within)
@@ -262,7 +285,9 @@ class Regression(Filtered):
             if design.family.start and design.formula.constant and not within:
                 weights[0] = design.family.start(total["totals"][1] / whole.information[0, 0])
                 return
-        summed, newton, gaussian = whole.of_terms(places), Newton(own), design.family.gaussian
+        summed = whole.of_terms(places)
+        newton = Newton(own)
+        gaussian = design.family.gaussian
         own["scale"] = _dispersion(design, summed, self._freedom(state, fit)) if gaussian else torch.ones(())
         verdict = newton.step(weights[places], summed, float(own["scale"]) if gaussian else state["mean_weight"])
         if verdict is Verdict.INFINITE:
@@ -286,8 +311,12 @@ class Regression(Filtered):
 
     def _covariance(self, server: Server, fit: str) -> Tensor:
         """(P, P) for the used terms, with zeros for a constant that has no estimate."""
-        state, own, places = server.state, server.state[fit], self._places(server.state, fit)
-        inverse, errors, facts = torch.linalg.inv(own["information"]), state["errors"], state["facts"]
+        state = server.state
+        own = server.state[fit]
+        places = self._places(server.state, fit)
+        inverse = torch.linalg.inv(own["information"])
+        errors = state["errors"]
+        facts = state["facts"]
         scale = state["checks"][f"{fit}/pearson"] / self._freedom(state, fit) if errors == "scaled" else own["scale"]
         covariance = inverse * scale
         if errors in SANDWICHES:
@@ -304,8 +333,13 @@ class Regression(Filtered):
         return torch.nn.functional.pad(covariance, (lacking, 0, lacking, 0))
 
     def _fit(self, server: Server, design: Design, random: Tensor | None) -> Fit:
-        study, model, state, formula = self.about, server.model, server.state, design.formula
-        checks, places, fields = Tensors(state["checks"]), state["places"], dict[str, Any]()
+        study = self.about
+        model = server.model
+        state = server.state
+        formula = design.formula
+        checks = Tensors(state["checks"])
+        places = state["places"]
+        fields = dict[str, Any]()
         exact = design.family.gaussian and state["errors"] == "model"
         fitted = {
             fit: report.Fitted(

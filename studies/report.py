@@ -37,18 +37,21 @@ class Fitted:
         """The terms in the dictionary's units."""
         from scipy import special  # scipy.stats takes a second to import
 
-        design, terms = self.design, list[Estimate]()
+        design = self.design
+        terms = list[Estimate]()
         back = np.diag([1 / term.width for term in design.terms])
         back[0, 1:] = [-term.centre / term.width for term in design.terms[1:]]
         back *= design.outcome.width
-        weights, errors = back @ self.weights, np.sqrt(np.diag(back @ self.covariance @ back.T))
+        weights = back @ self.weights
+        errors = np.sqrt(np.diag(back @ self.covariance @ back.T))
         weights[0] += design.outcome.centre
         cdf = partial(special.stdtr, self.freedom) if self.freedom else special.ndtr
         reach = float(special.stdtrit(self.freedom, (1 + LEVEL) / 2)) if self.freedom else NORMAL_REACH
         for term, weight, error in zip(design.terms, weights.tolist(), errors.tolist(), strict=True):
             if not term.factors and not self.covariance[0, 0]:
                 continue
-            low, high = weight - reach * error, weight + reach * error
+            low = weight - reach * error
+            high = weight + reach * error
             has_ratio = not design.family.gaussian and bool(term.column)
             ratio, ratio_low, ratio_high = map(_exp, (weight, low, high)) if has_ratio else (None, None, None)
             label = " × ".join(map(_label, term.factors)) or term.name
@@ -76,7 +79,8 @@ class Fitted:
         """Wald tests of the effects with several terms, and of the curved part of splines."""
         from scipy import special
 
-        groups, tests = dict[str, list[int]](), list[JointTest]()
+        groups = dict[str, list[int]]()
+        tests = list[JointTest]()
         for at, term in enumerate(self.design.terms):
             groups.setdefault(term.column, []).append(at)
             if any(one.piece for one in term.factors):
@@ -121,7 +125,8 @@ def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]
 
 def method(design: Design, errors: str, *, site_effects: bool) -> str:
     """Sentences for the methods of a paper."""
-    formula, weights = design.formula, design.row_weights
+    formula = design.formula
+    weights = design.row_weights
     sentences = (
         design.family.method,
         formula.entry and f"Rows were at risk after {formula.entry.name}.",

@@ -29,7 +29,8 @@ from .result import modelled_event, outcome_fields
 HELD_OUT = 0.2  # share of a site's people
 FEWEST = 20  # people behind any value of a model, by default
 DONE = "step/"  # prefix of empty tensors, one for each sum so far: `declare` may only depend on names and shapes
-TRAINING, TEST = "training", "test"
+TRAINING = "training"
+TEST = "test"
 
 Shapes = dict[str, tuple[int, ...]]
 
@@ -119,7 +120,8 @@ class RiskModel(Analysis):
         return {TRAINING: known & ~held_out, TEST: known & held_out}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        rows, events = data.rows[TRAINING], self._events(data)
+        rows = data.rows[TRAINING]
+        events = self._events(data)
         cells: dict[Hashable, list[Array]] = {}
         for part in (TRAINING, TEST):
             cells[part] = [data.rows[part] & ~events, data.rows[part] & events]
@@ -138,7 +140,9 @@ class RiskModel(Analysis):
                 f"no column is known, with the outcome, for {FEWEST_SITES * ENOUGH_PEOPLE} or more people, counting at "
                 f"most {ENOUGH_PEOPLE} at each site"
             )
-        outcomes, test, fewest = census.cells[TRAINING], census.cells[TEST], self.fewest_people(server.model)
+        outcomes = census.cells[TRAINING]
+        test = census.cells[TEST]
+        fewest = self.fewest_people(server.model)
         if outcomes.people.min() < fewest:
             raise OperatorError(f"the rarer outcome has fewer than {fewest} people, too few for a model")
         outcomes.require("the rarer outcome", "use another outcome")
@@ -148,7 +152,8 @@ class RiskModel(Analysis):
             small = torch.tensor([*range(len(counts.people) - 1), MISSING])[counts.small()]
             common = (counts.people * ~counts.small())[:-1]
             bins[small] = int(common.argmax()) if len(common) else -1  # the middle of a number, once it has bins
-        rows, events = int(training.rows), int(outcomes.rows[1])
+        rows = int(training.rows)
+        events = int(outcomes.rows[1])
         server.state |= {"rows": rows, "events": events, "people": int(training.people), "sites": int(training.sites)}
         server.model |= Tensors(
             base=torch.tensor(events / rows, dtype=torch.float64).logit(),
@@ -169,7 +174,8 @@ class RiskModel(Analysis):
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         step = _step(model)
         rows = data.rows[TRAINING] if step < self.steps else data.rows[TEST] & bool(model["tested"])
-        outcomes, shares = torch.from_numpy(self._events(data)[rows]).double(), data.shares(rows)
+        outcomes = torch.from_numpy(self._events(data)[rows]).double()
+        shares = data.shares(rows)
         values = [data.columns[name][rows] for name in self.columns]
         if step < 0:
             cells = [cells_of(column, own, shares) for column, own in zip(self.columns.values(), values, strict=True)]
@@ -181,7 +187,8 @@ class RiskModel(Analysis):
         return performance.pooled_sums(self.log_odds(model, bins).sigmoid(), outcomes, torch.from_numpy(shares))
 
     def advance(self, server: Server, total: Tensors) -> RiskFit | None:
-        model, step = server.model, _step(server.model)
+        model = server.model
+        step = _step(server.model)
         model[f"{DONE}{step + 1}"] = torch.zeros(0)
         if step >= self.steps:
             return self._result(server, total)

@@ -34,7 +34,8 @@ class Scans(Algorithm):
         return {name: Sent(shape, MOST) for name, shape in shapes.items()}
 
     def work(self, site: Site) -> Tensors:
-        values_NF, declared = site.tensors()[0].double().cpu(), self.sends(Tensors())
+        values_NF = site.tensors()[0].double().cpu()
+        declared = self.sends(Tensors())
         if values_NF.shape[1:] != declared["spread"].shape:
             raise OperatorError("murmur images describe needs the task volumes at this site").without_data()
         cell_NF = (torch.asinh(values_NF / UNIT) / WIDTH).round()
@@ -47,7 +48,8 @@ class Scans(Algorithm):
         )
 
     def step(self, server: Server, mean: Tensors) -> None:
-        below, needed = mean["cells"].cumsum(1), 4 * int(mean["limits"].nonzero().max())
+        below = mean["cells"].cumsum(1)
+        needed = 4 * int(mean["limits"].nonzero().max())
         if (mean["spread"] < FEWEST_SITES * ENOUGH_PEOPLE).any() or (below[:, -1] < needed).any():
             raise OperatorError(
                 f"quartiles need {FEWEST_SITES} sites with masks of {ENOUGH_PEOPLE} people in their training data, and "

@@ -50,9 +50,12 @@ class StudyTable(Dataset[Any]):
         require_padding: bool = False,
         totals_agreed: bool = False,
     ) -> None:
-        self._path, self._require_padding, self._latest = mapping, require_padding, Snapshot()
+        self._path = mapping
+        self._require_padding = require_padding
+        self._latest = Snapshot()
         self.memory = Memory(Path(memory)) if memory else None
-        self.min_people, self.totals_agreed = min_people, totals_agreed
+        self.min_people = min_people
+        self.totals_agreed = totals_agreed
 
     def __len__(self) -> int:
         return 1
@@ -79,8 +82,10 @@ class StudyTable(Dataset[Any]):
         mapping, dictionary = _load(self._path)
         _check_dictionary(about, sha256, dictionary)
         keys = {name: _key(name, dictionary, mapping) for name in about.columns}
-        table, changed = self.memory.frozen() if self.memory else self._latest, 0
-        usable, due = {*keys.values()} <= table.keys(), table.get(RELEASE, release) != release
+        table = self.memory.frozen() if self.memory else self._latest
+        changed = 0
+        usable = {*keys.values()} <= table.keys()
+        due = table.get(RELEASE, release) != release
         if renew is None or not usable or (due and renew):
             current = self._read([*keys], mapping, dictionary)
             if self.memory and usable and renew is None:
@@ -147,7 +152,9 @@ def _people(identifiers: Sequence[Value]) -> Snapshot:
 
     A row without an identifier is a separate person, known by its position.
     """
-    numbers, seen, hashes = dict[Value | tuple[int], int](), Counter[Value | tuple[int]](), bytearray()
+    numbers = dict[Value | tuple[int], int]()
+    seen = Counter[Value | tuple[int]]()
+    hashes = bytearray()
     keys = [(row,) if person is None else person for row, person in enumerate(identifiers)]
     for key in keys:
         seen[key] += 1

@@ -19,7 +19,8 @@ from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pair
 
 # N = rows, K = columns, C = cells of a column, O = categories of the outcome, Q = quartiles
 
-CELLS, BARS = 64, 8
+CELLS = 64
+BARS = 8
 BORDERS = cell_borders(CELLS, 1)  # of the cells in which the first sum finds the quartiles
 PARTS = 1024  # into which the next sum divides such a cell
 QUARTILES = (0.25, 0.5, 0.75)
@@ -44,7 +45,8 @@ class Statistics(Analysis):
     @property
     def crossed(self) -> list[str]:
         """The columns that are counted by outcome."""
-        columns, outcome = self.about.columns, self.about.outcome
+        columns = self.about.columns
+        outcome = self.about.outcome
         if not outcome or not columns[outcome].categories:
             return []
         return [name for name, column in columns.items() if column.categories and name != outcome]
@@ -58,7 +60,8 @@ class Statistics(Analysis):
         """The categories or bars of each column, then its missing values; and the groups that `begin` also checks."""
         cells: dict[Hashable, list[Array]] = {}
         for name, column in self.about.columns.items():
-            rows, size = data.rows[f"known {name}"], len(column.categories) or BARS
+            rows = data.rows[f"known {name}"]
+            size = len(column.categories) or BARS
             lines = data.columns[name] if column.categories else np.floor(self._places(data, name) * BARS)
             cells[name] = [*(rows & (lines == line) for line in range(size)), rows ^ data.rows[ALL]]
             cells["varied", name] = [data.unusual(name, rows, BARS)]
@@ -70,13 +73,17 @@ class Statistics(Analysis):
 
     def begin(self, server: Server, census: Census) -> None:
         rows = census.require(ALL, "a row", "wait for more rows")
-        size, columns = len(self.about.columns), self.about.columns
+        size = len(self.about.columns)
+        columns = self.about.columns
         lines_KC = torch.full((size, CELLS + 1), HIDDEN, dtype=torch.float64)  # the last one: missing values
-        known, window, moments = torch.zeros(size).double(), torch.zeros(size, 2).double(), torch.zeros(size).double()
+        known = torch.zeros(size).double()
+        window = torch.zeros(size, 2).double()
+        moments = torch.zeros(size).double()
         for at, (name, column) in enumerate(columns.items()):
             if f"known {name}" not in census.used:
                 continue
-            counts, own = census.cells[name], census.rows[f"known {name}"]
+            counts = census.cells[name]
+            own = census.rows[f"known {name}"]
             small = counts.small()
             if column.categories and own.repeated:
                 compared = torch.tensor(pairs(len(column.categories)), dtype=torch.int64).reshape(-1, 2)
@@ -111,9 +118,11 @@ class Statistics(Analysis):
         return sends | {"coarse": Sent((size, len(BORDERS) - 1), self.most)}
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
-        values, middles = list[Tensor](), list[Array]()
+        values = list[Tensor]()
+        middles = list[Array]()
         for at, (name, column) in enumerate(self.about.columns.items()):
-            rows, (low, high) = data.rows[f"known {name}"], model["window"][at].tolist()
+            rows = data.rows[f"known {name}"]
+            (low, high) = model["window"][at].tolist()
             values.append(torch.from_numpy(scaled(column, data.columns[name])[rows & bool(model["moments"][at])]))
             # Only the bars that have a quartile are divided further, so the coordinator can't locate an extreme value.
             middles.append(self._places(data, name)[rows & (high > 0)].clip(low, np.nextafter(high, 0)))
@@ -127,7 +136,8 @@ class Statistics(Analysis):
 
     def advance(self, server: Server, total: Tensors) -> Summary | None:
         """The first sum finds a cell next to each quartile, the second its value there, and the third its neighbour."""
-        state, model = server.state, server.model
+        state = server.state
+        model = server.model
         near, far, weight = _ranks(state["known"])
         if "quartile_cells" not in model:
             state["first"] = precise_sums.join(total.without("crossed/*"))
@@ -138,7 +148,8 @@ class Statistics(Analysis):
             }
             model["quartile_cells"] = _cells_at(state["first"]["coarse"], near)
             return None
-        first, coarse = state["first"], state["first"]["coarse"]
+        first = state["first"]
+        coarse = state["first"]["coarse"]
         near_KQ2 = state.setdefault("near", _values_at(coarse, near, total["fine"]))
         if not torch.equal(around := _cells_at(coarse, far), model["quartile_cells"]):
             model["quartile_cells"] = around
@@ -180,10 +191,12 @@ class Statistics(Analysis):
 
     def _by_outcome(self, model: Tensors, data: SiteData, name: str) -> Tensor:
         """(C + 1, O + 1, 4). The last line and column are what subtracting the table from its totals leaves."""
-        outcome, rows = self.about.outcome, data.rows[f"crossed {name}"] & self._has_tables(model)
+        outcome = self.about.outcome
+        rows = data.rows[f"crossed {name}"] & self._has_tables(model)
         lines = [(data.columns[name] == code) & shown for code, shown in enumerate(self._shown(model, name).tolist())]
         outcomes = [data.columns[outcome] == code for code in range(len(self.about.columns[outcome].categories))]
-        inside, nobody = rows & np.any(lines, 0), rows & False
+        inside = rows & np.any(lines, 0)
+        nobody = rows & False
         cells = [
             [*(rows & line & one for one in outcomes), line & (rows ^ data.rows[f"known {name}"])] for line in lines
         ]
@@ -221,8 +234,10 @@ def _ranks(rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     Their weighted mean is the quartile of type 7, the default of R and NumPy.
     Source: Hyndman and Fan 1996, "Sample Quantiles in Statistical Packages", doi:10.2307/2684934.
     """
-    rows, shares = rows[:, None], torch.tensor(QUARTILES, dtype=torch.float64)
-    near, exact = (rows * shares).ceil(), (rows - 1) * shares + 1
+    rows = rows[:, None]
+    shares = torch.tensor(QUARTILES, dtype=torch.float64)
+    near = (rows * shares).ceil()
+    exact = (rows - 1) * shares + 1
     return near, near + (exact - near).sign(), (exact - near).abs()
 
 

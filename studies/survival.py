@@ -66,13 +66,15 @@ class Survival(Filtered):
         return {COMPLETE: np.logical_and.reduce([self.selected(data), *known])}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        groups, events = self._groups(data), self._events(data)
+        groups = self._groups(data)
+        events = self._events(data)
         cells: dict[Hashable, list[Array]] = {"groups": groups, "events": [rows & events for rows in groups]}
         cells["censored"] = [rows & ~events for rows in groups]
         return cells | self.exclusion_cells(data, data.rows[COMPLETE])
 
     def begin(self, server: Server, census: Census) -> None:
-        complete, remedy = census.require(COMPLETE, "complete rows", "use other columns"), "merge groups or use others"
+        complete = census.require(COMPLETE, "complete rows", "use other columns")
+        remedy = "merge groups or use others"
         if complete.rows > complete.people:
             raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
         for at, (_, label) in enumerate(self._labels()):
@@ -92,7 +94,10 @@ class Survival(Filtered):
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         time = self.time
-        times, events, groups, grid = time.values(data.columns), self._events(data), self._groups(data), self.grid
+        times = time.values(data.columns)
+        events = self._events(data)
+        groups = self._groups(data)
+        grid = self.grid
         if (times[data.rows[COMPLETE]] < 0).any():
             raise OperatorError(f"{time.name} has negative times: correct them, or declare them as missing codes")
         ended, censored = ([np.sort(times[rows & kind]) for rows in groups] for kind in (events, ~events))
@@ -105,8 +110,12 @@ class Survival(Filtered):
         return sums | precise_sums.split(excess=excess, variance=variance)
 
     def advance(self, server: Server, total: Tensors) -> SurvivalCurves:
-        total, limit, state, formula = precise_sums.join(total), limit_of(server.model), server.state, self.parsed
-        rounded, curves = _rounded(total["counts"].round().long().numpy(), limit), list[Curve]()
+        total = precise_sums.join(total)
+        limit = limit_of(server.model)
+        state = server.state
+        formula = self.parsed
+        rounded = _rounded(total["counts"].round().long().numpy(), limit)
+        curves = list[Curve]()
         for at, (code, label) in enumerate(self._labels()):
             if rows := int(state["groups"][at]):
                 points = _points(self.grid, rounded[at], rows, limit)
@@ -170,8 +179,10 @@ def _points(grid: list[float], counts: Array, rows: int, limit: int) -> list[Poi
     the counts allow, so it includes their rounding.
     """
     ended, ended_before, censored = counts
-    fewest, most = (counts - limit // 2).clip(0), counts + (limit - 1) // 2
-    survival, points = 1.0, list[Point]()
+    fewest = (counts - limit // 2).clip(0)
+    most = counts + (limit - 1) // 2
+    survival = 1.0
+    points = list[Point]()
     for at, time in enumerate(grid):
         if (at_risk := int(rows - ended_before[at] - censored[at])) < 2 * limit and at:
             break

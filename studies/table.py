@@ -76,7 +76,8 @@ class Table(Filtered):
         census.require(TOTAL + ALL, "a selected row", "use a wider filter")
         self.record_exclusions(server, census)
         server.state["sites"] = int(census.rows[TOTAL + ALL].sites)
-        by, keys = self.grouping, [*self.statistics.cells(_data(self.blank(), TOTAL))]
+        by = self.grouping
+        keys = [*self.statistics.cells(_data(self.blank(), TOTAL))]
         parts = [part for part in self.parts if census.rows[part + ALL].people]
         for part, code in zip(self.parts[1:], by.column.categories if by else (), strict=True):
             if part in parts:
@@ -98,7 +99,8 @@ class Table(Filtered):
         return sums
 
     def advance(self, server: Server, total: Tensors) -> Summary | None:
-        parts, by = self._filled(server.model), self.grouping
+        parts = self._filled(server.model)
+        by = self.grouping
         results = {part: self.statistics.advance(own, total.under(part)) for part, own in _servers(server, parts)}
         if len(summaries := {part: one for part, one in results.items() if one}) < len(parts):
             return None
@@ -145,7 +147,8 @@ def difference(groups: Sequence[ColumnSummary]) -> float | None:
             return None
     distances = list[float]()
     for (mean, variance), (other_mean, other_variance) in combinations(moments, 2):
-        gap, pooled = mean - other_mean, (variance + other_variance) / 2
+        gap = mean - other_mean
+        pooled = (variance + other_variance) / 2
         solved = np.linalg.pinv(pooled, 1e-10, hermitian=True) @ gap
         if not np.allclose(pooled @ solved, gap):  # the groups have no value in common
             return None
@@ -158,7 +161,8 @@ def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], na
 
     Also hide a column in which two groups differ by too few people.
     """
-    state, model = server.state, server.model
+    state = server.state
+    model = server.model
     for at, name in enumerate(names):
         filled = [part for part in parts if census.rows[f"{part}known {name}"].people]
         lines = torch.stack([state[part + "lines"][at] == HIDDEN for part in filled or parts]).any(0)

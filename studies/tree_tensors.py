@@ -15,7 +15,8 @@ from .bins import BINS, MISSING, blurred, rounded
 
 def score(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
     """(N,) log-odds by the model's first trees."""
-    total, depth = model["base"].expand(len(bins)).clone(), model["value"].shape[1].bit_length() - 1
+    total = model["base"].expand(len(bins)).clone()
+    depth = model["value"].shape[1].bit_length() - 1
     for tree in range(trees):
         total += model["value"][tree].take(descend(model, bins, tree, depth))
     return total
@@ -24,10 +25,12 @@ def score(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
 def descend(model: Mapping[str, Tensor], bins: Tensor, tree: int, levels: int) -> Tensor:
     """(N,): each row's node after this number of levels, or its leaf if that is higher up."""
     column, cut, left = (model[name][tree, :, None] for name in ("column", "cut", "left"))
-    node, bin_ = torch.arange(len(column))[:, None], torch.arange(BINS)
+    node = torch.arange(len(column))[:, None]
+    bin_ = torch.arange(BINS)
     goes_left = torch.where(bin_ == MISSING, left == 1, bin_ <= cut)
     following = torch.where(column < 0, node, 2 * node + 2 - goes_left.long())  # (M, BINS)
-    at, column = torch.zeros(len(bins), 1, dtype=torch.int64), column.clamp(min=0)
+    at = torch.zeros(len(bins), 1, dtype=torch.int64)
+    column = column.clamp(min=0)
     for _ in range(levels):
         at = following.take(at * BINS + bins.gather(1, column.take(at)))
     return at[:, 0]
@@ -65,7 +68,8 @@ class Splits:
 def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
     """sums: (L, C, BINS, 3), gradients, Hessians and people. fewest: people in a child. limit: see `blurred`."""
     whole = sums[:, 0].sum(1)  # (L, 3), the same for each column
-    below, missing = sums[:, :, :MISSING].cumsum(2)[:, :, :-1], sums[:, :, MISSING, None]
+    below = sums[:, :, :MISSING].cumsum(2)[:, :, :-1]
+    missing = sums[:, :, MISSING, None]
     left = torch.stack([below, below + missing], 1)  # (L, 2, C, cuts, 3): missing values right, then left
     right = whole[:, None, None, None] - left
 
@@ -81,9 +85,12 @@ def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
     gain = (gain * 1e6).round() / 1e6  # ties that rounding would break go to the lowest column and cut
     flat = gain.flatten(1)
     best = flat.argmax(1)
-    nodes, cuts = torch.arange(len(sums)), gain.shape[3]
-    side, rest = best // (gain.shape[2] * cuts), best % (gain.shape[2] * cuts)
-    column, cut = rest // cuts, rest % cuts
+    nodes = torch.arange(len(sums))
+    cuts = gain.shape[3]
+    side = best // (gain.shape[2] * cuts)
+    rest = best % (gain.shape[2] * cuts)
+    column = rest // cuts
+    cut = rest % cuts
     children = torch.stack([left[nodes, side, column, cut], right[nodes, side, column, cut]], 1)
     return Splits(
         column=column,

@@ -48,21 +48,27 @@ class Trees(RiskModel):
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
         """(T, nodes of the level, C, bins, 3): gradients, Hessians and people."""
-        first, level = step // self.depth * self.together, step % self.depth
+        first = step // self.depth * self.together
+        level = step % self.depth
         each = rows.derivatives(score(model, rows.bins, first))
         found = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
         for tree, sums in enumerate(found, first):
-            node, columns = descend(model, rows.bins, tree, level) - (2**level - 1), self._columns(tree)
+            node = descend(model, rows.bins, tree, level) - (2**level - 1)
+            columns = self._columns(tree)
             there = (node >= 0) & torch.from_numpy(drawn(len(node), OF_ROWS, rows.seed, tree + 1))
-            start, bins, added = node[there] * len(columns), rows.bins[there], each[there]
+            start = node[there] * len(columns)
+            bins = rows.bins[there]
+            added = each[there]
             for at, column in enumerate(columns):
                 sums.view(-1, 3).index_add_(0, (start + at) * BINS + bins[:, column], added)
         return Tensors(sums=found)
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
-        fewest, limit = self.fewest_people(server.model), limit_of(server.model)
+        fewest = self.fewest_people(server.model)
+        limit = limit_of(server.model)
         for tree, sums in enumerate(total["sums"], step // self.depth * self.together):
-            made, columns = grown(sums, self.ridge, fewest, limit), self._columns(tree)
+            made = grown(sums, self.ridge, fewest, limit)
+            columns = self._columns(tree)
             made.write(server.model, tree, step % self.depth, columns, self.rate / self.together)
             server.state["gain"].index_add_(0, torch.tensor(columns)[made.column], made.gain.clamp(min=0))
 

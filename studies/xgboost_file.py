@@ -75,7 +75,8 @@ def _tree(model: Mapping[str, Any], tree: int, node: int) -> _Node:
     column, cut, left, value, cover = (model[name][tree][node] for name in ("column", "cut", "left", "value", "cover"))
     if column < 0:
         return _Node(value, cover or 1.0)
-    first, second = _tree(model, tree, 2 * node + 1), _tree(model, tree, 2 * node + 2)
+    first = _tree(model, tree, 2 * node + 1)
+    second = _tree(model, tree, 2 * node + 2)
     return _split(column, model["edges"][column][cut], first, second, left)
 
 
@@ -93,7 +94,9 @@ def _curve(model: Mapping[str, Any], column: int, size: int) -> _Node:
 
 def _arrays(root: _Node, columns: int) -> dict[str, Any]:
     """Nodes in breadth-first order: xgboost expects a right child directly after the left one."""
-    nodes, parents, left = [root], [NO_PARENT], list[int]()
+    nodes = [root]
+    parents = [NO_PARENT]
+    left = list[int]()
     for number, node in enumerate(nodes):
         left.append(len(nodes) if node.children else -1)
         nodes += node.children

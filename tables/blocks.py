@@ -67,7 +67,9 @@ def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]
         return
     whole = read_table(path, names, mapping.format, whole=True)
     mapping = mapping if records(whole) else mapping.model_copy(update={"rows": "all"})
-    table, keys, at = select_columns(whole, mapping, [*headers]), [*whole.columns], places(path, whole.there, names)
+    table = select_columns(whole, mapping, [*headers])
+    keys = [*whole.columns]
+    at = places(path, whole.there, names)
     values(table, study, mapping)  # refuses with the row that a value was picked from
     ids = dict(zip(whole.rows, whole.columns[keys[0]], strict=True))
     shown = {name: name if table.picked else keys[at[header]] for name, header in headers.items()}
@@ -116,7 +118,8 @@ def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
     table = read_table(path, names, told, whole=True)
     head = [*table.columns]
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
-    at, units = places(path, table.there, names), {head.index(name): unit for name, unit in table.units.items()}
+    at = places(path, table.there, names)
+    units = {head.index(name): unit for name, unit in table.units.items()}
     blocks = iter([RowBlock(rows=rows, numbers=table.rows)])
     labels = {head.index(name): named for name, named in table.labels.items()}
     return Blocks(header=head, places=at, blocks=blocks, units=units, labels=labels, separator=table.separator)
@@ -145,7 +148,10 @@ def _dialect(
 
 def _blocks(path: Path, rows: Iterator[Row], at: int, head: Row, *, named: bool) -> Iterator[RowBlock]:
     """named: each row begins with a name of its own, which the header lacks."""
-    width, block, numbers, first = len(head), list[Row](), list[int](), True
+    width = len(head)
+    block = list[Row]()
+    numbers = list[int]()
+    first = True
     try:
         for number, row in enumerate(rows, 1):
             if number <= at + 1 or is_empty(row):

@@ -34,7 +34,8 @@ def _range(node: ast.expr, ranges: Mapping[str, Range]) -> Range:
         case ast.UnaryOp(op=ast.USub(), operand=operand):
             return _range(ast.BinOp(ast.Constant(0), ast.Sub(), operand), ranges)
         case ast.BinOp(op=sign):
-            left, right = _range(node.left, ranges), _range(node.right, ranges)
+            left = _range(node.left, ranges)
+            right = _range(node.right, ranges)
             if (type(sign) is ast.Div and right[0] <= 0 <= right[1]) or (type(sign) is ast.Pow and left[0] < 0):
                 raise ValueError("the ends don't enclose the results")
             ends = [_OPERATORS[type(sign)](a, b) for a in left for b in right]

@@ -72,7 +72,8 @@ def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnChec
     """Each column of the table, in the study's order."""
     checks: list[ColumnCheck] = []
     for name, column in study.columns.items():
-        source, cells = mapping.source(name), table.columns[name]
+        source = mapping.source(name)
+        cells = table.columns[name]
         try:
             values = column_values(table, name, column, source)
             if name == study.time:
@@ -91,7 +92,8 @@ def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnChec
             _doubts(name, column, source, table, values),
         )
         message = ". ".join(filter(None, (*doubts, _absent_values(column, source, values))))
-        level, changes = Level.YELLOW if message else Level.GREEN, _changes(name, column, source, cells, values)
+        level = Level.YELLOW if message else Level.GREEN
+        changes = _changes(name, column, source, cells, values)
         private = bool(message) and not any(doubts)
         checks.append(
             ColumnCheck(name=name, level=level, said=message, values=values, changes=changes, private=private)
@@ -120,7 +122,8 @@ def _shown(value: Value) -> str:
 def _changes(
     name: str, column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]
 ) -> dict[str, int]:
-    changes, replaced = Counter[str](), Codes(source.values)
+    changes = Counter[str]()
+    replaced = Codes(source.values)
     for (cell, value), count in Counter(zip(cells, values, strict=True)).items():
         if value is None and cell.strip():
             changes[f"{clean(cell)} → missing"] += count
@@ -139,12 +142,14 @@ def _contradiction(name: str, column: Column, source: Source, table: Table) -> s
     own = find(table.there, name)
     if source.from_ and own and own != find(table.there, source.from_) and not source.from_.isdigit():
         return f"this is read from {source.from_!r}, but the table has a column {name!r}: remove from, or confirm it"
-    ours, theirs = molar_mass(f"{name} {column.label}"), molar_mass(source.from_)
+    ours = molar_mass(f"{name} {column.label}")
+    theirs = molar_mass(source.from_)
     if ours and theirs and ours != theirs and column.unit and source.times == 1:
         is_mass = "g/" in (source.unit or column.unit)
         if is_mass and not to_study_unit(name, column, source).grams:
             return f"{source.from_!r} names another substance: correct from, set times = …, or confirm it"
-    categories, replaced = category_codes(column), Codes(source.values)
+    categories = category_codes(column)
+    replaced = Codes(source.values)
     for code, label in table.labels.get(name, {}).items() if column.labels else ():
         category = categories.get(code)
         if category in column.labels and replaced.get(code) is None and categories.get(label) is None:
@@ -246,7 +251,8 @@ def other_units(
         return []
     if not numbers:
         return []
-    middle, (low, high) = median(numbers), expected
+    middle = median(numbers)
+    (low, high) = expected
     units = [OtherUnit(unit, middle, change(middle)) for unit, change in others(column.unit, f"{name} {column.label}")]
     fitting = [one for one in (OtherUnit(column.unit, middle, middle), *units) if low <= one.converted <= high]
     return [] if any(one.unit == (source.unit or column.unit) for one in fitting) else fitting

@@ -209,9 +209,12 @@ def _json(path: Path) -> Any:
 
 
 def _fields(schema: dict[str, Any]) -> Imported:
-    imported, primary = Imported(), schema.get("primaryKey", [])
+    imported = Imported()
+    primary = schema.get("primaryKey", [])
     for one in cast("list[dict[str, Any]]", schema["fields"]):
-        name, kind, limits = str(one["name"] or ""), one.get("type", "string"), one.get("constraints", {})
+        name = str(one["name"] or "")
+        kind = one.get("type", "string")
+        limits = one.get("constraints", {})
         categories = _codes(one.get("categories") or limits.get("enum") or [])
         label = str(one.get("title") or "")
         about = {"label": label, "missing": [*_codes(one.get("missingValues", schema.get("missingValues", [])))]}

@@ -26,7 +26,9 @@ _UNKNOWN = Source(missing=(*DASHES, *MISSING_CODES))
 
 def infer_column(name: str, table: Table) -> dict[str, Any] | str:
     """The keys of a `Column`, or why there is none. Ranges are round and wide, so they reveal no patient's value."""
-    cells, labels, about = table.columns[name], table.labels.get(name, {}), {"label": table.titles.get(name, "")}
+    cells = table.columns[name]
+    labels = table.labels.get(name, {})
+    about = {"label": table.titles.get(name, "")}
     known = [clean(cell) for cell in cells if clean(cell).casefold() not in {*MISSING, *_UNKNOWN.missing}]
     if not known:
         return "it has no values"
@@ -48,7 +50,8 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
         if len({*known}) > min(CATEGORIES, max(2, len(known) / 2)):
             return "it is free text"
         return {**about, "categories": sorted({cell.casefold(): cell for cell in reversed(known)}.values())}
-    low, high = min(numbers), max(numbers)
+    low = min(numbers)
+    high = max(numbers)
     limits = [-_round_up(-low) if low < 0 else 0, _round_up(high) if high > 0 else 1]
     return {
         **about,
@@ -60,7 +63,8 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
 
 def declared_missing(name: str, table: Table, column: Column) -> tuple[list[str], list[str]]:
     """The file's missing codes that suit all sites, and the others: categories, and numbers among the file's values."""
-    declared, categories = table.missing.get(name, []), category_codes(column)
+    declared = table.missing.get(name, [])
+    categories = category_codes(column)
     unsafe = [code for code in declared if categories.get(code) is not None]
     if declared and column.range:
         values = convert(name, column, table.columns[name], table.rows, _UNKNOWN)
@@ -73,7 +77,8 @@ def declared_missing(name: str, table: Table, column: Column) -> tuple[list[str]
 
 def value_notes(name: str, table: Table, column: Column) -> list[str]:
     """What a person has to decide about the values of a proposed column."""
-    notes, (safe, unsafe) = list[str](), declared_missing(name, table, column)
+    notes = list[str]()
+    (safe, unsafe) = declared_missing(name, table, column)
     if safe:
         notes.append(
             f"{name}: missing = {toml.value(safe)} comes from the file and applies at all sites. If a code can be a "
@@ -88,7 +93,8 @@ def value_notes(name: str, table: Table, column: Column) -> list[str]:
         listed = ", ".join(f"{code} = {label!r}" for code, label in labels.items())
         notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
     if column.categories:
-        categories, counts = category_codes(column), Counter(map(clean, table.columns[name]))
+        categories = category_codes(column)
+        counts = Counter(map(clean, table.columns[name]))
         notes += [
             f"{name}: {cell!r} ({count} of {len(table)} rows) is taken as missing: if it is a category, add it to "
             "categories"

@@ -148,7 +148,8 @@ def _likely(tops: list[tuple[Dialect, list[Row]]]) -> list[Dialect]:
     """If no names are known: the dialects whose rows have the most equal widths, and of these the widest."""
 
     def score(dialect: Dialect, top: list[Row]) -> tuple[bool, float, int]:
-        width, filled = usual_width(top), [row for row in top if not is_empty(row)]
+        width = usual_width(top)
+        filled = [row for row in top if not is_empty(row)]
         alike = sum(len(row) == width for row in filled) / max(1, len(filled))
         least = 0.9 if dialect.separator == " " else 0.6  # sentences have spaces, too
         return width > 1 and alike > least, round(alike, 1), width
@@ -204,7 +205,8 @@ def _read(path: Path, one: Grid, at: int | None, names: Sequence[str]) -> Table:
         filled = filled[:-summaries]
     if at is not None:
         check_repeated_header(path, head, filled)
-    where, units = places(path, head, names), dict[str, str]()
+    where = places(path, head, names)
+    units = dict[str, str]()
     if at is not None and len(filled) > 1 and has_units(filled[0][1], filled[1][1]):
         notes.append(f"row {filled[0][0]} has units instead of values: it was left out")
         units = {name: unit for name, place in where.items() if (unit := stated(filled[0][1][place]))}

@@ -90,11 +90,10 @@ def empty_forms(whole: Table, key: str) -> list[int]:
     boxes = {other: match for other in keys if (match := _CHECKBOX.fullmatch(other))}
     choices = [other for other, match in boxes.items() if match[1] == box[1]]
     unknown = [other for other in choices if boxes[other][2] in MISSING_CODES and other != key]
-    ends, here = [at for at, other in enumerate(keys) if _STATUS.fullmatch(exact(other))], keys.index(key)
-    start, end = (
-        max((at for at in ends if at < here), default=None),
-        min((at for at in ends if at > here), default=None),
-    )
+    ends = [at for at, other in enumerate(keys) if _STATUS.fullmatch(exact(other))]
+    here = keys.index(key)
+    start = max((at for at in ends if at < here), default=None)
+    end = min((at for at in ends if at > here), default=None)
     fields = choices if start is None or end is None else keys[start + 1 : end]
 
     def is_blank(other: str, at: int) -> bool:

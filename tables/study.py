@@ -167,7 +167,8 @@ def read_columns(table: Path | str, mapping: Mapping, names: Sequence[str]) -> T
 
 def select_columns(whole: Table, mapping: Mapping, names: Sequence[str]) -> Table:
     """The same, from a table with all of its columns."""
-    keys, headers = [*whole.columns], {name: mapping.name_in_table(name) for name in names}
+    keys = [*whole.columns]
+    headers = {name: mapping.name_in_table(name) for name in names}
     file = Path("the table" if is_database(mapping.table) or not mapping.table else mapping.table)
     at = places(file, whole.there, [*headers.values()])
     joined = mapping.rows == "joined" or (not mapping.rows and any(one.pick for one in mapping.columns.values()))
@@ -177,7 +178,8 @@ def select_columns(whole: Table, mapping: Mapping, names: Sequence[str]) -> Tabl
 
 def check_units(units: Dict[str, str], name: str, column: Column, source: Source) -> None:
     """Raise OperatorError if a row of `units`, or the column's name, contradicts the study and the mapping."""
-    mapped, about = source.unit or column.unit, f"{name} {column.label}"
+    mapped = source.unit or column.unit
+    about = f"{name} {column.label}"
     named = in_name(source.from_)
     is_unit = "/" in named or conversion(named, mapped, about)  # "(a)" or "(m)" may mean something else
     unit = units.get(name) or (named if source.times == 1 and is_unit else "")
@@ -189,7 +191,8 @@ def check_labels(labels: Dict[str, str], name: str, column: Column, source: Sour
     """Raise OperatorError if the file labels a code as another category than the one that it would become."""
     categories = category_codes(column)
     for code, label in labels.items():
-        meant, read = categories.get(label), categories.get(code)
+        meant = categories.get(label)
+        read = categories.get(code)
         if meant and read and meant != read and code not in source.values and not label.strip().isdigit():
             remedy = toml.value({code: meant})
             raise OperatorError(

@@ -100,7 +100,8 @@ def suggest(
     study: Lookup[str, Column], table: Table, used: Set[str] = frozenset(), *, joined: bool = False
 ) -> Suggestion:
     """Where the table has the study's columns, each at most once. table: with all of its columns, also `used` ones."""
-    suggestion, export = Suggestion(), records(table) if joined else None
+    suggestion = Suggestion()
+    export = records(table) if joined else None
     chosen = _choose(study, table, used, suggestion.doubts)
     for name, column in study.items():
         if name not in chosen:
@@ -114,7 +115,8 @@ def suggest(
         )
         values, code_guess, code_doubt = _codes(column, cells, table.labels.get(there, {}))
         unit, unit_guess, unit_doubt = _unit(name, column, source, there, table)
-        repeats, empty = export.repeats(cells) if export else 0, len(empty_forms(table, there))
+        repeats = export.repeats(cells) if export else 0
+        empty = len(empty_forms(table, there))
         guesses = (
             name_guess,
             code_guess,
@@ -156,7 +158,8 @@ def _choose(
     study: Lookup[str, Column], table: Table, used: Set[str], doubts: dict[str, str]
 ) -> dict[str, tuple[str, str]]:
     """The table's column for each of the study's, and the reason if it is a guess. Adds ties to the doubts."""
-    chosen, keys = dict[str, tuple[str, str]](), [*table.columns]
+    chosen = dict[str, tuple[str, str]]()
+    keys = [*table.columns]
     for name in study:
         if len(places := find(table.there, name)) > 1:
             doubts[name] = f"the table has {len(places)} columns of this name: rename or delete one"
@@ -275,7 +278,8 @@ def _fit(column: Column, cells: Sequence[str], rows: Sequence[int]) -> float:
 def _likely_missing(column: Column, cells: Sequence[str]) -> tuple[str, ...]:
     """REDCap's missing data codes, and dashes among numbers and dates."""
     markers = {*MISSING_CODES, *(() if column.categories else DASHES)} - {*map(str.casefold, column.missing)}
-    categories, distinct = category_codes(column), sorted({clean(cell) for cell in {*cells}})
+    categories = category_codes(column)
+    distinct = sorted({clean(cell) for cell in {*cells}})
     return tuple(code for code in distinct if code.casefold() in markers and categories.get(code) is None)
 
 
@@ -286,10 +290,8 @@ def _codes(column: Column, cells: Sequence[str], labels: Lookup[str, str]) -> tu
     """
     if not column.categories:
         return {}, "", ""
-    categories, missing = (
-        category_codes(column),
-        Codes({c: c for c in (*column.missing, *_likely_missing(column, cells))}),
-    )
+    categories = category_codes(column)
+    missing = Codes({c: c for c in (*column.missing, *_likely_missing(column, cells))})
     codes = [
         code for code in sorted({clean(cell) for cell in {*cells}} | {*labels}) if code and missing.get(code) is None
     ]
@@ -299,7 +301,9 @@ def _codes(column: Column, cells: Sequence[str], labels: Lookup[str, str]) -> tu
     sexes = {
         _CODES.get(exact(text)): code for code in column.categories for text in (code, column.labels.get(code, ""))
     }
-    values, guessed, unknown = dict[str, str](), list[str](), list[str]()
+    values = dict[str, str]()
+    guessed = list[str]()
+    unknown = list[str]()
     for code in codes:
         text = labels.get(code, code)
         meant = by_label.get(text) if code in labels and text.isdigit() else categories.get(text)
@@ -317,7 +321,8 @@ def _unit(name: str, column: Column, source: Source, there: str, table: Table) -
     """The table's unit, if it is another than the study's; the reason for that guess; what remains open."""
     if not column.unit:
         return "", "", ""
-    about, words = f"{name} {column.label}", re.split(r"[_ ]+", source.from_)[1:]
+    about = f"{name} {column.label}"
+    words = re.split(r"[_ ]+", source.from_)[1:]
     endings = [
         unit for unit in ("/".join(words[-2:]), *words[-1:]) if unit[1:] and conversion(unit, column.unit, about)
     ]

@@ -48,7 +48,8 @@ _CHARGES = {"sodium|na|potassium|k|chloride|cl|bicarbonate|hco3|lithium|lactate"
 _DERIVED = (
     r"\w*hydroxy\w*|\w*(gen|id|at|er|kin)ase|binding|globulin|sul(f|ph)ate|peptide|glyc\w+ted|a1c"  # other molecules
 )
-UREA, UREA_NITROGEN = 60.06, 28.01
+UREA = 60.06
+UREA_NITROGEN = 28.01
 SUBSTANCES = {  # g/mol, by the whole words of a column's name or label
     r"cholesterol|cholest[eé]r\w+|t?chol|[lh]dlc?": 386.65,
     r"trigly\w*|trigs?": 885.4,
@@ -110,22 +111,27 @@ def conversion(before: str, after: str, about: str = "", header: str = "") -> Co
     about: the column's name and label, which identify the substance: 1 mmol/L of cholesterol is 38.67 mg/dL.
     header: the table's name for the column. If it names another substance, only urea and its nitrogen convert.
     """
-    before, after = _plain(before), _plain(after)
+    before = _plain(before)
+    after = _plain(after)
     if before == after:
         return Conversion()
     for scales in (_CELSIUS, _IFCC if re.search("a1c|glyc(osyl)?ated", about, re.IGNORECASE) else {}):
         if before in scales and after in scales:
-            (times, plus), (other_times, other_plus) = scales[before], scales[after]
+            (times, plus) = scales[before]
+            (other_times, other_plus) = scales[after]
             return Conversion(times / other_times, (plus - other_plus) / other_times)
-    one, other = _unit(before), _unit(after)
+    one = _unit(before)
+    other = _unit(after)
     if not one or not other:
         return None
     if one.dimension == other.dimension:
         return Conversion(one.factor / other.factor)
-    (top, _, bottom), (other_top, _, other_bottom) = one.dimension.partition("/"), other.dimension.partition("/")
+    (top, _, bottom) = one.dimension.partition("/")
+    (other_top, _, other_bottom) = other.dimension.partition("/")
     if bottom != other_bottom or bottom == "amount":
         return None  # in a ratio such as mg/mmol, the denominator may be another substance than the name's
-    grams, theirs = molar_mass(about), molar_mass(header)
+    grams = molar_mass(about)
+    theirs = molar_mass(header)
     if grams and theirs and grams != theirs:
         if {grams, theirs} != {UREA, UREA_NITROGEN}:
             return None

@@ -33,7 +33,8 @@ class Codes:
     """The meaning of codes. The exact code wins; otherwise case doesn't matter, and 1, 1.0, 01 and 1,0 are one."""
 
     def __init__(self, meanings: Mapping[str, str]) -> None:
-        self._exact, self._by_value = meanings, dict[str, str | None]()
+        self._exact = meanings
+        self._by_value = dict[str, str | None]()
         for code, meaning in meanings.items():
             if self._by_value.setdefault(_key(code), meaning) != meaning:
                 self._by_value[_key(code)] = None
@@ -45,7 +46,8 @@ class Codes:
 def category_codes(column: Column) -> Codes:
     """The category for its code and for words for yes and no; also for its label, unless labels look like codes."""
     codes = {code: code for code in column.categories}
-    by_code, labels = Codes(codes), [_key(label) for label in column.labels.values()]
+    by_code = Codes(codes)
+    labels = [_key(label) for label in column.labels.values()]
     names = {label: code for code, label in column.labels.items() if code in codes and labels.count(_key(label)) == 1}
     if any(by_code.get(label) not in (None, code) for label, code in names.items()):
         names = {}
@@ -82,7 +84,8 @@ def convert(
 
     typed = dict.fromkeys(str(cell) for cell in cells if type(cell) is Written)  # in order, to report the first mistake
     plain = dict.fromkeys(cell for cell in cells if type(cell) is not Written)
-    codes, categories = Codes(source.values), category_codes(column)
+    codes = Codes(source.values)
+    categories = category_codes(column)
     missing = Codes({code: code for code in (*column.missing, *source.missing)})
     exact = {*column.categories, *source.values} - {*column.missing, *source.missing}
     own = Codes({code: code for code in column.categories})
@@ -103,7 +106,8 @@ def convert(
         given = {cell: cell if (meaning := codes.get(cell)) is None else meaning for cell in there}
         return {cell: None for cell in found} | _READERS[column.type](name, column, source, given, as_written, refuse)
 
-    plain_values, typed_values = read(plain, False), read(typed, True) if typed else {}
+    plain_values = read(plain, False)
+    typed_values = read(typed, True) if typed else {}
     if not typed:
         return [plain_values[cell] for cell in cells]
     return [(typed_values if type(cell) is Written else plain_values)[cell] for cell in cells]

@@ -47,7 +47,8 @@ def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> B
     folder = folder_of(name, bases)
     if not (folder / MANIFEST).is_file():
         raise OperatorError(f"the base {name} is not installed: run `murmur base get {name}`").without_data()
-    manifest, hashes = _manifest(folder), _hashes(folder)
+    manifest = _manifest(folder)
+    hashes = _hashes(folder)
     if changed := sorted(dict(hashes.items() ^ manifest["files"].items())):
         raise OperatorError(f"{changed[0]} of the base {name} was changed: delete {folder}, and get the base again")
     digest = hashlib.sha256(canonical_json(hashes)).hexdigest()

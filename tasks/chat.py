@@ -162,7 +162,8 @@ class Chat(Pretrained, RowFiles):
             raise OperatorError(f"row {number} contains a special token of the base: remove the chat template from it")
         examples: list[tuple[list[int], list[int]]] = []
         for at in (at for at, turn in enumerate(turns) if turn.trained):
-            asked, answered = self._render(turns[:at]), self._render(turns[: at + 1])
+            asked = self._render(turns[:at])
+            answered = self._render(turns[: at + 1])
             if answered[: len(asked)] != asked:
                 raise OperatorError(f"the chat template changes the prompt of row {number} if an answer follows it")
             ends = [n + 1 for n in range(len(asked), len(answered)) if answered[n] in self.end_tokens]

@@ -33,7 +33,8 @@ def read_image(file: Path, window: Window = None) -> Image.Image:
 
 
 def _dicom(file: Path, window: Window) -> Image.Image:
-    scan, pixels = library("pydicom").dcmread(file), library("pydicom.pixels")
+    scan = library("pydicom").dcmread(file)
+    pixels = library("pydicom.pixels")
     if int(scan.get("NumberOfFrames") or 1) > 1:
         raise Unusable("a file has several frames", "export one, or convert it with dcm2niix for the task volumes")
     try:
@@ -49,7 +50,8 @@ def _dicom(file: Path, window: Window) -> Image.Image:
     for groups in (*scan.get("SharedFunctionalGroupsSequence", ()), *scan.get("PerFrameFunctionalGroupsSequence", ())):
         for item in (*groups.get("PixelValueTransformationSequence", ()), *groups.get("FrameVOILUTSequence", ())):
             scan.update(item)  # enhanced files have their rescaling and window here
-    values, padding = pixels.apply_modality_lut(stored, scan), _padding(scan, stored)
+    values = pixels.apply_modality_lut(stored, scan)
+    padding = _padding(scan, stored)
     if not window and scan.get("VOILUTSequence"):
         values = pixels.apply_voi(np.rint(values).astype(np.int64), scan)
         window = 0, 2 ** scan.VOILUTSequence[0].LUTDescriptor[2] - 1
@@ -58,7 +60,8 @@ def _dicom(file: Path, window: Window) -> Image.Image:
         function = scan.get("VOILUTFunction") or "LINEAR"  # DICOM PS3.3, C.11.2.1.2 and C.11.2.1.3
         window = center - width / 2, center + width / 2 - (function == "LINEAR")
         if function == "SIGMOID":
-            values, window = np.tanh(2 * (values - center) / width), (-1, 1)
+            values = np.tanh(2 * (values - center) / width)
+            window = (-1, 1)
     shown = values if padding.all() else values[~padding]
     gray = _gray(values, window or (float(shown.min()), float(shown.max())))
     inverted = kind == "MONOCHROME1" or scan.get("PresentationLUTShape") == "INVERSE"

@@ -76,14 +76,16 @@ class Images(Classifier):
         yield from (
             CheckResult("table", "yellow", note, "correct the file if that is wrong") for note in problems.notes
         )
-        counts, shown = Counter(case.label for case in cases), list[int]()
+        counts = Counter(case.label for case in cases)
+        shown = list[int]()
         for name in self.classes:
             rows = [at for at, case in enumerate(cases) if case.label == name]
             shown += rows[:: -(-len(rows) // SHOWN) or 1]
         tiles = [(f"{cases[at].label}: {cases[at].files[0].name}", Image.fromarray(pixels[at])) for at in shown[:60]]
         picture = sheet([(name, tile.resize((TILE, TILE), Image.Resampling.NEAREST)) for name, tile in tiles], SHOWN)
         if cases:
-            classes, people = ", ".join(f"{c} {counts[c]:,}" for c in self.classes), {case.person for case in cases}
+            classes = ", ".join(f"{c} {counts[c]:,}" for c in self.classes)
+            people = {case.person for case in cases}
             each = f"{len(people):,} people" if len(people) < len(cases) else "each image counts as another person"
             yield CheckResult("classes", "green", f"{classes}; {each}", picture=picture)
 
@@ -140,7 +142,8 @@ class Images(Classifier):
         """The usable cases, their pixels, and the problems of the others."""
         if not self.classes:
             raise OperatorError("this task needs a recipe with classes in its [model] table").without_data()
-        problems, cases = Problems(), list[Case]()
+        problems = Problems()
+        cases = list[Case]()
 
         def images() -> Iterator[Array]:
             for name, file, row in self._table_rows(problems) if self.table else self._folder_rows():

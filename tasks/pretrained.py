@@ -31,7 +31,8 @@ class Logits(nn.Module):
 
     def __init__(self, inner: Any, **arguments: Any) -> None:
         super().__init__()
-        self.inner, self.arguments = inner, arguments
+        self.inner = inner
+        self.arguments = arguments
 
     def forward(self, inputs: dict[str, Tensor]) -> Tensor:
         return self.inner(**inputs, **self.arguments).logits

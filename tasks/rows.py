@@ -58,7 +58,8 @@ class RowFiles(Options):
         for path in map(Path, filter(None, (self.file, self.test_file))):
             for note in read_table(path, self.columns()).notes if not _is_json(path) else ():
                 yield CheckResult("table", "yellow", f"{path.name}: {note}", "correct the file if that is wrong")
-        trained, test = {self._plain(*row) for row in self.rows("train").items()}, self.rows("test")
+        trained = {self._plain(*row) for row in self.rows("train").items()}
+        test = self.rows("test")
         if both := [number for number, row in test.items() if self._plain(number, row) in trained]:
             problem = f"{len(both):,} of {len(test):,} test rows have a text of the training data, first row {both[0]}"
             yield CheckResult("splits", "yellow", problem, "remove copies, or the test's results will be too good")
@@ -70,7 +71,8 @@ class RowFiles(Options):
         if not self.test_file:
             test = {n: row for n, row in rows.items() if self._draw(n, row) < self.test_share}
             return {"train": {n: row for n, row in rows.items() if n not in test}, "test": test}
-        test, trained = read_rows(Path(self.test_file), columns), {self._draw(n, row) for n, row in rows.items()}
+        test = read_rows(Path(self.test_file), columns)
+        trained = {self._draw(n, row) for n, row in rows.items()}
         if both := [n for n, row in test.items() if self._draw(n, row) in trained]:
             raise OperatorError(
                 f"{len(both)} test rows have a text or person of the training data, first row {both[0]}: remove them"

@@ -134,10 +134,12 @@ def on_disk(arrays: Iterable[Array]) -> list[Array]:
 
 def sheet(tiles: Sequence[tuple[str, Image.Image]], columns: int) -> str:
     """Pictures of at most TILE pixels in a grid, each above its caption, as a PNG file in base64."""
-    width, height = TILE + 8, TILE + 28
+    width = TILE + 8
+    height = TILE + 28
     page = Image.new("RGB", (width * columns, height * max(1, -(-len(tiles) // columns))))
     for at, (caption, tile) in enumerate(tiles):
-        x, y = at % columns * width + 4, at // columns * height + 4
+        x = at % columns * width + 4
+        y = at // columns * height + 4
         page.paste(tile, (x + (TILE - tile.width) // 2, y + (TILE - tile.height) // 2))
         ImageDraw.Draw(page).text(
             (x, y + TILE + 3), caption if len(caption) < 33 else "…" + caption[-31:], font_size=12

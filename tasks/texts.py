@@ -69,7 +69,8 @@ class Texts(Classifier, RowFiles):
         yield from super().findings(show)
         for split in ("train", "test"):
             rows = self.rows(split)
-            counts, cut = Counter(self._targets(rows)), self._tokens(rows)[1]
+            counts = Counter(self._targets(rows))
+            cut = self._tokens(rows)[1]
             classes = ", ".join(f"{name} {counts[number]:,}" for number, name in enumerate(self.classes))
             yield CheckResult(f"classes {split}", "green", classes)
             if cut:

@@ -93,7 +93,8 @@ class Volume:
     def write_mask(self, logits_KXYZ: Tensor, file: Path) -> None:
         """Write the likeliest classes on the grid of the original file. Of its header, only the geometry is copied."""
         shape = self.values_CXYZ.shape[1:]
-        best_XYZ, classes_XYZ = torch.full(shape, -torch.inf), np.zeros(shape, np.uint8)
+        best_XYZ = torch.full(shape, -torch.inf)
+        classes_XYZ = np.zeros(shape, np.uint8)
         for number, logits_XYZ in enumerate(logits_KXYZ):  # all classes of a CT at once would take gigabytes
             logits_XYZ = F.interpolate(logits_XYZ[None, None], shape, mode="trilinear")[0, 0]
             classes_XYZ[(logits_XYZ > best_XYZ).numpy()] = number
@@ -130,7 +131,8 @@ def labelled_cases(folder: Path, person: str, problems: Problems) -> list[Case]:
 
 def image_cases(folder: Path, problems: Problems, masks: Sequence[str] = ()) -> dict[str, tuple[Path, ...]]:
     """The files of each case: NAME_0000, NAME_0001 and so on, or NAME alone."""
-    files, cases = _by_name(folder, problems), defaultdict[str, tuple[Path, ...]](tuple)
+    files = _by_name(folder, problems)
+    cases = defaultdict[str, tuple[Path, ...]](tuple)
     for name, file in files.items():
         case = re.sub(r"_\d{4}$", "", name)
         is_channel = name not in masks and f"{case}_0000" in files and name == f"{case}_{len(cases[case]):04}"
@@ -193,7 +195,8 @@ def _by_name(folder: Path, problems: Problems) -> dict[str, Path]:
 def _read(file: Path) -> Volume:
     with reading("export it again as NIfTI"):
         image: Any = nib.load(file)
-        header, values = image.header, image.get_fdata(dtype=np.float32, caching="unchanged")
+        header = image.header
+        values = image.get_fdata(dtype=np.float32, caching="unchanged")
         forms = [form for form, code in (header.get_sform(coded=True), header.get_qform(coded=True)) if code]
         if len({orientations.aff2axcodes(form) for form in forms}) != 1 or None in orientations.aff2axcodes(forms[0]):
             raise Unusable("a header has no orientation, or two that disagree", "convert it again with dcm2niix")

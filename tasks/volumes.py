@@ -86,7 +86,8 @@ class Volumes(Options):
     def loss(self, logits_BKXYZ: Tensor, mask_BXYZ: Tensor) -> Tensor:
         """Cross entropy plus Dice loss, for each patch, so that processes and micro-batches can divide a batch."""
         log_BKV = logits_BKXYZ.float().flatten(2).log_softmax(1)
-        true_BKV, soft_BKV = _one_hot(mask_BXYZ, log_BKV.shape[1]), log_BKV.exp()
+        true_BKV = _one_hot(mask_BXYZ, log_BKV.shape[1])
+        soft_BKV = log_BKV.exp()
         dice_BK = (2 * (soft_BKV * true_BKV).sum(2) + 1) / (soft_BKV.sum(2) + true_BKV.sum(2) + 1)
         return (1 - dice_BK[:, 1:].mean(1) - (log_BKV * true_BKV).sum(1).mean(1)).sum()
 
@@ -118,7 +119,8 @@ class Volumes(Options):
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
         """Write a mask for each case of a folder, with the labels 1, 2, … in the order of `classes`."""
-        problems, scans = Problems(), list[Scan]()
+        problems = Problems()
+        scans = list[Scan]()
         cases = image_cases(source, problems)
         if not cases or (out.exists() and (not out.is_dir() or any(out.iterdir()))):
             raise OperatorError(f"{source} must have NIfTI files, and --out must be a new or empty folder")
@@ -167,7 +169,9 @@ class Volumes(Options):
         """The usable cases; their image, mask and some places in the mask; and the problems of the others."""
         if not (self.classes and self.channels):
             raise OperatorError("this task needs a recipe with classes and channels in [model]").without_data()
-        folder, problems, scans = Path(self.folder).expanduser(), Problems(), list[Scan]()
+        folder = Path(self.folder).expanduser()
+        problems = Problems()
+        scans = list[Scan]()
         if not self.folder or not (folder / "imagesTr").is_dir():
             raise OperatorError("the task's option folder must name a folder with imagesTr and labelsTr").without_data()
         numbers = class_numbers(folder, self.classes, self.channels)
@@ -176,7 +180,8 @@ class Volumes(Options):
             for case in labelled_cases(folder, self.person, problems):
                 with problems.of(case.name):
                     volume = Volume.read(case.files)
-                    values_CXYZ, mask_XYZ = self._normalized(volume), volume.mask(case.label, numbers)
+                    values_CXYZ = self._normalized(volume)
+                    mask_XYZ = volume.mask(case.label, numbers)
                     problems.keep_apart(case, volume.values_CXYZ)
                     scans.append(_scan(case, volume, values_CXYZ, mask_XYZ))
                     if self.spacing:
@@ -205,7 +210,8 @@ class Volumes(Options):
         return image_CXYZ
 
     def _far_from_plan(self, scans: list[Scan]) -> Problems:
-        doubts, (low_C, high_C) = Problems(), np.reshape(self.intensity, (-1, 2)).T
+        doubts = Problems()
+        (low_C, high_C) = np.reshape(self.intensity, (-1, 2)).T
         for scan in scans:
             factors = [np.abs(np.log(np.divide(size, self.size or size))) for size in permutations(scan.size)]
             rules = {
@@ -233,7 +239,8 @@ class Windows(nn.Module):
 
     def __init__(self, network: nn.Module, patch: tuple[int, ...]) -> None:
         super().__init__()
-        self.network, self.patch = network, patch
+        self.network = network
+        self.patch = patch
 
     def forward(self, image_BCXYZ: Tensor) -> Tensor:
         if image_BCXYZ.shape[2:] == self.patch:
@@ -246,7 +253,8 @@ class Patches(Dataset[tuple[Tensor, Tensor]]):
     """One example for each case: a random patch, a third of them around the mask; or without `patch` all of it."""
 
     def __init__(self, cases: list[tuple[Array, Array, Array]], patch: tuple[int, ...] | None) -> None:
-        self.cases, self.patch = cases, patch
+        self.cases = cases
+        self.patch = patch
 
     def __len__(self) -> int:
         return len(self.cases)

@@ -27,7 +27,9 @@ def curves(
     """
     inks = {s.name: s.ink for series in panels.values() for s in series}
     title = TITLE if any(panels) else 0
-    top, wide, high = HEAD + ROW * len(inks), (width - 8) / columns, HEIGHT + title
+    top = HEAD + ROW * len(inks)
+    wide = (width - 8) / columns
+    high = HEIGHT + title
     height = top + high * -(-len(panels) // columns)
     out = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}" '
@@ -41,7 +43,8 @@ def curves(
             f'<text x="34" y="{24 + ROW * i + 11}" fill="#3f545b">{escape(name)}</text>'
         )
     for i, (name, series) in enumerate(panels.items()):
-        x, y = wide * (i % columns), top + high * (i // columns)
+        x = wide * (i % columns)
+        y = top + high * (i // columns)
         last = max((s.points[-1].x for s in series if s.points), default=1.0)
         label = f"{said}: {name}" if name else said
         chart = line(series, label=label, x_range=(0.0, last), x_label=x_label, height=HEIGHT, log=log, hover=False)

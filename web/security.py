@@ -69,7 +69,8 @@ class OnlyHosts:
     """
 
     def __init__(self, app: ASGIApp, hosts: Collection[str]) -> None:
-        self.app, self.hosts = app, frozenset(hosts)
+        self.app = app
+        self.hosts = frozenset(hosts)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and Headers(scope=scope).getlist("host") not in [[host] for host in self.hosts]:
@@ -96,7 +97,8 @@ def check_form(headers: Headers, most_bytes: int = MAX_FORM_BYTES) -> None:
     Browsers show this in Sec-Fetch-Site. They omit it with plain HTTP, except on localhost; then the Origin must match
     the requested host. A request without either is refused with NotAllowed.
     """
-    site, origin = headers.get("sec-fetch-site"), headers.get("origin")
+    site = headers.get("sec-fetch-site")
+    origin = headers.get("origin")
     if site is not None:
         own = site == "same-origin"
     else:
@@ -116,7 +118,9 @@ class SessionCookie:
     """
 
     def __init__(self, *, secure: bool, name: str = "murmur", lifetime_s: float = SESSION_S, path: str = "") -> None:
-        self.secure, self._lifetime_s, self.path = secure, lifetime_s, path or "/"
+        self.secure = secure
+        self._lifetime_s = lifetime_s
+        self.path = path or "/"
         self.name = f"{'__Secure' if path else '__Host'}-{name}" if secure else name
 
     def read(self, request: Request) -> str | None:

@@ -86,7 +86,9 @@ def line(
             _("{chart}: no values yet", chart=label), height
         )
     ticks, decimals = axis(min(finite), max(finite))
-    lo, hi, depth = ticks[0], ticks[-1], height - TOP - FOOT
+    lo = ticks[0]
+    hi = ticks[-1]
+    depth = height - TOP - FOOT
     if log:
         ticks = log_ticks(lo, hi)
     x0, x1 = x_range if x_range[1] > x_range[0] else (x_range[0], x_range[0] + 1)
@@ -245,7 +247,9 @@ def sparkline(values: Iterable[float], *, label: str, ink: str = "a", height: in
     points = [p.y for p in thin([Point(x=i, y=v) for i, v in enumerate(points)])]
     if len(points) < 2:
         return Markup("")
-    lo, hi, pad = min(points), max(points), 4.0
+    lo = min(points)
+    hi = max(points)
+    pad = 4.0
     span = (hi - lo) or 1.0
     depth = height - 2 * pad
     at = [(100 * i / (len(points) - 1), pad + depth * (hi - v) / span) for i, v in enumerate(points)]
@@ -282,7 +286,9 @@ def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup
     gap = 34.0 if named else 216.0 / max(len(drawn), 1)
     height = max(gap * len(drawn), 68.0) + 12
     first = (height - gap * (len(drawn) - 1)) / 2
-    x0, x1, mid = (124.0 if named else 8.0), 318.0, height / 2
+    x0 = 124.0 if named else 8.0
+    x1 = 318.0
+    mid = height / 2
     out = [
         Markup('<svg class="confluence" role="img" aria-label="{}" viewBox="0 0 360 {}" width="100%">').format(
             label, _n(height)
@@ -332,7 +338,8 @@ def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup
 @lru_cache(maxsize=4)
 def voices(count: int = 23, width: int = 640, height: int = 760) -> Markup:
     """The decorative picture of the sign-in page: many uneven lines that become one smooth line."""
-    meet, mid = (width * 0.7, height / 2), height / 2
+    meet = (width * 0.7, height / 2)
+    mid = height / 2
     out = [
         Markup(
             '<svg class="voices" aria-hidden="true" viewBox="0 0 {} {}" preserveAspectRatio="xMidYMid slice">'
@@ -356,7 +363,8 @@ def wave(
     start: tuple[float, float], end: tuple[float, float], *, amplitude: float, phase: float, steps: int = 48
 ) -> str:
     """Path data for a smooth curve between two heights, with noise that is zero at both ends."""
-    (x0, y0), (x1, y1) = start, end
+    (x0, y0) = start
+    (x1, y1) = end
     at: list[str] = []
     for i in range(steps + 1):
         t = i / steps
@@ -375,7 +383,8 @@ def axis(lo: float, hi: float, *, want: int = 4, whole: bool = False) -> tuple[l
     step = next(m for m in (1, 2, 5, 10) if m * power >= rough * 0.999) * power
     if whole:
         step = max(step, 1.0)
-    first, last = math.floor(lo / step + 1e-9), math.ceil(hi / step - 1e-9)
+    first = math.floor(lo / step + 1e-9)
+    last = math.ceil(hi / step - 1e-9)
     return [k * step for k in range(first, last + 1)], max(0, -math.floor(math.log10(step) + 1e-9))
 
 
@@ -383,11 +392,13 @@ def thin(points: list[Point], most: int = MAX_POINTS) -> list[Point]:
     """At most `most` points that preserve the line's shape: minimum and maximum of equal parts, and both ends."""
     if len(points) <= most:
         return points
-    inner, bins = points[1:-1], (most - 2) // 2
+    inner = points[1:-1]
+    bins = (most - 2) // 2
     kept = [points[0]]
     for b in range(bins):
         piece = inner[len(inner) * b // bins : len(inner) * (b + 1) // bins]
-        lowest, highest = min(piece, key=_height), max(piece, key=_height)
+        lowest = min(piece, key=_height)
+        highest = max(piece, key=_height)
         kept += sorted({lowest.x: lowest, highest.x: highest}.values(), key=lambda p: p.x)
     return [*kept, points[-1]]
 

@@ -26,7 +26,10 @@ def declared(algorithm: Algorithm, version: Version, **about: Any) -> CustomAlgo
 
     about: the other fields of `CustomAlgorithm`. Buffers are sent with the model's change if `sends` keeps them.
     """
-    who, changes, sends, model = type(algorithm).__name__, list[str](), list[SentTensor](), version.model
+    who = type(algorithm).__name__
+    changes = list[str]()
+    sends = list[SentTensor]()
+    model = version.model
     for key, value in algorithm.sends(model).items():
         if key in version.buffers:
             raise OperatorError(f"{who}.sends declares {key!r}, the name of a buffer of the model: choose another name")
@@ -63,7 +66,9 @@ def to_update(custom: CustomAlgorithm, given: Mapping[str, Tensor], version: Ver
     Raises OperatorError for a name or shape that was not declared, and for a value that is not finite or larger than
     declared. The message never contains a value, because errors leave the site.
     """
-    left, found, start = dict(given), Tensors(), version.model
+    left = dict(given)
+    found = Tensors()
+    start = version.model
     names = start.keys() if custom.model is None else start.keys() & {*custom.model}
     shapes = {name: start[name].shape for name in sorted(names)}
     sends = {t.name: t for t in custom.sends}
@@ -122,7 +127,8 @@ def from_sums(
 
     A model's change is float32 (float64 if the model is), values computed by a site are float64.
     """
-    sends, found = {t.name: t for t in custom.sends} if custom else {}, Tensors()
+    sends = {t.name: t for t in custom.sends} if custom else {}
+    found = Tensors()
     for name, array in means.items():
         if name in sends and custom and sends[name].wide:
             whole = torch.from_numpy(np.asarray(totals[name], np.float64)) * custom.unit(sends[name])

@@ -62,7 +62,8 @@ def pack(values: Mapping[str, Any], who: str, **more: Any) -> dict[str, Tensor]:
 
     more: other JSON values. Raises OperatorError, naming `who`, for a value that can't be stored.
     """
-    found, plain = dict[str, Tensor](), dict[str, Any]()
+    found = dict[str, Tensor]()
+    plain = dict[str, Any]()
     for name, value in values.items():
         if isinstance(value, Tensor):
             found[f"one/{name}"] = value
@@ -120,7 +121,8 @@ def read_state(path: Path | None) -> ServerState:
 
 def read_version(path: Path) -> Version:
     """A version's tensors, copied."""
-    found, buffers = Version(), read_layout(path).buffers
+    found = Version()
+    buffers = read_layout(path).buffers
     for name, tensor in read_tensors(path).items():
         if name.startswith(SENT):
             of, _, inner = name.removeprefix(SENT).partition("/")

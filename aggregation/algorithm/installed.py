@@ -74,7 +74,8 @@ def make(reference: str, options: Mapping[str, Any], *, sha256: str = "") -> Alg
     Raises OperatorError for another identity, a file that can't be imported or has no algorithm, or invalid options.
     """
     text = _read(reference)
-    name, file_hash = included_name(reference), sha256_hex(text)
+    name = included_name(reference)
+    file_hash = sha256_hex(text)
     if sha256 and sha256 != (identity(name) if name else file_hash):
         raise OperatorError(mismatch(reference, sha256))
     kind = _class(reference, _module(reference, text, file_hash))
@@ -146,7 +147,8 @@ def _class(reference: str, module: ModuleType) -> type[Algorithm]:
         for name, value in vars(module).items()
         if isinstance(value, type) and issubclass(value, Algorithm) and value.__module__ == module.__name__
     }
-    wanted, path = reference.removeprefix(f"{_path(reference)}").lstrip(":"), _path(reference)
+    wanted = reference.removeprefix(f"{_path(reference)}").lstrip(":")
+    path = _path(reference)
     if wanted:
         if wanted not in kinds:
             raise OperatorError(f"{path.name} has no algorithm {wanted!r}; it has: {', '.join(kinds) or 'none'}")

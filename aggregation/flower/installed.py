@@ -31,7 +31,8 @@ def name_for(given: Any) -> tuple[str, bool]:
 
     given: a class, a function, or a strategy.
     """
-    known, name = _installed(), _name_of(given)
+    known = _installed()
+    name = _name_of(given)
     if name not in known:
         return name, False
     return (name, True) if known[name]() is given else (f"{name}-2", False)
@@ -48,7 +49,9 @@ def build(strategy: Strategy) -> FlowerStrategy:
     Raises OperatorError for a name that is not installed, invalid options, and objects that are not a Strategy of
     `flwr.serverapp.strategy`.
     """
-    known, name, given = _built_in(), strategy.flower, strategy.given
+    known = _built_in()
+    name = strategy.flower
+    given = strategy.given
     if given is None and name not in known:
         known = _installed()
     from flwr.serverapp.strategy import Strategy as FlowerStrategy

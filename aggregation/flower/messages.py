@@ -25,7 +25,9 @@ class Lazy(Array):
     """An array that is read whenever a strategy uses it, so that not all clients' arrays are in memory at once."""
 
     def __init__(self, like: Values, read: Callable[[], Values]) -> None:
-        self.dtype, self.shape, self.stype = str(like.dtype), tuple(like.shape), "numpy.ndarray"
+        self.dtype = str(like.dtype)
+        self.shape = tuple(like.shape)
+        self.stype = "numpy.ndarray"
         self._read = read
 
     def numpy(self) -> Values:

@@ -74,7 +74,8 @@ def check_flower(recipe: Recipe, layout: Layout, *, refresh: bool = False) -> No
     """
     if refresh:
         _find.cache_clear()
-    found, strategy = find(recipe, layout), recipe.strategy
+    found = find(recipe, layout)
+    strategy = recipe.strategy
     if found.linear:
         return
     said = f'strategy.flower = "{strategy.flower}" looks at single updates ({found.why})'
@@ -139,7 +140,9 @@ class _Trial:
     """Reproducible rounds of random updates to a model of the run's layout."""
 
     def __init__(self, strategy: Strategy, clients: int, layout: Layout) -> None:
-        self._strategy, self._clients, self._buffers = strategy, clients, layout.buffers
+        self._strategy = strategy
+        self._clients = clients
+        self._buffers = layout.buffers
         self._tensors = {t.name: t for t in layout.update().tensors}
         self._dtypes = {t.name: wide_dtype(t.dtype) for t in layout.tensors}
         trained = (t for t in self._tensors.values() if t.dtype in FLOATS and t.name not in layout.buffers and t.numel)
@@ -159,7 +162,8 @@ class _Trial:
 
         keep: create the strategy again for each round, from its stored state. mean: pass only the mean.
         """
-        rule, moves = build(self._strategy), list[Array]()
+        rule = build(self._strategy)
+        moves = list[Array]()
         with TemporaryDirectory(prefix="murmur-probe-") as folder:
             state = Path(folder, "state.safetensors")
             for n, scale in enumerate(SCALES, 1):
@@ -167,9 +171,11 @@ class _Trial:
                     rule = build(self._strategy)
                     if state.exists():
                         read_state(state, rule, self._strategy)
-                old, replies = self.weights(n), self._replies(n, scale)
+                old = self.weights(n)
+                replies = self._replies(n, scale)
                 if mean:
-                    old, replies = {name: old[name] for name in self._trained}, [_mean(replies)]
+                    old = {name: old[name] for name in self._trained}
+                    replies = [_mean(replies)]
                 new = ask(rule, n, old, replies)
                 if missing := sorted(old.keys() - new.keys()):
                     raise BadUpdate(f"the Flower strategy gave no {missing[0]!r}")
@@ -181,7 +187,8 @@ class _Trial:
 
     def _replies(self, n: int, scale: float) -> list[Reply]:
         """Replies of clients with different weights; one has a much larger update."""
-        rng, replies = np.random.default_rng(n), list[Reply]()
+        rng = np.random.default_rng(n)
+        replies = list[Reply]()
         for k in range(self._clients):
             weight = 1.0 if self._strategy.weighting == "uniform" else float(rng.integers(1, 100))
             loss = (float(rng.uniform(0.5, 2)) * weight, weight)

@@ -36,7 +36,8 @@ class Reply:
 def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Totals) -> Reply:
     """A plain update from a file with layout `wire`; raises BadUpdate for another layout."""
     check_file(path, wire)
-    mapped, narrow = map_file(path, wire), {t.name for t in wire.tensors if t.dtype == "BF16"}
+    mapped = map_file(path, wire)
+    narrow = {t.name for t in wire.tensors if t.dtype == "BF16"}
 
     def update(name: str) -> Array:
         return from_bf16(mapped[name]) if name in narrow else mapped[name]

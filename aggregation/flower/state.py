@@ -66,7 +66,8 @@ def _changes(fresh: object, used: object, arrays: dict[str, Array], at: str) -> 
         raise OperatorError(f"the Flower strategy cannot be kept from round to round: {at} contains itself")
     found: dict[str, Any] = {}
     for name, value in vars(used).items():
-        first, path = vars(fresh).get(name), f"{at}{name}"
+        first = vars(fresh).get(name)
+        path = f"{at}{name}"
         if (callable(value) and callable(first)) or (isinstance(value, Enum) and value is first):
             continue
         now: dict[str, Array] = {}

@@ -62,7 +62,8 @@ def flower_step(
     if state is not None:
         read_state(state, rule, strategy)
     check_file(version, layout)
-    mapped, travels = map_file(version, layout), layout.update().tensors
+    mapped = map_file(version, layout)
+    travels = layout.update().tensors
     dtypes = {t.name: t.dtype for t in layout.tensors}
     trained = (t for t in travels if t.dtype in FLOATS and t.name not in layout.buffers)
     given = list(trained) if mean else travels

@@ -301,7 +301,8 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
         require_writable(options.dir)
     enrol_once(options.dir)
     agent = Agent(with_tasks(load_settings(options.dir), tasks or {}))
-    ended, failures = threading.Event(), list[MurmurError]()
+    ended = threading.Event()
+    failures = list[MurmurError]()
 
     def run() -> None:
         try:

@@ -32,13 +32,17 @@ class Reporter:
     """Thread-safe. understood: the coordinator takes reports, so it will wait for this site."""
 
     def __init__(self, policy: Callable[[], SitePolicy], switch: Switch, record: Record, turns: Turns) -> None:
-        self._policy, self._switch, self._record, self._turns = policy, switch, record, turns
+        self._policy = policy
+        self._switch = switch
+        self._record = record
+        self._turns = turns
         self.understood = self.shutting_down = False
         self._unfit: dict[str, tuple[Wait, float]] = {}  # by run, with its time
         self._open: frozenset[str] | None = None  # runs that have not ended; None until the coordinator names them
         self._sending = threading.Lock()
         self._sent: Availability | None = None
-        self._repeat_at, self._retry_at = 0.0, 0.0
+        self._repeat_at = 0.0
+        self._retry_at = 0.0
 
     def site_wait(self) -> Wait | None:
         """Why no job may run now."""

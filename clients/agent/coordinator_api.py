@@ -111,7 +111,8 @@ class Link(Transfers):
         """Ask for work with a long poll, as long as connections to this coordinator have lasted."""
 
         def once() -> Work:
-            wait_s, began = self._wait_s, self._monotonic()
+            wait_s = self._wait_s
+            began = self._monotonic()
             self._polls += 1
             headers = {"Prefer": f"wait={wait_s}"}  # RFC 7240; other servers ignore it
             headers |= {

@@ -155,7 +155,8 @@ def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTranspor
 
 
 def _der_sha256(pem: str) -> str | None:
-    begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
+    begin = "-----BEGIN CERTIFICATE-----"
+    end = "-----END CERTIFICATE-----"
     pem = pem.strip()
     if not pem.startswith(begin) or not pem.endswith(end):
         return None

@@ -33,8 +33,11 @@ class MaskedPart:
         memory: PeerJournal,
     ) -> None:
         """layout: the model's."""
-        self._assignment, self._layout, self._terms = assignment, layout, terms
-        self._policy, self._memory = policy, memory
+        self._assignment = assignment
+        self._layout = layout
+        self._terms = terms
+        self._policy = policy
+        self._memory = memory
         self._context = context_of(assignment, layout, terms)
         self._session = ClientSession(
             self._context,

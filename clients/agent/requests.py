@@ -94,7 +94,9 @@ class Channel:
         self.before_sending: Callable[[httpx.Request], None] = lambda request: None  # an exception prevents the request
         self._stopped = threading.Event()
         self._sleep = sleep or self._stopped.wait
-        self._draw, self._clock, self._monotonic = draw, clock, monotonic
+        self._draw = draw
+        self._clock = clock
+        self._monotonic = monotonic
         self._instance = secrets.token_hex(8)  # identifies this process of the client
         self._token = ""
         self._token_lock = threading.Lock()
@@ -167,7 +169,8 @@ class Channel:
         """
         attempt = faults = total = 0
         while True:
-            before, began = mark() if mark is not None else 0, self._monotonic()
+            before = mark() if mark is not None else 0
+            began = self._monotonic()
             try:
                 result = call()
             except (Unavailable, InternalError) as error:

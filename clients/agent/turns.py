@@ -25,12 +25,14 @@ class Turns:
         self._studies = studies
         self._queues: dict[str, list[tuple[object, str]]] = defaultdict(list)  # ticket and run
         self._changed = threading.Condition()
-        self._began_at, self._used_at = time.monotonic(), dict[str, float]()
+        self._began_at = time.monotonic()
+        self._used_at = dict[str, float]()
 
     @contextmanager
     def queued(self, assignment: Assignment) -> Generator[Callable[[], bool]]:
         """Hold a place in the queue. Yields a function that waits briefly, and returns whether the job is first."""
-        task, place = assignment.task, (object(), assignment.run)
+        task = assignment.task
+        place = (object(), assignment.run)
 
         def first() -> bool:
             with self._changed:

@@ -42,9 +42,12 @@ class ResumableWork:
     """The folder of one assignment. The conversation that opened it must `release` it."""
 
     def __init__(self, store: WorkStore, folder: Path, digest: str, *, lasting: bool) -> None:
-        self.digest, self.lasting = digest, lasting
+        self.digest = digest
+        self.lasting = lasting
         self.folder = folder
-        self.update, self.upload, self.checkpoint = folder / "update", folder / "upload", folder / "checkpoint"
+        self.update = folder / "update"
+        self.upload = folder / "upload"
+        self.checkpoint = folder / "checkpoint"
         self.own = folder / "own"
         self._result = folder / "result.json"
         self._store = store
@@ -113,7 +116,9 @@ class WorkStore:
 
     def __init__(self, workdir: Path, *, resume: bool) -> None:
         """resume: keep files after the agent ends. Files of masked rounds are always deleted at the start."""
-        self._lasting, self._passing, self._resume = workdir / "kept", workdir / "updates", resume
+        self._lasting = workdir / "kept"
+        self._passing = workdir / "updates"
+        self._resume = resume
         self._in_use: Counter[Path] = Counter()
         self._lock = threading.Lock()
         for folder in (self._lasting, self._passing):

@@ -44,7 +44,8 @@ def read_tensors(path: Path) -> tuple[Tensors, frozenset[str]]:
 
 def _scaled(name: str, found: Mapping[str, Tensor]) -> Tensor | None:
     """The scales of an int8 weight; None for any other tensor."""
-    weight, scale = found.get(name), found.get(name + SCALE)
+    weight = found.get(name)
+    scale = found.get(name + SCALE)
     if weight is None or scale is None or weight.dtype != torch.int8 or scale.shape != weight.shape[:1]:
         return None
     return scale

@@ -33,11 +33,16 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
 
     Raises OperatorError if there is no such data, or the task is not of a usual kind and has no `predictions`.
     """
-    task, dataset, device = session.task, session.data(split), session.ranks.device
+    task = session.task
+    dataset = session.data(split)
+    device = session.ranks.device
     if dataset is None or not sum(sizes(dataset)):
         raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()
-    hook, groups, loss = optional(task, "predictions"), optional(task, "groups"), _loss_of(task)
-    precision, parts = resolve_precision(job.train.precision, device), list[Predictions]()
+    hook = optional(task, "predictions")
+    groups = optional(task, "groups")
+    loss = _loss_of(task)
+    precision = resolve_precision(job.train.precision, device)
+    parts = list[Predictions]()
     lowest, highest = math.inf, -math.inf  # of what the task calls logits
     watch = watch or Watch(session.ranks, 0)
     watch.steps += sum(1 for _ in in_turn(dataset, job.train.piece))
@@ -51,7 +56,8 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
                 logits, truth = map(_array, _token_losses(*values) if kind == "tokens" else values)
                 parts.append(Predictions.of(kind, logits, truth))
                 if hook and (kind in _CLASSIFIERS or (kind == "segmentation" and np.size(logits) == np.size(truth))):
-                    lowest, highest = min(lowest, np.min(logits)), max(highest, np.max(logits))
+                    lowest = min(lowest, np.min(logits))
+                    highest = max(highest, np.max(logits))
             watch.after_batch(torch.zeros(()), 0, 0)
     if 0 <= lowest < highest <= 1 and not (loss and loss.function in _OF_LOGITS):
         raise OperatorError(
@@ -69,7 +75,8 @@ def _usual(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tenso
     """The kind, logits and targets of a task without `predictions`: from its loss, or else from the shapes."""
     output = output.get("logits") if isinstance(output, Mapping) else output
     if isinstance(output, Tensor) and isinstance(target, Tensor):
-        function, images = loss.function if loss else None, output.ndim > 3
+        function = loss.function if loss else None
+        images = output.ndim > 3
         if loss and not images:
             output, target = loss.arguments(output, target)
         if images and function not in _REGRESSIONS:

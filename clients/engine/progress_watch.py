@@ -38,16 +38,20 @@ class Watch:
         report: Callable[[JobProgress], None] | None = None,
         stop: Callable[[], bool] | None = None,
     ) -> None:
-        self.steps, self.step, self.first = steps, 0, 1
+        self.steps = steps
+        self.step = 0
+        self.first = 1
         self.report = report if ranks.rank == 0 else None
         self.stop = Vote(ranks, stop or (lambda: False))
         self.told_at = monotonic()
         self.loss: Tensor | float = 0.0
-        self.count, self.examples = 0.0, 0
+        self.count = 0.0
+        self.examples = 0
 
     def skip(self, batches: int) -> None:
         """Start after these batches, which an earlier process has completed."""
-        self.step, self.first = batches, batches + 1
+        self.step = batches
+        self.first = batches + 1
         self.stop = Vote(self.stop.ranks, self.stop.wished, batches)
 
     def before_batch(self) -> None:
@@ -63,6 +67,10 @@ class Watch:
         self.loss, self.count, self.examples = self.loss + loss.detach(), self.count + count, self.examples + examples
         elapsed = monotonic() - self.told_at
         if elapsed >= REPORT_EVERY_S or self.step in (self.first, self.steps):
-            mean, pace = float(self.loss) / (self.count or 1), self.examples / max(elapsed, 1e-9)
+            mean = float(self.loss) / (self.count or 1)
+            pace = self.examples / max(elapsed, 1e-9)
             self.report(JobProgress(step=self.step, steps=self.steps, loss=mean, examples_per_s=pace))
-            self.told_at, self.loss, self.count, self.examples = monotonic(), 0.0, 0.0, 0
+            self.told_at = monotonic()
+            self.loss = 0.0
+            self.count = 0.0
+            self.examples = 0

@@ -98,7 +98,8 @@ class _Inbox:
     def __init__(self, connection: Connection) -> None:
         self.jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self.cancelled = ""
-        self._connection, self._lock = connection, threading.Lock()
+        self._connection = connection
+        self._lock = threading.Lock()
         threading.Thread(target=self._read, name="inbox", daemon=True).start()
 
     def send(self, message: dict[str, Any]) -> None:

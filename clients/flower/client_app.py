@@ -58,8 +58,12 @@ class _Node:
     def __init__(self, task: Any, train: Train, metrics: tuple[str, ...], seed: int) -> None:
         from ..engine.session import Session
 
-        self._task, self._train, self._metrics, self._seed = task, train, metrics, seed
-        self._session, self._layout = Session(enforce=True), Layout(())
+        self._task = task
+        self._train = train
+        self._metrics = metrics
+        self._seed = seed
+        self._session = Session(enforce=True)
+        self._layout = Layout(())
 
     def train(self, message: Message, context: Context) -> Message:
         return self._answer("train", message, context)

@@ -76,7 +76,8 @@ def _without_masks(app: ClientApp) -> Answer:
     from flwr.client.mod import make_ffn
 
     private: Any = app
-    call, mods = private._call, [*private._mods]
+    call = private._call
+    mods = [*private._mods]
     kept = [mod for mod in mods if getattr(mod, "__name__", "") not in MASKS]
     if len(kept) == len(mods):
         return call

@@ -44,9 +44,11 @@ def _has_settings(entry: TaskEntry) -> bool:
 def _ask(name: str, entry: TaskEntry, stopped: threading.Event) -> TrainDefaults:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
     with TemporaryDirectory(prefix="murmur-flower-") as folder:
-        question, answer = Path(folder, "question"), Path(folder, "answer")
+        question = Path(folder, "question")
+        answer = Path(folder, "answer")
         question.write_text(entry.model_dump_json())
-        command, deadline = [sys.executable, "-m", __name__, question, answer], monotonic() + LIMIT_S
+        command = [sys.executable, "-m", __name__, question, answer]
+        deadline = monotonic() + LIMIT_S
         with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as process:
             while process.poll() is None and monotonic() < deadline and not stopped.is_set():
                 stopped.wait(LOOK_S)

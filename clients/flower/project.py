@@ -46,7 +46,9 @@ class ServerAppProbe:
 
     def __init__(self, names: Sequence[str], run_config: Mapping[str, Any]) -> None:
         """names: the first of them that names a ServerApp is used."""
-        self.names, self._run_config, self.warned = names, run_config, False
+        self.names = names
+        self._run_config = run_config
+        self.warned = False
         self._message: FirstMessage | None = None
         self._config: Mapping[str, Any] | None = None
 

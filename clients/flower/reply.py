@@ -74,7 +74,8 @@ def arrays_of(reply: Message, layout: Layout) -> dict[str, Array]:
     records = [*reply.content.array_records.values()]
     if len(records) != 1:
         raise OperatorError(f"the app must answer train with one ArrayRecord, and not with {len(records)}")
-    found, wanted = dict(records[0]), {t.name for t in layout.tensors}
+    found = dict(records[0])
+    wanted = {t.name for t in layout.tensors}
     if found.keys() != wanted:
         found = {name.removeprefix("module."): array for name, array in found.items()}
     if differing := sorted(found.keys() ^ wanted):

@@ -44,7 +44,8 @@ class _FirstRound(Grid):
 
     run: Any = SimpleNamespace(run_id=HUB)
     create_message: Any = None
-    nodes, over = 16, False
+    nodes = 16
+    over = False
 
     def get_node_ids(self) -> Sequence[int]:
         """Twice as many as when it was last asked: there are never too few for a strategy."""

@@ -23,7 +23,8 @@ def write_state(path: Path, state: RecordDict) -> None:
     """Write the records atomically."""
     from flwr.app import ArrayRecord, MetricRecord
 
-    records, blobs = list[Any](), [b""]
+    records = list[Any]()
+    blobs = [b""]
     for name, record in state.items():
         rows = list[Any]()
         if isinstance(record, ArrayRecord):
@@ -43,7 +44,8 @@ def read_state(path: Path) -> RecordDict:
     """Read the records; equal to those that were written."""
     from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-    blobs, state = map_file(path, read_layout(path)), RecordDict()
+    blobs = map_file(path, read_layout(path))
+    state = RecordDict()
     for name, kind, rows in json.loads(blobs["0"].tobytes()):
         if kind == "arrays":
             record = ArrayRecord()

@@ -21,7 +21,9 @@ class StepWatch:
 
     def __init__(self, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> None:
         self.steps = self._reports = 0
-        self._report, self._stop, self._reported_at = report, stop, 0.0
+        self._report = report
+        self._stop = stop
+        self._reported_at = 0.0
 
     def look(self) -> None:
         """Report progress if it is due; raises Cancelled if the job must stop."""

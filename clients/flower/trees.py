@@ -18,7 +18,8 @@ from ..job import Job
 if TYPE_CHECKING:
     from flwr.app import Message
 
-ALGORITHM, SENT = "fedxgb", "trees"
+ALGORITHM = "fedxgb"
+SENT = "trees"
 
 
 def has_trees(layout: Layout) -> bool:
@@ -46,7 +47,8 @@ def write_trees(reply: Message, job: Job, layout: Layout) -> None:
     arrays = [array for record in reply.content.array_records.values() for array in record.values()]
     if [array.dtype for array in arrays] != ["uint8"]:
         raise OperatorError('the app must answer train with one array of bytes, from save_raw("json")')
-    text, wire = arrays[0].numpy().tobytes(), job.custom.upload(layout).update()
+    text = arrays[0].numpy().tobytes()
+    wire = job.custom.upload(layout).update()
     size = 4 * wire.integer_numel
     if len(text) > size:
         raise OperatorError(

@@ -51,7 +51,8 @@ def mapping_form(path: Path) -> MappingForm:
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
     mapping, table, found = propose(study, saved)
-    names, fields = [*table.columns], list[ColumnField]()
+    names = [*table.columns]
+    fields = list[ColumnField]()
     for name, column in study.columns.items():
         source = found.columns.get(name) or mapping.source(name)
         there = next((names[at] for at in find(table.there, source.from_ or name)), "")

@@ -17,7 +17,12 @@ import httpx
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.joining import route
 
-UPDATE, MODEL, PIECE, RESULT, INFO, OTHER = "update", "model", "piece", "result", "info", "other"
+UPDATE = "update"
+MODEL = "model"
+PIECE = "piece"
+RESULT = "result"
+INFO = "info"
+OTHER = "other"
 
 # Kind, name for users, and content.
 KINDS = {
@@ -73,7 +78,8 @@ class Outgoing:
 
 def describe(request: httpx.Request) -> Outgoing:
     """Classify this request; unknown ones are `other` and recorded with their hash."""
-    path, body = route(request.url.path), _body(request)
+    path = route(request.url.path)
+    body = _body(request)
     length = len(body) if body is not None else int(request.headers.get("Content-Length", "0"))
     found = _ASSIGNMENT.fullmatch(path)
     assignment = found["id"] if found else ""

@@ -123,7 +123,8 @@ class Boards:
 
     def budgets(self) -> list[Budget]:
         """The spent epsilon of each data set, including installed tasks without a charge."""
-        settings, charges = self.site.settings, self.site.ledger.charges()
+        settings = self.site.settings
+        charges = self.site.ledger.charges()
         policy = settings.policy
         names = {entry.dataset for entry in settings.tasks.values()} if policy.epsilon else set[str]()
         found: list[Budget] = []
@@ -179,7 +180,8 @@ class Boards:
         except (OSError, MurmurError):
             return said
         tensors = layout.tensors
-        numbers, count = sum(t.numel for t in tensors), len(tensors)
+        numbers = sum(t.numel for t in tensors)
+        count = len(tensors)
         return _(
             "{size}: {numbers} in {tensors}", size=said, numbers=many(numbers, "number"), tensors=many(count, "tensor")
         )
@@ -208,7 +210,8 @@ class Boards:
         first = [c.hour for c in record.counted()[:1]] + [m.at for m in record.sent()[-1:]]
         if not first:
             return []
-        until, (year, month) = now(), map(int, min(first)[:7].split("-"))
+        until = now()
+        (year, month) = map(int, min(first)[:7].split("-"))
         count = (until.year - year) * 12 + until.month - month + 1
         return [f"{year + (month - 1 + i) // 12}-{(month - 1 + i) % 12 + 1:02}" for i in range(count)][::-1]
 

@@ -54,7 +54,9 @@ def site_app(site: AgentState, *, port: int, key: str, closing: Callable[[], boo
 
 class _Site:
     def __init__(self, site: AgentState, port: int, key: str, closing: Callable[[], bool]) -> None:
-        self._site, self._key, self._closing = site, key, closing
+        self._site = site
+        self._key = key
+        self._closing = closing
         self._boards = Boards(site)
         self._env = environment()
         names: dict[str, Any] = self._env.globals  # Jinja's type annotation only lists its own entries
@@ -177,7 +179,8 @@ class _Site:
         from .comparisons import kept_comparisons
         from .results import own_results
 
-        record, asks = self._site.record, self._site.settings.policy.share_results == "ask"
+        record = self._site.record
+        asks = self._site.settings.policy.share_results == "ask"
         if request.method == "POST":
             record.release(str(from_thread.run(_form, request).get("model", ""))[:64])
             return RedirectResponse("/results", 303)
@@ -197,7 +200,8 @@ class _Site:
         return {file.stem.removeprefix("picture."): file for file in files}
 
     def policy(self, request: Request) -> Response:
-        given, problem = dict[str, str](), None
+        given = dict[str, str]()
+        problem = None
         if request.method == "POST":
             given = {name: str(value) for name, value in from_thread.run(_form, request).items()}
             try:
@@ -215,7 +219,8 @@ class _Site:
 
     def result(self, request: Request) -> Response:
         """The result of a finished run that this site contributed to: a study's as a page, a model as a file."""
-        run, site = request.path_params["run"], self._site
+        run = request.path_params["run"]
+        site = self._site
         about = self._boards.run(run)["about"]
         if site.link is None:
             raise Unavailable(_("Coordinator not reachable"))
@@ -257,7 +262,8 @@ class _Site:
         from .mapping_form import mapping_form, save_mapping
         from .study_reports import report
 
-        name, studies = request.path_params["study"], self._site.studies
+        name = request.path_params["study"]
+        studies = self._site.studies
         if not (path := self._site.settings.studies.get(name)):
             raise NotFound(_("This site does not take part in this study."))
         if request.method == "POST":
@@ -269,7 +275,8 @@ class _Site:
         )  # fmt: skip
 
     def receipt(self, request: Request) -> Response:
-        month, site = request.query_params.get("month", ""), self._site
+        month = request.query_params.get("month", "")
+        site = self._site
         data = make_receipt(site.settings, site.identity, site.record, site.ledger, month)
         name = f"murmur-receipt-{site.settings.name}-{month or 'all'}.json"
         return Response(data, media_type="application/json",
@@ -286,7 +293,8 @@ class _Site:
         return RedirectResponse("/", 303)
 
     def decide(self, request: Request) -> Response:
-        run, decision = request.path_params["run"], request.path_params["decision"]
+        run = request.path_params["run"]
+        decision = request.path_params["decision"]
         if decision not in {"approve", "deny"}:
             raise NotFound(_("A run is approved or denied."))
         approved = decision == "approve"
@@ -296,14 +304,17 @@ class _Site:
     # Live updates
 
     def live(self, request: Request) -> Response:
-        token, run = self._cookie.read(request), request.query_params.get("run", "")
+        token = self._cookie.read(request)
+        run = request.query_params.get("run", "")
         if run:
             self._boards.run(run)  # refuse an unknown run before the stream starts
         return StreamingResponse(self._changes(token, language_of(request), run), media_type="text/event-stream")
 
     async def _changes(self, token: str | None, language: str, run: str) -> AsyncIterator[bytes]:
         """Yield the parts of the first page, or of a run's, whenever they change."""
-        sent, seen, ping_at = dict[str, str](), object(), time.monotonic() + PING_S
+        sent = dict[str, str]()
+        seen = object()
+        ping_at = time.monotonic() + PING_S
         yield b"retry: 2000\n\n"
         while not self._closing():
             if not self._known(token):

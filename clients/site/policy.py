@@ -52,7 +52,8 @@ def check_assignment(
 
 
 def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[str, str]) -> None:
-    custom, name = assignment.custom, assignment.algorithm
+    custom = assignment.custom
+    name = assignment.algorithm
     if name == "plain":
         name = "fedprox" if assignment.mu else "fedavg"
     name = custom.name if custom else name
@@ -69,8 +70,12 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
 
 def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:
     # `privacy` checks most of this again, but only after the download.
-    cohort, threshold, min_clients, asked = terms.cohort, terms.threshold, terms.min_clients, policy.min_clients
-    n, shares = len(cohort), holders(len(cohort), terms.degree)
+    cohort = terms.cohort
+    threshold = terms.threshold
+    min_clients = terms.min_clients
+    asked = policy.min_clients
+    n = len(cohort)
+    shares = holders(len(cohort), terms.degree)
     if len(set(cohort)) != n:
         raise PrivacyRefusal("cohort_order", "the cohort names a client twice")
     if me not in cohort:

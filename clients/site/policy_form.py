@@ -47,7 +47,8 @@ class PolicyField(NamedTuple):
 
 def policy_fields(policy: SitePolicy) -> list[PolicyField]:
     """All settings, the usual ones first."""
-    fields, fixed = list[PolicyField](), variables().get("policy", {})
+    fields = list[PolicyField]()
+    fixed = variables().get("policy", {})
     for name in sorted(SitePolicy.model_fields, key=lambda n: n not in FIRST):
         value: Any = getattr(policy, name)
         label = LABELS.get(name) or SitePolicy.model_fields[name].description or name

@@ -96,5 +96,6 @@ def _bounds(month: str) -> tuple[str, str]:
         return "", "9"
     if not re.fullmatch(r"20\d\d-(0[1-9]|1[0-2])", month):
         raise OperatorError(Why.INVALID_MONTH(month=month[:20]))
-    year, number = int(month[:4]), int(month[5:])
+    year = int(month[:4])
+    number = int(month[5:])
     return month, f"{year + number // 12}-{number % 12 + 1:02}"

@@ -314,7 +314,8 @@ class Record:
                 about = self._assignment(row[0]) if row else None
                 masked = about is not None and about.secure is not None
                 if about is not None and about.kind is Kind.CREATE:
-                    out, masked = replace(out, kind=MODEL), False
+                    out = replace(out, kind=MODEL)
+                    masked = False
             sql.execute(
                 "INSERT OR IGNORE INTO sent (kind, assignment, sha256, size, masked, said, at, last_at) "
                 "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",

@@ -28,7 +28,8 @@ class OwnResults(NamedTuple):
 
 def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnResults]:
     """The results of one run or of the newest ones. Asks the coordinator for the federation's, and sends no figure."""
-    results, seen = list[OwnResults](), set[tuple[str, str]]()
+    results = list[OwnResults]()
+    seen = set[tuple[str, str]]()
     for name in [run] if run else record.measured_runs(RUNS):
         if not (versions := record.measurements(name)):
             raise NotFound(_("This site has no results of the run {run}.", run=name))
@@ -36,7 +37,8 @@ def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnRes
             if (question.model, question.against) in seen:
                 continue
             seen |= {(question.model, question.against), (question.model, "")}
-        theirs, warnings = RunResults(), list[str]()
+        theirs = RunResults()
+        warnings = list[str]()
         try:
             theirs = link.run_results(name) if link else theirs
         except MurmurError as error:

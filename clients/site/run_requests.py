@@ -27,7 +27,8 @@ def stored_request(directory: Path, run: str) -> RunRequest | None:
 
 def request_in_words(a: Assignment, directory: Path, record: Record) -> list[tuple[str, str]]:
     """Labels and answers. What is computed and what leaves follow from the assignment, which the agent enforces."""
-    request, unknown = stored_request(directory, a.run) or RunRequest(), _("not stated")
+    request = stored_request(directory, a.run) or RunRequest()
+    unknown = _("not stated")
     cohort = [] if request.sites or not a.secure else list(a.secure.cohort)
     more = request.site_count - len(request.sites)
     sites = ", ".join(request.sites or cohort) + (" " + _("and {n} more", n=more) if more > 0 else "")

@@ -20,19 +20,24 @@ from .run_requests import FOLDER, request_in_words, stored_request
 
 log = logging.getLogger(__name__)
 
-LOOK_S, RETRY_S = 1.0, 30.0
+LOOK_S = 1.0
+RETRY_S = 30.0
 
 
 class Steward:
     """error: why the last notification was not delivered."""
 
     def __init__(self, settings: Settings, record: Record) -> None:
-        self._settings, self._record, self._folder = settings, record, settings.directory / FOLDER
+        self._settings = settings
+        self._record = record
+        self._folder = settings.directory / FOLDER
         self.error = ""
 
     def run(self, link: Link, stopped: threading.Event) -> None:
         """Handle each change of the record until `stopped` is set. A new request ends the pause after an error."""
-        handled, tried, retry_at = None, None, 0.0
+        handled = None
+        tried = None
+        retry_at = 0.0
         while not stopped.wait(LOOK_S):
             try:
                 if (version := self._record.version()) == handled:
@@ -58,7 +63,8 @@ class Steward:
 
     def notify(self) -> None:
         """Send each open request to each destination once; raises Unavailable if one has to be tried again."""
-        settings, errors = self._settings, list[MurmurError]()
+        settings = self._settings
+        errors = list[MurmurError]()
         destinations = {"webhook": settings.site.webhook, "email": settings.site.email}
         for consent in (c for c in self._record.consents() if c.state == "waiting"):
             id = f"{consent.run}.{sha256_hex(f'{consent.terms}{consent.asked_at}'.encode())[:12]}"
@@ -80,7 +86,8 @@ class Steward:
             raise error
 
     def _notice(self, id: str, run: str) -> Notice:
-        directory, subject = self._settings.directory, f"Run {run} waits for the approval of {self._settings.name}"
+        directory = self._settings.directory
+        subject = f"Run {run} waits for the approval of {self._settings.name}"
         words = request_in_words(self._record.assignments(run)[-1].about, directory, self._record)
         page = shlex.join(("murmur", "client", "site", "--dir", str(directory)))
         lines = [subject, "", *(f"{label}: {text}" for label, text in words), "", f"Decide on the site's page: {page}"]

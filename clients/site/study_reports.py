@@ -57,7 +57,8 @@ def offer(name: str, path: Path, link: Link | None) -> Offer | None:
         newest = read_study(link.study(name, tries=1).values, name)
     except MurmurError:  # the page shows problems of the connection and the mapping elsewhere
         return None
-    old, new = _entries(accepted, newest), _entries(newest, accepted)
+    old = _entries(accepted, newest)
+    new = _entries(newest, accepted)
     keys = [key for key in old | new if old.get(key) != new.get(key)]
     changes = [(key, old.get(key, ""), new.get(key, "")) for key in keys]
     return Offer(newest, changes) if newest.sha256 != accepted.sha256 else None
@@ -103,7 +104,8 @@ def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
         return StudyReport(name=name, mapping=str(path), problem=error.detail)
     columns: list[MappedColumn] = []
     for column, about in dictionary.columns.items():
-        source, (level, message) = mapping.source(column), found.columns.get(column, ("red", ""))
+        source = mapping.source(column)
+        (level, message) = found.columns.get(column, ("red", ""))
         codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
         columns.append(
             MappedColumn(

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from murmur.protocol.errors import OperatorError
 
 # for Slurm jobs without an address: below the range that Linux assigns automatically
-FIRST_PORT, PORTS = 20_000, 10_000
+FIRST_PORT = 20_000
+PORTS = 10_000
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -51,12 +52,15 @@ def place(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
             f"rank {found.rank} of {found.world} on node {found.node} of {found.nodes} is impossible: check the "
             "launcher's variables"
         )
-    host, port, served = found.host, found.port, found.served
+    host = found.host
+    port = found.port
+    served = found.served
     if rendezvous:
         host, colon, number = rendezvous.rpartition(":")
         if not colon or not host or not number.isdecimal():
             raise OperatorError(f"--rendezvous {rendezvous} is not the host:port of rank 0's machine")
-        port, served = int(number), False
+        port = int(number)
+        served = False
     return LaunchedRank(
         rank=found.rank, world=found.world, local=found.local, here=found.here, node=found.node, nodes=found.nodes,
         host=host, port=port, served=served, start=found.start,
@@ -64,7 +68,8 @@ def place(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
 
 
 def _of_torchrun(environment: Mapping[str, str], met_elsewhere: bool) -> LaunchedRank:
-    world, here = _number(environment, "WORLD_SIZE"), _number(environment, "LOCAL_WORLD_SIZE")
+    world = _number(environment, "WORLD_SIZE")
+    here = _number(environment, "LOCAL_WORLD_SIZE")
     return LaunchedRank(
         rank=_number(environment, "RANK"),
         world=world,
@@ -80,7 +85,8 @@ def _of_torchrun(environment: Mapping[str, str], met_elsewhere: bool) -> Launche
 
 
 def _of_slurm(environment: Mapping[str, str]) -> LaunchedRank:
-    job, node = _number(environment, "SLURM_JOB_ID"), _number(environment, "SLURM_NODEID")
+    job = _number(environment, "SLURM_JOB_ID")
+    node = _number(environment, "SLURM_NODEID")
     names = environment.get("SLURM_STEP_NODELIST") or _text(environment, "SLURM_NODELIST", "SLURM_JOB_NODELIST")
     tasks = tasks_per_node(_text(environment, "SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE"))
     if node >= len(tasks):

@@ -39,7 +39,9 @@ class Nodes:
     """
 
     def __init__(self, folder: Path, nodes: int, how: str, wait_s: float = WAIT_S) -> None:
-        self._nodes, self._how, self._wait_s = nodes, how, wait_s
+        self._nodes = nodes
+        self._how = how
+        self._wait_s = wait_s
         self._path = socket_path(folder)
         self._path.unlink(missing_ok=True)
         self._listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -92,8 +94,10 @@ class NodeRanks:
     speakers = 1  # rank 0 reports for all
 
     def __init__(self, link: Connection, task: Mapping[str, Any]) -> None:
-        self._link, self._task = link, dict(task)
-        self._sending, self._over = threading.Lock(), False
+        self._link = link
+        self._task = dict(task)
+        self._sending = threading.Lock()
+        self._over = False
         self.hello: dict[str, Any] | None = None
         with contextlib.suppress(OSError, EOFError, ValueError):
             if link.poll(HELLO_S):

@@ -56,7 +56,9 @@ class RankProcesses:
     def __init__(
         self, world: int, reference: str, options: Mapping[str, Any], workdir: Path, log_file: Path | None
     ) -> None:
-        self.world, self.speakers, self._what = world, world, (reference, dict(options))
+        self.world = world
+        self.speakers = world
+        self._what = (reference, dict(options))
         self._log_file = log_file
         self._rendezvous = workdir / f"rendezvous.{os.getpid()}.{next(_number)}"
         self._processes: list[ForkServerProcess] = []
@@ -98,7 +100,8 @@ class RankProcesses:
         links = [self._connections[r] for r in listened]
         ready = set(connection.wait([*links, *(self._processes[r].sentinel for r in listened)], timeout_s))
         for rank in listened:
-            link, process = self._connections[rank], self._processes[rank]
+            link = self._connections[rank]
+            process = self._processes[rank]
             # A process's last messages may still be in the socket.
             over = process.sentinel in ready
             try:
@@ -134,7 +137,8 @@ class RankProcesses:
             process.join()
             process.close()
             link.close()
-        self._processes, self._connections = [], []
+        self._processes = []
+        self._connections = []
         self._rendezvous.unlink(missing_ok=True)
 
     def _tidy(self) -> None:

@@ -46,7 +46,9 @@ class TrainerFailed(MurmurError):
     headline: the error in one line, for users at the site. public: the part for the coordinator.
     """
 
-    code, status, title = "trainer_failed", 500, "Training failed"
+    code = "trainer_failed"
+    status = 500
+    title = "Training failed"
 
     def __init__(
         self,
@@ -59,14 +61,18 @@ class TrainerFailed(MurmurError):
         public: str = "",
     ) -> None:
         super().__init__(f"rank {rank}: {kind}: {detail}")
-        self.rank, self.kind, self.killed = rank, kind, killed
-        self.headline, self.public = headline or self.detail, f"{self.title}: {public or kind}"
+        self.rank = rank
+        self.kind = kind
+        self.killed = killed
+        self.headline = headline or self.detail
+        self.public = f"{self.title}: {public or kind}"
 
 
 class OutOfMemory(TrainerFailed):
     """The GPU or the machine ran out of memory; the next job starts with new ranks."""
 
-    code, title = "out_of_memory", "Training ran out of memory: a smaller train.micro_batch needs less of it"
+    code = "out_of_memory"
+    title = "Training ran out of memory: a smaller train.micro_batch needs less of it"
 
     def __init__(
         self, rank: int = 0, kind: str = "", detail: str = "", *, headline: str = "", public: str = ""
@@ -94,7 +100,8 @@ class Trainer:
         log_file: Path | None = None,
         nodes: Nodes | None = None,
     ) -> None:
-        self.reference, self.options = reference, dict(options)
+        self.reference = reference
+        self.options = dict(options)
         self.processes = (gpu_count() or 1) if processes == "auto" else processes
         if self.processes < 1:
             raise OperatorError(f"processes = {processes}: a trainer needs at least one")
@@ -186,7 +193,8 @@ class Trainer:
 
     def cancel(self) -> None:
         """End the current job, if any, with Cancelled: at its next batch, or by force after 5 s."""
-        job, group = self._job, self._group
+        job = self._job
+        group = self._group
         if job is not None:
             self._cancelled_at = self._cancelled_at or time.monotonic()
             if group is not None:
@@ -272,12 +280,14 @@ class Trainer:
                         raise _failure(rank, message["failed"])
                     # This rank only lost a peer, whose own error will arrive soon.
                     if echo is None:
-                        echo, echo_until = _failure(rank, message["failed"]), time.monotonic() + CAUSE_WAIT_S
+                        echo = _failure(rank, message["failed"])
+                        echo_until = time.monotonic() + CAUSE_WAIT_S
                 elif "died" in message:
                     if rank in failed:
                         continue
                     kind = "died" if rank in started else "gone"
-                    killed, how = bool(message.get("signal")), message["died"]
+                    killed = bool(message.get("signal"))
+                    how = message["died"]
                     raise TrainerFailed(rank, kind, how, killed=killed, public=how)
                 elif message.get("job") == job.id:
                     started.add(rank)

@@ -14,7 +14,8 @@ from murmur.protocol.views.run_lists import MOST, RunQuery
 
 from .http import Parts
 
-CLIENTS, RUNS = ("pending", "active", "revoked"), ("running", "paused", "finished", "failed", "stopped")
+CLIENTS = ("pending", "active", "revoked")
+RUNS = ("running", "paused", "finished", "failed", "stopped")
 
 
 def exposition(p: Parts) -> bytes:

@@ -23,7 +23,9 @@ class Cache:
     """
 
     def __init__(self, folder: Path, *, limit_bytes: int, disk: Disk) -> None:
-        self._folder, self._limit_bytes, self._disk = folder, limit_bytes, disk
+        self._folder = folder
+        self._limit_bytes = limit_bytes
+        self._disk = disk
         folder.mkdir(parents=True, exist_ok=True)
 
     def find(self, sha256: str) -> Path | None:
@@ -80,7 +82,8 @@ class Cache:
                 break
             if not path.name.startswith(NEW):
                 self._disk.unlink(path)
-                too_many, missing = too_many - used_bytes, missing - used_bytes
+                too_many = too_many - used_bytes
+                missing = missing - used_bytes
 
     def _files(self) -> Generator[tuple[float, int, Path]]:
         for path in self._folder.iterdir():

@@ -80,7 +80,8 @@ class Disk:
 
     def require(self, folder: Path, size: int) -> None:
         """Raise StorageFull unless `size` bytes and the reserve fit."""
-        free, needed = self.space(folder)[0], size + self.reserve(folder)
+        free = self.space(folder)[0]
+        needed = size + self.reserve(folder)
         if free < needed:
             raise _full(Why.SPACE_FREE(free=in_words(free)), free, needed)
 
@@ -104,9 +105,11 @@ def _full(what: str, free: int, needed: int) -> StorageFull:
 
 def in_words(size: int) -> str:
     """A readable size: 0 bytes, 12.3 MB."""
-    value, unit = float(size), "bytes"
+    value = float(size)
+    unit = "bytes"
     for larger in ("kB", "MB", "GB", "TB"):
         if value < 1000:
             break
-        value, unit = value / 1000, larger
+        value = value / 1000
+        unit = larger
     return f"{value:.0f} {unit}" if unit == "bytes" else f"{value:.1f} {unit}"

@@ -36,8 +36,11 @@ class FolderBlobs:
     def __init__(self, root: Path, disk: Disk | None = None) -> None:
         self.root = root
         self.failpoint: Callable[[str], None] = lambda name: None
-        self._disk, self._digests = disk or Disk(), Digests()
-        self._blobs, self._parts, self._lock = root / "sha256", root / "parts", root / "lock"
+        self._disk = disk or Disk()
+        self._digests = Digests()
+        self._blobs = root / "sha256"
+        self._parts = root / "parts"
+        self._lock = root / "lock"
         root.parent.mkdir(parents=True, exist_ok=True)
         with self._disk.room_for(0, root.parent):
             for folder in (root, self._blobs, self._parts):
@@ -174,7 +177,8 @@ class FolderBlobs:
             with self._sweeping():
                 for path, size in _older([self._path(sha256)], now - grace_s):  # it may have been renewed meanwhile
                     self._disk.unlink(path)
-                    blobs, freed = blobs + 1, freed + size
+                    blobs = blobs + 1
+                    freed = freed + size
         for path, _ in _older(self._parts.iterdir(), now - grace_s):
             if path.name not in live_parts:
                 if path.name.startswith("."):  # not an upload, but the temporary file of a killed process

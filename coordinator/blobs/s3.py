@@ -54,7 +54,10 @@ class S3Blobs:
     def __init__(self, url: str, cache: Path, cache_bytes: int = LIMIT_BYTES, disk: Disk | None = None) -> None:
         self.failpoint: Callable[[str], None] = lambda name: None
         self.wait: Callable[[float], None] = time.sleep
-        self._url, self._folder, self._cache_bytes, self._disk = url, cache, cache_bytes, disk or Disk()
+        self._url = url
+        self._folder = cache
+        self._cache_bytes = cache_bytes
+        self._disk = disk or Disk()
         self._cache = Cache(cache, limit_bytes=cache_bytes, disk=self._disk)
         # by first digit, because all clients of a round need the same model
         self._fetching = [threading.Lock() for _ in range(16)]
@@ -187,7 +190,8 @@ class S3Blobs:
         blobs = freed = 0
         for sha256, size, made_at in listed:
             if sha256 not in needed and made_at < now - grace_s and self._sweep(sha256, now - grace_s):
-                blobs, freed = blobs + 1, freed + size
+                blobs = blobs + 1
+                freed = freed + size
         touched: dict[str, float] = {}
         for key, _, made_at in self._list("parts"):
             name = PurePosixPath(key).parts[1]
@@ -201,7 +205,8 @@ class S3Blobs:
 
     def _sweep(self, sha256: str, than: float) -> bool:
         self.failpoint("before sweep")
-        word, began = f"sweeping/{sha256}/{uuid.uuid4().hex}", time.monotonic()
+        word = f"sweeping/{sha256}/{uuid.uuid4().hex}"
+        began = time.monotonic()
         with _asking():
             obstore.put(self._store, word, b"")
         try:

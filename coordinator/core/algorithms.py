@@ -41,7 +41,8 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
 
     Raises OperatorError if the algorithm is not installed here, or does not support this recipe or model.
     """
-    files, file = installed(algorithms.files), algorithm_file(recipe, algorithms.files)
+    files = installed(algorithms.files)
+    file = algorithm_file(recipe, algorithms.files)
     with _within(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
         strategy, algorithm = resolve_installed(file, recipe.strategy)
         check_server_optimizer(algorithm, strategy)
@@ -57,8 +58,10 @@ class OwnStep:
     """The server's step of an attempt whose run has an installed algorithm."""
 
     def __init__(self, attempt: Attempt, algorithms: Algorithms) -> None:
-        self._attempt, self._limit_s = attempt, algorithms.limit_s
-        files, plan = installed(algorithms.files), attempt.plan
+        self._attempt = attempt
+        self._limit_s = algorithms.limit_s
+        files = installed(algorithms.files)
+        plan = attempt.plan
         self._server = _server(attempt.recipe, files, attempt.members, trains=plan.trains)
         algorithm = self._server.algorithm
         self.seen = Seen(algorithm=algorithm) if algorithm.sees != "sum" else None  # data on individual clients
@@ -66,8 +69,10 @@ class OwnStep:
     def step(self, found: Mean, blobs: Blobs) -> tuple[str, int, str, RoundPlan]:
         """The new version's blob, its size, the blob of the server's state, and the plan of the next round."""
         attempt = self._attempt
-        base, before = blobs.path(attempt.base), blobs.path(attempt.optimizer) if attempt.optimizer else None
-        asked, n = tuple(sorted(p.client for p in attempt.uploaded)), attempt.key.round
+        base = blobs.path(attempt.base)
+        before = blobs.path(attempt.optimizer) if attempt.optimizer else None
+        asked = tuple(sorted(p.client for p in attempt.uploaded))
+        n = attempt.key.round
         with _within(self._limit_s, attempt.recipe.strategy.name), blobs.new() as version, blobs.new() as state:
             files = base, before, version, state
             plan = self._server.step(found, attempt.plan, *files, round=n, asked=asked, seen=self.seen)

@@ -27,7 +27,9 @@ ROOM_S = 2.0  # between two checks for free space
 class Janitor:
     def __init__(self, store: Store, blobs: Blobs, simulations: Path | None) -> None:
         """simulations: folder of simulations on this machine."""
-        self._store, self._blobs, self._simulations = store, blobs, simulations
+        self._store = store
+        self._blobs = blobs
+        self._simulations = simulations
         self._looked_at = self._expired_at = time.monotonic()
         self._open_runs = set[str]()
         self._swept_at = self._looked_at - SWEEP_S + FIRST_S

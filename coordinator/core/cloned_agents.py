@@ -53,7 +53,8 @@ class ClonedAgents:
     def news(self) -> dict[str, str]:
         """For other coordinators: the last process of each client that has polled here since the previous call."""
         with self._lock:
-            news, self._news = self._news, {}
+            news = self._news
+            self._news = {}
         return news
 
     def hear(self, news: Mapping[str, str]) -> None:
@@ -79,8 +80,11 @@ class ClonedAgents:
             if known.returned >= RETURNS:
                 log.warning("two agents with one identity: the second is refused", extra={"client": client})
                 known.refused.add(known.current)
-                known.current, known.before = process, ""
+                known.current = process
+                known.before = ""
         elif process != known.current:
-            known.before, known.current, known.returned = known.current, process, 0
+            known.before = known.current
+            known.current = process
+            known.returned = 0
         known.polled_at = now
         return True

@@ -32,12 +32,15 @@ class Candidates:
     """
 
     def __init__(self, store: Store, attempt: Attempt) -> None:
-        self._store, self._attempt, sites = store, attempt, store.sites.all()
+        self._store = store
+        self._attempt = attempt
+        sites = store.sites.all()
         self._online = {site.name for site in sites if site.online}
         self._obstacles = before_round(store, attempt, sites, record=True)
         self.ready = [name for name, why in self._obstacles.items() if why is None]
         self.later = [name for name, why in self._obstacles.items() if why and why.code in LATER]
-        least, chosen = attempt.recipe.cohort.min, attempt.plan.clients
+        least = attempt.recipe.cohort.min
+        chosen = attempt.plan.clients
         self._needed = least if chosen is None else min(least, len(chosen))
 
     def hopeless(self) -> Reason | None:
@@ -55,7 +58,9 @@ class Candidates:
         return with_later if isinstance(with_later, Cohort) else cohort
 
     def _among(self, there: Sequence[str]) -> Cohort | Reason:
-        recipe, key, needed = self._attempt.recipe, self._attempt.key, self._needed
+        recipe = self._attempt.recipe
+        key = self._attempt.key
+        needed = self._needed
         masked = recipe.secure
         begun = self._begun_sums(key) if masked.on and key.attempt > 1 else []
         again = {group: members for group, members in begun if members <= {*there}}

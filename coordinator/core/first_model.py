@@ -82,7 +82,8 @@ def algorithm_file(recipe: Recipe, named: Mapping[str, str]) -> str:
 
 def assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
     """A request for a first model or for an approval, with the terms that a round would have among these clients."""
-    recipe, empty = attempt.recipe, Layout(()).header()
+    recipe = attempt.recipe
+    empty = Layout(()).header()
     if not attempt.base:
         attempt = replace(attempt, base=hashlib.sha256(empty).hexdigest(), base_bytes=len(empty))
     asked = masked_round.assignment(replace(attempt, threshold=0), client, fence)

@@ -33,7 +33,9 @@ class _Request:
     __slots__ = ("beats", "done", "seen")
 
     def __init__(self, seen: Sequence[ClientSeen], beats: Sequence[Heartbeat], done: _Done | None):
-        self.seen, self.beats, self.done = seen, beats, done
+        self.seen = seen
+        self.beats = beats
+        self.done = done
 
 
 class Heartbeats:

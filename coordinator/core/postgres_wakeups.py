@@ -37,7 +37,10 @@ class Bus:
     """Two threads: one sends notifications, one listens."""
 
     def __init__(self, db: Database, hub: Hub, cloned: ClonedAgents, *, me: str) -> None:
-        self._db, self._hub, self._cloned, self._me = db, hub, cloned, me
+        self._db = db
+        self._hub = hub
+        self._cloned = cloned
+        self._me = me
         self._queue: queue.SimpleQueue[Notice | None] = queue.SimpleQueue()
         self._stopping = False
         self._threads = [
@@ -58,12 +61,14 @@ class Bus:
         news_at = 0.0
         while not (self._stopping and self._queue.empty()):
             if notices := self._gather():
-                began, names = time.monotonic(), {name for n in notices for name in n.wake}
+                began = time.monotonic()
+                names = {name for n in notices for name in n.wake}
                 wake = tuple(sorted(names)) if len(names) <= NAMES else (ALL,)
                 self._notify(Notice(wake, max(n.newest_event for n in notices), any(n.work for n in notices)), {})
                 time.sleep(min(MOST_REST_S, (time.monotonic() - began) * REST))
             if time.monotonic() >= news_at + AGAIN_S:
-                news_at, news = time.monotonic(), iter(self._cloned.news().items())
+                news_at = time.monotonic()
+                news = iter(self._cloned.news().items())
                 while polls := dict(islice(news, NAMES // 2)):
                     self._notify(Notice(), polls)
 

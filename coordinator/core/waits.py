@@ -27,8 +27,10 @@ def before_round(
 
     record: also store which sites have other code than most.
     """
-    cohort, chosen = attempt.recipe.cohort, attempt.plan.clients
-    named, held_out = {*cohort.clients}, {*cohort.hold_out}
+    cohort = attempt.recipe.cohort
+    chosen = attempt.plan.clients
+    named = {*cohort.clients}
+    held_out = {*cohort.hold_out}
     unfit = store.run_sites.review(attempt.key.run, attempt.recipe, trains=attempt.kind == Kind.TRAIN, record=record)
     invited = (s for s in sites if (not named or s.name in named) and (chosen is None or s.name in chosen))
     return {
@@ -48,7 +50,8 @@ def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reaso
 
 
 def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
-    custom, reported = attempt.plan.custom, site.availability.why(attempt.key.run)
+    custom = attempt.plan.custom
+    reported = site.availability.why(attempt.key.run)
     if attempt.recipe.task not in site.tasks:
         return Why.TASK_MISSING(task=attempt.recipe.task)
     if site.suspended_by is not None:

@@ -33,14 +33,14 @@ def plan(store: Store, blobs: Blobs, wanted: Request) -> tuple[Recipe, str]:
         raise OperatorError(f"name the model's task with --task; the sites have: {', '.join(installed) or 'none'}")
     able = [site for site, own in tasks.items() if task in own]
     real = origin if origin and origin.run.recipe.task == task and not origin.run.simulation else None
-    usual, held_out = able, ()
+    usual = able
+    held_out = ()
     if real:
-        usual, held_out = (
-            real.sites or real.version.who or real.run.recipe.cohort.among(able),
-            real.run.recipe.cohort.hold_out,
-        )
+        usual = real.sites or real.version.who or real.run.recipe.cohort.among(able)
+        held_out = real.run.recipe.cohort.hold_out
     elif last := store.evaluations.last_pooled(task):
-        usual, held_out = last.sites or (), last.external or ()
+        usual = last.sites or ()
+        held_out = last.external or ()
     external = {*held_out} - {*(wanted.sites or ())} if wanted.external is None else wanted.external
     sites = sorted({*(usual if wanted.sites is None else wanted.sites)} - {*external})
     if unable := sorted({*sites, *external} - {*able}):

@@ -45,7 +45,8 @@ class OpenStreams:
 
     async def while_valid(self, token: str, stream: AsyncGenerator[T], last: T | None = None) -> AsyncGenerator[T]:
         """Forward a stream until the session or API token `token` ends; then yield `last`, if given."""
-        key, own = hash_token(token), _Open()
+        key = hash_token(token)
+        own = _Open()
         self._loop = asyncio.get_running_loop()
         self._open.setdefault(key, set()).add(own)
         if self._checking is None:

@@ -36,7 +36,8 @@ from ..store.access.accounts import Identity
 log = logging.getLogger(__name__)
 
 ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]
-TIMEOUT_S, LEEWAY_S = 10.0, 60
+TIMEOUT_S = 10.0
+LEEWAY_S = 60
 _system_cas = cache(ssl.create_default_context)
 AT_ONCE = 8  # sign-ins that wait for the provider; more would take the threads that agents need
 
@@ -47,7 +48,10 @@ class Provider:
     def __init__(
         self, settings: OidcSettings, secret: str, callback: str, transport: httpx.BaseTransport | None = None
     ) -> None:
-        self.settings, self._secret, self._callback, self._transport = settings, secret, callback, transport
+        self.settings = settings
+        self._secret = secret
+        self._callback = callback
+        self._transport = transport
         self._slots = threading.Semaphore(AT_ONCE)
 
     def address(self, cookie: str) -> str:
@@ -117,7 +121,8 @@ class Provider:
             self._slots.release()
 
     def _tokens(self, http: httpx.Client, metadata: dict[str, Any], code: str, verifier: str) -> dict[str, Any]:
-        url, client = metadata["token_endpoint"], self.settings.client_id
+        url = metadata["token_endpoint"]
+        client = self.settings.client_id
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": self._callback}
         form |= {"code_verifier": verifier}
         basic = "client_secret_basic"

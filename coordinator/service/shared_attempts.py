@@ -28,7 +28,9 @@ class SharedAttempt:
     """An attempt with a cohort, or one of its groups. In a plain round, `attempt` has no clients."""
 
     def __init__(self, store: Store, blobs: Blobs, attempt: Attempt) -> None:
-        self._store, self._blobs, self.attempt = store, blobs, attempt
+        self._store = store
+        self._blobs = blobs
+        self.attempt = attempt
 
     @cached_property
     def assignment(self) -> Assignment:
@@ -93,7 +95,8 @@ class SharedAttempts:
     """The last used attempt of each run and group; thread-safe."""
 
     def __init__(self, store: Store, blobs: Blobs) -> None:
-        self._store, self._blobs = store, blobs
+        self._store = store
+        self._blobs = blobs
         self._attempts: dict[tuple[str, int], SharedAttempt] = {}
         self._lock = threading.Lock()
 

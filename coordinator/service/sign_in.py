@@ -31,8 +31,10 @@ class People:
 
     def __init__(self, store: Store, *, session_s: float, passwords: bool = True) -> None:
         """passwords: False if only the provider and the operator's link sign in."""
-        self._accounts, self._credentials = store.accounts, store.credentials
-        self.session_s, self.passwords = session_s, passwords
+        self._accounts = store.accounts
+        self._credentials = store.credentials
+        self.session_s = session_s
+        self.passwords = passwords
 
     def require_passwords(self) -> None:
         if not self.passwords:

@@ -39,7 +39,9 @@ class FailedSignIns:
     """Counts in memory: a crash loses the last minute. clock: monotonic seconds."""
 
     def __init__(self, store: Store, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._store, self._clock, self._lock = store, clock, threading.Lock()
+        self._store = store
+        self._clock = clock
+        self._lock = threading.Lock()
         self._tried: dict[str, list[float]] = {}
         self._tries: dict[str, Tries] = {}
 
@@ -89,7 +91,8 @@ class FailedSignIns:
     def write(self) -> None:
         """Write the counts to the audit log, one entry per address; if the database is unavailable, keep them."""
         with self._lock:
-            tries, self._tries = self._tries, {}
+            tries = self._tries
+            self._tries = {}
         for address, t in tries.items():
             try:
                 self._store.audit.failed_sign_ins(address, t.n, sorted(t.accounts))

@@ -14,7 +14,8 @@ from murmur.protocol.views import ClientView
 def with_task_defaults(recipe: Recipe, clients: Sequence[ClientView]) -> Recipe:
     """The recipe with the app's values for settings that it leaves out. Raises OperatorError if sites differ in one."""
     reported = {c.id: c.info.get("defaults", {}).get(recipe.task, {}) for c in clients if c.state == "active"}
-    sites, found = recipe.cohort.among([*reported]), dict[str, Any]()
+    sites = recipe.cohort.among([*reported])
+    found = dict[str, Any]()
     for name in TrainDefaults.model_fields:
         if name in recipe.train.model_fields_set or (name == "epochs" and recipe.train.steps):
             continue

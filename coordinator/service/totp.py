@@ -25,7 +25,8 @@ def uri(secret: str, name: str, issuer: str) -> str:
 
 def step_of(secret: str, code: str, now: float) -> int | None:
     """The time step whose code this is: the current one or a neighbor, for slow typing and clocks that differ."""
-    totp, current = _totp(secret), int(now // STEP_S)
+    totp = _totp(secret)
+    current = int(now // STEP_S)
     steps = (current + 1, current, current - 1)
     return next((s for s in steps if hmac.compare_digest(totp.generate(s * STEP_S), plain(code).encode())), None)
 

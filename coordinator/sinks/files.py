@@ -43,7 +43,8 @@ class _Lines:
     """Lines to be appended by `flush`, except those already in the file."""
 
     def __init__(self, path: Path, head: str) -> None:
-        self._path, self._head = path, head.encode()
+        self._path = path
+        self._head = head.encode()
         self._new: dict[bytes, None] = {}
         self._existing, self._repeated = (
             set[int](),
@@ -71,7 +72,8 @@ class _Lines:
 
     def flush(self) -> None:
         """Return when the lines are on disk."""
-        lines, repeated = b"".join(self._new), self._repeated
+        lines = b"".join(self._new)
+        repeated = self._repeated
         self._new, self._repeated = {}, False  # after an error, the events are repeated
         append(self._path, lines, head=self._head)
         if lines and not repeated:

@@ -120,7 +120,8 @@ class _Runs:
     """Reads the runs of some events, with the rounds that the events name."""
 
     def __init__(self, source: Source, events: Sequence[EventView]) -> None:
-        self._source, self._found = source, dict[str, RunDetail]()
+        self._source = source
+        self._found = dict[str, RunDetail]()
         self._rounds: dict[str, set[int]] = {}
         for event in events:
             if event.run and event.kind == "phase" and event.data.get("state") == "committed":
@@ -131,7 +132,8 @@ class _Runs:
         found = self._found.get(id)
         if found is None or (round and not any(r.n >= round and r.state == "committed" for r in found.rounds)):
             named = self._rounds.get(id, {0})
-            first, last = min(named), max(named)
+            first = min(named)
+            last = max(named)
             self._found[id] = self._source.run(id, rounds=last - first + 1, before=last + 1)
         return self._found[id]
 
@@ -185,7 +187,10 @@ class Follower:
         say: Say = lambda sink, why, rejected=False: None,
     ) -> None:
         """sinks: functions that open them, by name."""
-        self._source, self._pull, self._folder, self._say = source, pull, folder, say
+        self._source = source
+        self._pull = pull
+        self._folder = folder
+        self._say = say
         self._told = [self._read(name, opened) for name, opened in sinks.items()]
         self._ended = threading.Event()
         self.leads: Callable[[], bool] = lambda: True  # of several coordinators, only the leader exports

@@ -21,7 +21,8 @@ from ..store.sql.times import ONLINE_S
 
 log = logging.getLogger(__name__)
 
-LOOK_S, RETRY_S = 2.0, 60.0
+LOOK_S = 2.0
+RETRY_S = 60.0
 TOPIC_OF: dict[tuple[str, object], Topic] = {
     ("run", "finished"): "finished",
     ("run", "failed"): "failed",
@@ -34,7 +35,9 @@ class Notifier:
     """A thread that delivers each message at least once. leads: whether this coordinator is the leader."""
 
     def __init__(self, store: Store, leads: Callable[[], bool] = lambda: True) -> None:
-        self._store, self._leads, self._ended = store, leads, threading.Event()
+        self._store = store
+        self._leads = leads
+        self._ended = threading.Event()
         self._retry_at: dict[str, float] = {}
         self.thread = threading.Thread(target=self._run, name="notifications", daemon=True)
 
@@ -72,7 +75,8 @@ class Notifier:
         while not self._ended.is_set() and (events := self._store.events.since(after)):
             wanted = [event for event in events if _topic(event) in one.settings.topics]
             for _key, group in groupby(wanted, key=lambda event: (_topic(event), event.run)):
-                alike, error = list(group), ""
+                alike = list(group)
+                error = ""
                 try:
                     with speaking(one.settings.language):
                         one.settings.destination.send(self._notice(alike, one.settings.dashboard))
@@ -84,7 +88,9 @@ class Notifier:
 
     def _notice(self, events: Sequence[EventView], dashboard: str) -> Notice:
         """One message for events with the same topic and run."""
-        first, last, lines = events[0], events[-1], list[str]()
+        first = events[0]
+        last = events[-1]
+        lines = list[str]()
         clients = {client.id: client for client in self._store.clients.all()}
         for event in events:
             lines.append(labels.event(event)[0])

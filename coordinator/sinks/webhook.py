@@ -39,7 +39,8 @@ class WebhookSink:
         transport: httpx.BaseTransport | None = None,
         now: Callable[[], float] = time.time,
     ) -> None:
-        self._settings, self._now = settings, now
+        self._settings = settings
+        self._now = now
         self._http = httpx.Client(timeout=15, transport=transport, **proxy_options(settings.url))
         self._warned: set[str] = set()
         self._heard = deque[int](maxlen=BATCH)  # sent events, not repeated if a later one of their batch fails

@@ -57,7 +57,9 @@ class HeartbeatStore:
     def _record(self, t: Transaction, beats: Sequence[Heartbeat]) -> list[MurmurError | None]:
         rows = {row.id: row for row in t.execute(_PARTS, {"ids": list({s.assignment for s in beats})})}
         refused: list[MurmurError | None] = []
-        moved, turned, unchanged = list[dict[str, Any]](), list[dict[str, Any]](), list[dict[str, Any]]()
+        moved = list[dict[str, Any]]()
+        turned = list[dict[str, Any]]()
+        unchanged = list[dict[str, Any]]()
         runs = set[str]()
         for beat in beats:
             row = rows.get(beat.assignment)

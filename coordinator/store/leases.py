@@ -29,7 +29,8 @@ class Lease:
     """This process's lease. With SQLite there is only one process, which is always the leader."""
 
     def __init__(self, db: Database, holder: str) -> None:
-        self._db, self.holder = db, holder
+        self._db = db
+        self.holder = holder
         self._fence = 0
 
     def take(self) -> bool:

@@ -19,7 +19,8 @@ from .tables import client, event, notification
 
 class Notifications:
     def __init__(self, db: Database, vault: Vault) -> None:
-        self._db, self._vault = db, vault
+        self._db = db
+        self._vault = vault
 
     def all(self) -> list[NotificationView]:
         with self._db.read() as c:

@@ -92,7 +92,8 @@ def _best_at_usual_sites(t: Transaction, row: Mapping[str, Any], cohort_size: in
 
 def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any], *, lower: bool) -> dict[str, Any]:
     """A row of `result` after another version was measured."""
-    n, value = row["version"], row["value"]
+    n = row["version"]
+    value = row["value"]
     if before is None:
         return {"version": n, "value": value, "best_version": n, "best": value, "sites": row["sites"]}
     kept = {key: before[key] for key in ("version", "value", "best_version", "best", "sites")}

@@ -139,7 +139,8 @@ def _release(t: Transaction, name: str, why: Reason) -> None:
 
 def _log_changes(t: Transaction, name: str, before: Availability, now: Availability) -> None:
     """Log each wait that begins or ends, once."""
-    old, new = before.causes(), now.causes()
+    old = before.causes()
+    new = now.causes()
     changed = {scope for scope in {*old, *new} if old.get(scope) != new.get(scope)}
     running = t.execute(select(run.c.id).where(run.c.id.in_(changed), run.c.state == "running")).scalars()
     for scope in sorted(changed & {"", *running}):

@@ -70,7 +70,8 @@ class Tallies:
                 return False
             which = run.c.id.in_(ids)
             ends = select(run.c.id, run.c.state, run.c.finished_at, run.c.tallied).where(which).order_by(run.c.id)
-            before, rows = c.execute(ends).all(), c.execute(_sums_of(which)).all()
+            before = c.execute(ends).all()
+            rows = c.execute(_sums_of(which)).all()
         with self._db.write() as t:
             # Another process was faster, or a run was resumed.
             if t.execute(ends).all() != before or any(row.tallied or row.state == "running" for row in before):
@@ -122,7 +123,8 @@ def _count(*fits: ColumnElement[bool]) -> ColumnElement[int]:
 
 def _assignments(runs: ColumnElement[bool]) -> Query:
     mine = (assignment.c.run.in_(select(run.c.id).where(runs)), assignment.c.round > 0)
-    state, place = assignment.c.state, (assignment.c.run, assignment.c.round, assignment.c.attempt)
+    state = assignment.c.state
+    place = (assignment.c.run, assignment.c.round, assignment.c.attempt)
     done = _count(state.in_(("uploaded", "counted")))
     # If several clients failed and none delivered, the recipe was wrong, not a client.
     wrong = select(*place).where(*mine).group_by(*place).having(done == 0, _count(state == "failed") > 1).subquery()
@@ -136,7 +138,8 @@ def _privacy(runs: ColumnElement[bool]) -> Query:
     trains = and_(round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train")
     accepted = select(assignment.c.run, assignment.c.client).distinct().join(tables.update).join(round_, trains)
     took = accepted.where(assignment.c.run.in_(select(run.c.id).where(runs))).subquery()
-    bounded, epsilon = run.c.epsilon["unit"].as_string() == "client", run.c.epsilon["value"].as_float()
+    bounded = run.c.epsilon["unit"].as_string() == "client"
+    epsilon = run.c.epsilon["value"].as_float()
     query = select(
         took.c.client,
         func.sum(case((bounded, epsilon))).label("epsilon"),

@@ -69,7 +69,8 @@ def pack(
         raise OperatorError(f"there is no folder {to.parent}")
     parts = {"tasks": task_files(tasks), "models": task_files(Path(name) for name in models if Path(name).exists())}
     with TemporaryDirectory(dir=to.absolute().parent, prefix="murmur-bundle-") as place:
-        folder, partial = Path(place, f"murmur-{kind}"), Path(place, "partial.tar")
+        folder = Path(place, f"murmur-{kind}")
+        partial = Path(place, "partial.tar")
         for name, files in parts.items():
             if files:
                 copy_readable(files, folder / name)

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from murmur.simulation import Federation
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
-MARKER, DATA = ".murmur-demo", "coordinator"
+MARKER = ".murmur-demo"
+DATA = "coordinator"
 STUDY_NAME, FORMULA = "heart-disease", "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
 LINK_S = 86_400.0  # validity of the last line's link: the demo runs until it is stopped
 
@@ -166,7 +167,8 @@ class Demo:
         from murmur.study_results import RegressionResult
         from murmur.tables.study import load_study
 
-        dictionary, plot = load_study(example / "data" / "study.toml"), self.folder / "forest.svg"
+        dictionary = load_study(example / "data" / "study.toml")
+        plot = self.folder / "forest.svg"
         study = client.publish_study(dictionary.name, dictionary.values)
         with redirect_stdout(sys.stderr if as_json else sys.stdout):
             for analysis in (plan.statistics(dictionary), plan.regression(dictionary, FORMULA)):

@@ -35,7 +35,8 @@ def main(host: str, folder: Path) -> None:
 
 def connect(host: str) -> Client:
     """Wait until the coordinator answers; raises the last error if it does not."""
-    settings, deadline = Settings.read(), time.monotonic() + START_S
+    settings = Settings.read()
+    deadline = time.monotonic() + START_S
     ca = str(settings.data / "tls" / "ca.pem")
     while True:
         try:
@@ -52,7 +53,8 @@ def connect(host: str) -> Client:
 
 def invite(client: Client, host: str, folder: Path) -> None:
     """Write each hospital's invitation, unless it is enrolled, its data, and the task's files."""
-    example, known = example_folder(), {view.id for view in client.clients()}
+    example = example_folder()
+    known = {view.id for view in client.clients()}
     for file in (*example.glob("*.py"), example / "recipe.toml"):
         shutil.copy(file, folder)
     for name in HOSPITALS:

@@ -89,7 +89,8 @@ def start_describing(client: Client, recipe: Recipe) -> str:
 
 def propose(medians: list[float]) -> dict[str, Any]:
     """A plan for the median spacing, size and intensity. Its patch covers the median scan, up to MOST_VOXELS."""
-    spacing, size = medians[:3], medians[3:6]
+    spacing = medians[:3]
+    size = medians[3:6]
     patch = [8 * math.ceil(mm / step / 8) for mm, step in zip(size, spacing, strict=True)]
     while math.prod(patch) > MOST_VOXELS:
         patch[max(range(3), key=lambda axis: (patch[axis] - 8) * spacing[axis])] -= 8

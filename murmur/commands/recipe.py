@@ -103,7 +103,8 @@ def _lines(model: type[BaseModel], table: str, given: dict[str, str]) -> Iterato
 
     inner: list[tuple[str, type[BaseModel]]] = []
     for name, field in model.model_fields.items():
-        kind, said = field.annotation, field.description or ""
+        kind = field.annotation
+        said = field.description or ""
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             inner.append((f"{table}.{name}" if table else name, kind))
         elif name in given:

@@ -120,7 +120,8 @@ def simulate(
         if resume and resume != LAST:
             stored = stack.enter_context(closing(RunStore(_needed(data), versions=versions)))
             target, recipe, given = _again(stored.find(resume), target)
-            given, changed = given | ({"baselines": True} if baselines else {}), {}
+            given = given | ({"baselines": True} if baselines else {})
+            changed = {}
         else:
             recipe = _recipe(target, changes)
             if data is not None:
@@ -237,7 +238,9 @@ def _show(history: History, *, ideal: bool) -> None:
     from murmur.web.text.labels import took
     from murmur.world_report import show_world
 
-    names, world, tests = sorted(history.final), history.world, history.tests
+    names = sorted(history.final)
+    world = history.world
+    tests = history.tests
     tested = sorted({name for found in tests.values() for name in found})
     times = [took(at) for at in world.versions_s] if world else []
     losses = [None, *(r.train_loss if r.trained else None for r in history.rounds)]

@@ -171,7 +171,9 @@ def _value(given: str) -> Any:
 
 def _run(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Iterator[tuple[SweepPoint, str]]:
     """The output of each simulation when it ends; runs as many at a time as `jobs` and memory allow."""
-    waiting, running, largest = list(points), dict[str, tuple[SweepPoint, Popen[bytes]]](), FIRST_BYTES
+    waiting = list(points)
+    running = dict[str, tuple[SweepPoint, Popen[bytes]]]()
+    largest = FIRST_BYTES
     threads = str(max(1, (os.cpu_count() or 1) // min(jobs, max(1, len(points)))))
     with Children(logs) as children:
         while waiting or running:

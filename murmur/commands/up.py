@@ -45,7 +45,8 @@ def up(
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
     folder = folder.resolve()
-    logs, place = folder / "logs", folder / "client"
+    logs = folder / "logs"
+    place = folder / "client"
     known = (place / "client.toml").exists()
     if known == bool(task):
         raise OperatorError(

@@ -63,7 +63,8 @@ class Noise:
             piece = values[done : done + self._left]
             noise = self._ready[_BLOCK - self._left :][: len(piece)] * sigma
             np.add(piece, np.rint(noise, out=noise) if whole else noise, out=piece)
-            done, self._left = done + len(piece), self._left - len(piece)
+            done = done + len(piece)
+            self._left = self._left - len(piece)
 
     def _refill(self) -> None:
         self._stream.into(memoryview(self._bits))

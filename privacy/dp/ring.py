@@ -77,7 +77,8 @@ def encoding_of(dp: Dp, *, n: int, fewest: int, dim: int, ring_bits: int) -> Enc
             f"{told}, and rounding the {dim:,} parameters takes {math.sqrt(dim) / 2:,.0f} of them: set "
             "secure.ring_bits higher, or ask fewer clients"
         )
-    sigma, bit_sigma = share * bound, 0.0
+    sigma = share * bound
+    bit_sigma = 0.0
     if dp.mode == "distributed" and dp.adaptive:
         bit_sigma = dp.bit_noise * BIT / honest
     if dp.mode == "distributed" and (least := min(sigma, bit_sigma or sigma)) < LEAST_SIGMA:
@@ -95,7 +96,8 @@ class DpQuantizer:
         """norm: of the whole update, needed for clipping."""
         shrink = min(1.0, encoding.clipped_to / norm) if norm else 1.0
         self._factor = encoding.bound / encoding.clip_norm * shrink
-        self._sigma, self._noise = encoding.sigma, noise
+        self._sigma = encoding.sigma
+        self._noise = noise
         self._work = np.empty(CHUNK, np.float64)
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None:

@@ -17,7 +17,10 @@ from .pooling import measure
 from .predictions import Predictions
 from .results import Estimate
 
-ALONE, POOLED, FEDERATED, TUNED = "alone", "pooled", "federated", "fine-tuned"
+ALONE = "alone"
+POOLED = "pooled"
+FEDERATED = "federated"
+TUNED = "fine-tuned"
 PAIRS = ((FEDERATED, ALONE), (FEDERATED, POOLED), (TUNED, FEDERATED), (TUNED, ALONE))
 FEWEST = 10  # people behind a difference, for an AUC of each outcome: its interval is an approximation
 Matrix = dict[str, dict[str, dict[str, float]]]

@@ -34,7 +34,8 @@ def histogram(cells: Array, outcomes: Array, shares: Array, risks: Array) -> Arr
 
 def area(counts: Array) -> tuple[float, float]:
     """The area under the ROC curve, with its variance. DeLong 1988, doi:10.2307/2531595."""
-    sizes, placed = counts.sum(1, keepdims=True), placements(counts)
+    sizes = counts.sum(1, keepdims=True)
+    placed = placements(counts)
     auc = counts[1] @ placed[1] / sizes[1, 0]
     return float(auc), float((counts * (placed - auc) ** 2 / (sizes * (sizes - 1).clip(1))).sum())
 
@@ -63,8 +64,10 @@ def roc(counts: Array, limit: int = 1) -> list[tuple[float, float]]:
 
 def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     """From a `histogram`. A group grows until it and the rest have `limit` people with each outcome."""
-    running, ends = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0))), [0]
-    rows, people = running[0].sum(0), running[1]
+    running = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0)))
+    ends = [0]
+    rows = running[0].sum(0)
+    people = running[1]
     while ends[-1] < cells.shape[2]:
         enough = (np.minimum(people - people[:, ends[-1], None], people[:, -1:] - people) >= limit - 1e-3).all(0)
         enough &= (rows > rows[ends[-1]]) & (rows < rows[-1])

@@ -59,7 +59,8 @@ def locate(models: Sequence[Predictions]) -> Array:
         for at, (log_odds, _) in enumerate(model.curves):
             own[at] = [(np.arcsinh(log_odds) ** power).sum() for power in range(3)]
         if model.kind == "regression":
-            n, spread = len(model.actual), model.actual.std() + np.abs(model.predicted - model.actual).mean()
+            n = len(model.actual)
+            spread = model.actual.std() + np.abs(model.predicted - model.actual).mean()
             own[0] = n, model.actual.sum(), n * math.log(spread or 1)
     return sums
 
@@ -102,7 +103,9 @@ def moments(models: Sequence[Predictions], frame: Frame) -> Array:
 
 def confusion(model: Predictions) -> list[list[list[Array]]]:
     """(N,) masks by true and predicted class: one table for classes, or one for each binary output."""
-    actual, chosen, classes = model.actual > 0, model.chosen, model.detailed
+    actual = model.actual > 0
+    chosen = model.chosen
+    classes = model.detailed
     if model.kind == "classes" and classes:
         return [[[actual[:, true] & chosen[:, c] for c in classes] for true in classes]]
     binary = classes if model.kind == "binary" else ()
@@ -114,10 +117,13 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
 
     blank: `Predictions.none`. limit: metrics, and steps of curves, of fewer people are left out.
     """
-    products, sums, people = total[:-1], total[1], total[-1]
+    products = total[:-1]
+    sums = total[1]
+    people = total[-1]
     if blank.kind in ("regression", "tokens"):  # one person gives no interval
         limit = max(limit, 2)
-    column, models = 2, list[dict[Key, tuple[Estimate, Array, int]]]()
+    column = 2
+    models = list[dict[Key, tuple[Estimate, Array, int]]]()
     for at in range(len(cells)):
         models.append(estimates := {})
         for (name, of), ratios in _ratios(blank, frame, at):
@@ -127,10 +133,12 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
                 tops = tops[people[tops + 1] > 0]
             if not len(tops) or (fewest := round(people[tops + 1].min())) < max(limit, 1):
                 continue
-            values, gradient = sums[tops] / sums[tops + 1], np.zeros(len(sums))
+            values = sums[tops] / sums[tops + 1]
+            gradient = np.zeros(len(sums))
             gradient[tops] = (1 + (name == "auc")) / len(tops) / sums[tops + 1]  # an area has a ratio for each outcome
             gradient[tops + 1] = -values * gradient[tops]
-            value, variance = float(values.mean()), _variance(gradient, total)
+            value = float(values.mean())
+            variance = _variance(gradient, total)
             if name == "auc":
                 areas = [curves.area(cells[at, c, 0]) for c in (blank.detailed if of is None else [of])]
                 value = sum(auc for auc, _ in areas) / len(areas)
@@ -142,7 +150,8 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
     differences = list[Estimate]()
     for key, (one, gradient, fewest) in models[0].items():
         for other, other_gradient, _ in (model[key] for model in models[1:] if key in model):
-            value, reach = one.value - other.value, NORMAL_REACH * _variance(gradient - other_gradient, total) ** 0.5
+            value = one.value - other.value
+            reach = NORMAL_REACH * _variance(gradient - other_gradient, total) ** 0.5
             reach = reach if reach > 1e-6 * abs(value) else abs(value)  # without variation, no difference is shown
             reach += (one.name in COUNTED) / fewest  # the continuity correction of McNemar's test
             differences.append(one.model_copy(update={"value": value, "low": value - reach, "high": value + reach}))
@@ -168,10 +177,12 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
 
 def _ratios(model: Predictions, frame: Frame, at: int) -> Iterator[tuple[Key, list[Ratio]]]:
     """Each metric of the model `at`, as the mean of some ratios."""
-    actual, ones = model.actual, np.ones(len(model.actual))
+    actual = model.actual
+    ones = np.ones(len(model.actual))
     if model.kind == "regression":
         mean, unit = frame.scales[at, 0]
-        errors, spread = (model.predicted - actual)[:, 0] / unit, (actual[:, 0] - mean) / unit
+        errors = (model.predicted - actual)[:, 0] / unit
+        spread = (actual[:, 0] - mean) / unit
         yield ("rmse", None), [(errors**2, ones)]
         yield ("mae", None), [(np.abs(errors), ones)]
         yield ("r2", None), [(errors**2, spread**2)]
@@ -180,12 +191,14 @@ def _ratios(model: Predictions, frame: Frame, at: int) -> Iterator[tuple[Key, li
         yield ("loss", None), [(model.predicted[:, 0], actual[:, 0])]
         return
     if model.kind == "segmentation":  # a case is a person; one without the class in either mask has no Dice for it
-        overlaps, sizes = model.by_person(model.predicted).T, model.by_person(actual).T
+        overlaps = model.by_person(model.predicted).T
+        sizes = model.by_person(actual).T
         dice = [(overlap / size.clip(1), 1.0 * (size > 0)) for overlap, size in zip(overlaps, sizes, strict=True)]
         yield ("dice", None), dice
         yield from ((("dice", c), [dice[c]]) for c in model.detailed if model.width > 1)
         return
-    chosen, areas = model.chosen, list[list[Ratio]]()
+    chosen = model.chosen
+    areas = list[list[Ratio]]()
     for c in model.detailed:
         placed = frame.placements[at, c][:, _cells(model.predicted[:, c], frame.scales[at, c])]
         areas.append([(placed[0] * (1 - actual[:, c]), 1 - actual[:, c]), (placed[1] * actual[:, c], actual[:, c])])
@@ -194,7 +207,8 @@ def _ratios(model: Predictions, frame: Frame, at: int) -> Iterator[tuple[Key, li
     yield ("accuracy", None), [(right, ones)]
     yield ("brier", None), [(model.squared_errors, ones)]
     for c in model.detailed:
-        of, hits = c if model.width > 1 else None, chosen[:, c] * actual[:, c]
+        of = c if model.width > 1 else None
+        hits = chosen[:, c] * actual[:, c]
         yield from [(("auc", c), areas[c])] * (model.width > 1)
         yield ("recall", of), [(hits, actual[:, c])]
         if model.kind == "binary":

@@ -38,7 +38,8 @@ class Predictions:
         regression: both (N,). segmentation: logits (N, C, …), and masks of that shape or class numbers (N, …).
         tokens: the sum of their losses, and their number, both (N,).
         """
-        output, target = np.asarray(output, np.float32 if kind == "segmentation" else np.float64), np.asarray(target)
+        output = np.asarray(output, np.float32 if kind == "segmentation" else np.float64)
+        target = np.asarray(target)
         _require(not np.isnan(output).any() and np.isfinite(target).all(), "the outputs or targets contain NaN")
         _require(output.ndim > 0 and output.shape[:1] == target.shape[:1], "outputs and targets need one row each")
         people = np.arange(len(output))
@@ -48,9 +49,12 @@ class Predictions:
             _require(output.ndim == 2 and target.size == len(output), "classes need logits (N, C) and targets (N,)")
             actual = target.reshape(-1, 1) == np.arange(output.shape[1])
             _require(actual.any(1).all(), "a target is not the number of a class")
-            output, target = _log_odds(output), actual
+            output = _log_odds(output)
+            target = actual
             if output.shape[1] == 2:
-                kind, output, target = "binary", output[:, 1], target[:, 1]
+                kind = "binary"
+                output = output[:, 1]
+                target = target[:, 1]
         if kind not in ("binary", "classes", "regression", "tokens"):
             raise OperatorError("the kind of predictions must be binary, classes, regression, segmentation or tokens")
         _require(output.size == target.size and output.ndim <= 2, "outputs and targets need the shape (N,) or (N, C)")
@@ -70,7 +74,8 @@ class Predictions:
         """All batches together. groups: the person of each example, as numbers or text."""
         kinds = {(batch.kind, batch.width) for batch in batches}
         _require(len(kinds) == 1, "all test examples need the same kind of prediction")
-        predicted, actual = np.concatenate([b.predicted for b in batches]), np.concatenate([b.actual for b in batches])
+        predicted = np.concatenate([b.predicted for b in batches])
+        actual = np.concatenate([b.actual for b in batches])
         groups = np.arange(len(actual)) if groups is None else np.asarray(groups)
         _require(groups.shape == (len(actual),), 'groups("test") must name the person of each test example')
         return Predictions(batches[0].kind, predicted, actual, np.unique(groups, return_inverse=True)[1])
@@ -130,14 +135,16 @@ def _overlaps(output: Array, target: Array) -> tuple[Array, Array]:
     """Voxels whose target is not a class, such as 255 or -100, don't count."""
     _require(output.ndim > 2, "a segmentation needs outputs (N, C, …)")
     n, width = output.shape[:2]
-    output, target = output.reshape(n, width, -1), target.reshape(n, -1)
+    output = output.reshape(n, width, -1)
+    target = target.reshape(n, -1)
     if target.size == output.size:
         target = target.reshape(output.shape)
         _require(np.isin(target, (0, 1)).all(), "a mask is neither 0 nor 1")
         pairs = [(output[:, c] > 0, target[:, c] > 0) for c in range(width)]
     else:
         _require(target.shape[1] == output.shape[2], "outputs and masks differ in size")
-        chosen, known = output.argmax(1), (target >= 0) & (target < width)
+        chosen = output.argmax(1)
+        known = (target >= 0) & (target < width)
         pairs = [((chosen == c) & known, target == c) for c in range(1, width)]
         pairs.insert(0, (known & False, known & False))  # the background has no Dice
     overlaps = np.stack([2.0 * (mask & truth).sum(1) for mask, truth in pairs], 1)

@@ -58,7 +58,8 @@ class Question(Request):
 
     def reveals(self, named: Collection[str] = (), fewest: int = FEWEST_SITES) -> list[str]:
         """The silent sites that the pooled figures and the results of these sites would show in a group of too few."""
-        earlier, known = [*self.groups, *([site] for site in self.named)], {*self.named, *named}
+        earlier = [*self.groups, *([site] for site in self.named)]
+        known = {*self.named, *named}
         return sorted(newly_exposed(earlier, [self.sites or (), *([site] for site in named)], fewest) - known)
 
 

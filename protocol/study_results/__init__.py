@@ -59,7 +59,8 @@ def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[s
         return {"quartile_type": 1}
     if "outcome" in stored:
         return {}
-    columns, outcome = dictionary["columns"], stored.get("formula", "").partition("~")[0].strip()
+    columns = dictionary["columns"]
+    outcome = stored.get("formula", "").partition("~")[0].strip()
     implied: dict[str, Any] = {"outcome": (outcome := outcome or dictionary["outcome"])}
     if categories := columns[outcome].get("categories"):
         event = categories[1]

@@ -42,7 +42,8 @@ class SurvivalCurves(Model):
     @property
     def ticks(self) -> list[float]:
         """Up to eight times of the grid at equal distances from 0, if possible with its end."""
-        grid, options = self.grid, list[list[float]]()
+        grid = self.grid
+        options = list[list[float]]()
         for step in (time for time in grid if time > grid[-1] / 8):
             if {*(ticks := [float(f"{n * step:.12g}") for n in range(int(grid[-1] / step + 1e-9) + 1)])} <= {*grid}:
                 options.append(ticks)

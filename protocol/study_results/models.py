@@ -49,7 +49,8 @@ class Estimate(Values):
     @property
     def effect_texts(self) -> list[str]:
         """The effect with two digits of the interval's width, and more if an end would round to "no effect"."""
-        numbers, neutral = self.effect, float(self.ratio is not None)
+        numbers = self.effect
+        neutral = float(self.ratio is not None)
         decimals = 1 - exponent(numbers[2] - numbers[1])
         while any(end != neutral == float(rounded(end, decimals)) for end in numbers[1:]):
             decimals += 1

@@ -15,7 +15,8 @@ from typing import Any, cast
 from ..errors import OperatorError
 from . import toml
 
-PREFIX, FILE = "MURMUR_", "_FILE"
+PREFIX = "MURMUR_"
+FILE = "_FILE"
 
 
 def variables(environ: Mapping[str, str] | None = None) -> dict[str, str]:

@@ -21,7 +21,9 @@ def set_task_identity() -> None:
         from flwr.supercore.task_identity import TaskIdentity
     except ImportError:
         return
-    TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = HUB, HUB, HUB
+    TaskIdentity.run_id = HUB
+    TaskIdentity.node_id = HUB
+    TaskIdentity.task_id = HUB
 
 
 @contextmanager

@@ -52,7 +52,8 @@ def _visible(folder: Path, pattern: str) -> Iterator[Path]:
 
 
 def _with_imports(task: Path) -> set[Path]:
-    found, waiting = set[Path](), [task]
+    found = set[Path]()
+    waiting = [task]
     while waiting:
         file = waiting.pop()
         if file in found or not file.is_file():

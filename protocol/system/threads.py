@@ -38,7 +38,8 @@ def in_order(
             mine.worker = make()
         return mine.worker(piece)
 
-    pool, under_way = ThreadPoolExecutor(threads, thread_name_prefix="murmur-piece"), deque[Future[Found]]()
+    pool = ThreadPoolExecutor(threads, thread_name_prefix="murmur-piece")
+    under_way = deque[Future[Found]]()
     try:
         for piece in pieces:
             under_way.append(pool.submit(work, piece))

@@ -55,7 +55,10 @@ def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = No
 
     kept: hashes of entries exported earlier, by number. The log must still contain them unchanged.
     """
-    n, before, wrong, left = 0, "", list[str](), dict(kept or {})
+    n = 0
+    before = ""
+    wrong = list[str]()
+    left = dict(kept or {})
     for entry in entries:
         if entry.n != n + 1:
             wrong.append(Why.ENTRY_MISPLACED(n=entry.n, wanted=n + 1))
@@ -65,7 +68,8 @@ def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = No
             wrong.append(Why.ENTRY_CHANGED(n=entry.n))
         if left.pop(entry.n, entry.sha256) != entry.sha256:
             wrong.append(Why.ENTRY_DIFFERS(n=entry.n))
-        n, before = entry.n, entry.sha256
+        n = entry.n
+        before = entry.sha256
     if left and max(left) > n:
         wrong.append(Why.LOG_TRUNCATED(n=n, kept=max(left)))
     return LogReport(entries=n, head=before, wrong=tuple(wrong))

@@ -10,7 +10,8 @@ from . import ClientView
 
 def differing_tasks(clients: Iterable[ClientView]) -> dict[str, list[str]]:
     """By client, the tasks whose file is not the one that more than half of the approved clients report."""
-    hashes, differing = defaultdict[str, dict[str, str]](dict), dict[str, list[str]]()
+    hashes = defaultdict[str, dict[str, str]](dict)
+    differing = dict[str, list[str]]()
     for client in clients:
         for task, code in client.info.get("code", {}).items() if client.state == "active" else ():
             hashes[task][client.id] = code

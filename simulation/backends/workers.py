@@ -41,7 +41,9 @@ class Either:
         # not installed on other machines
         server = recipe.strategy.model_copy(update={"flower": "", "flower_options": {}})
         recipe = recipe.model_copy(update={"strategy": server})
-        self._federation, self._recipe, self._layout = federation, recipe, layout
+        self._federation = federation
+        self._recipe = recipe
+        self._layout = layout
         self._sequential = Sequential(federation, recipe, layout, home, own=own, on_client=on_client)
         self._vectorized: Vectorized | None = None
 

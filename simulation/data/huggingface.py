@@ -88,11 +88,13 @@ def _clients(source: Any, by: str | Partition | None, split: str) -> Iterator[tu
             )
         yield from zip(numbered(len(source)), (partial(source.__getitem__, n) for n in range(len(source))), strict=True)
         return
-    load, partitioner = source.load_partition, source
+    load = source.load_partition
+    partitioner = source
     if (each := getattr(source, "partitioners", None)) is not None:
         if split not in each:
             raise OperatorError(f"the data set is divided in {', '.join(each) or 'no split'}, not in {split!r}")
-        load, partitioner = partial(load, split=split), each[split]
+        load = partial(load, split=split)
+        partitioner = each[split]
     count = int(partitioner.num_partitions)
     ids = getattr(partitioner, "partition_id_to_natural_id", None) or {}
     names = named([ids[n] for n in range(count)]) if ids else numbered(count)

@@ -11,7 +11,11 @@ from ..partitioning import Partition
 
 MOST = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
 NAMED = 12  # classes with their own colour; the others share the last one
-WIDTH, LEFT, BAR, STEP, TOP = 760, 120, 12, 17, 64
+WIDTH = 760
+LEFT = 120
+BAR = 12
+STEP = 17
+TOP = 64
 # Paul Tol's muted scheme and three more, distinguishable with colour blindness; tooltips have the figures.
 COLOURS = (
     "#88ccee", "#cc6677", "#117733", "#ddcc77", "#332288", "#aa4499", "#44aa99", "#999933", "#882255", "#d95f02",
@@ -39,7 +43,8 @@ def picture(partition: Partition, labels: Any = None) -> str:
         *_legend(classes),
     ]
     for row, k in enumerate(shown):
-        y, x = TOP + STEP * row, float(LEFT)
+        y = TOP + STEP * row
+        x = float(LEFT)
         name = partition.names[k] if partition.names else str(k)
         found.append(f'<text class="dim" x="{LEFT - 8}" y="{y + BAR - 2}" text-anchor="end">{escape(name[:16])}</text>')
         for c, count in enumerate(counts_KC[k].tolist()):
@@ -63,7 +68,8 @@ def _said(partition: Partition) -> str:
 def _legend(classes: list[str]) -> list[str]:
     found: list[str] = []
     for c, name in enumerate(classes[:NAMED]):
-        x, last = 12 + 60 * c, c == NAMED - 1 and len(classes) > NAMED
+        x = 12 + 60 * c
+        last = c == NAMED - 1 and len(classes) > NAMED
         found.append(f'<rect x="{x}" y="36" width="10" height="10" fill="{_colour(c)}"/>')
         found.append(f'<text class="dim" x="{x + 14}" y="45">{escape("others" if last else name[:6])}</text>')
     return found

@@ -112,9 +112,12 @@ class RunningTrial:
     """A running trial, for its backend. The data stored here survives a restart."""
 
     def __init__(self, trial: optuna.Trial, recipe: Recipe, metric: str, pruner: str) -> None:
-        self._trial, self._metric, self._pruner = trial, metric, pruner
+        self._trial = trial
+        self._metric = metric
+        self._pruner = pruner
         self._said = dict(trial.storage.get_trial(trial._trial_id).intermediate_values)  # pyright: ignore[reportPrivateUsage]: Optuna's own way to it
-        self.n, self.recipe = trial.number + 1, recipe
+        self.n = trial.number + 1
+        self.recipe = recipe
 
     def report(self, version: int, metrics: Mapping[str, float]) -> None:
         """Report the metrics of a version; raises Pruned if the trial should end."""
@@ -229,8 +232,11 @@ def _try(
     budget: float,
 ) -> str:
     """Run a trial and report it to the study. Returns why the search must stop before it, otherwise nothing."""
-    states, began = _optuna().trial.TrialState, monotonic()
-    state, value, reason = states.PRUNED, None, ""
+    states = _optuna().trial.TrialState
+    began = monotonic()
+    state = states.PRUNED
+    value = None
+    reason = ""
     try:
         recipe = parse_recipe(deepcopy(dict(values)), where=f"trial {trial.number + 1}")
         if over := _over_budget(study, recipe, backend, budget):
@@ -277,9 +283,11 @@ def _over_budget(study: optuna.Study, recipe: Recipe, backend: Backend, budget: 
 
 
 def _trial(frozen: optuna.trial.FrozenTrial) -> Trial:
-    attributes, said = frozen.user_attrs, frozen.intermediate_values
+    attributes = frozen.user_attrs
+    said = frozen.intermediate_values
     reason: str = attributes.get("reason", "")
-    complete, failed = frozen.state.name == "COMPLETE", reason.startswith("failed: ")
+    complete = frozen.state.name == "COMPLETE"
+    failed = reason.startswith("failed: ")
     last = max(said, default=0)
     return Trial(
         n=frozen.number + 1,

@@ -91,7 +91,8 @@ def play(
     room = 1.0 if until_s == math.inf else (until_s - begins_s - down_s - up_s) / max(train_s, 1e-9)
     fits = min(load.units, max(1, int(load.units * room + 1e-9)))
     train_s *= fits / load.units
-    leaves, when = draw.random() < world.dropout, draw.random()
+    leaves = draw.random() < world.dropout
+    when = draw.random()
     crashed_s, took_s = _crashes(world, train_s, draw, masked)
     downloaded_s = begins_s + down_s
     trained_s = downloaded_s + took_s

@@ -52,7 +52,8 @@ class Devices(Mapping[str, Device]):
     """The devices of all clients, and when they are online."""
 
     def __init__(self, devices: Mapping[str, Device]) -> None:
-        self._devices, self._ids = dict(devices), list(devices)
+        self._devices = dict(devices)
+        self._ids = list(devices)
         rows = [(k, begin, length, d.period_s) for k, d in enumerate(devices.values()) for begin, length in d.windows]
         table = np.array(rows, np.float64).reshape(-1, 4)
         self._owner_W, self._begin_W, self._length_W, self._period_W = table[:, 0].astype(int), *table[:, 1:].T
@@ -109,13 +110,12 @@ def draw_devices(world: World, ids: Sequence[str], seed: int) -> Devices:
         row = named[client] if named else rows[int(draw.random() * len(rows))] if rows else {}
         told = {name: float(row[name]) for name in drawn if name in row}
         if "online" in row:
-            windows, period_s = parse_windows(row["online"], world.period_h), world.period_h * HOUR_S
+            windows = parse_windows(row["online"], world.period_h)
+            period_s = world.period_h * HOUR_S
         else:
             begin_h = world.online.begins_h + world.online.spread_h * NormalDist().inv_cdf(quantiles[3])
-            windows, period_s = (
-                _joined([(begin_h * HOUR_S, world.online.hours * HOUR_S)], DAY_H * HOUR_S),
-                DAY_H * HOUR_S,
-            )
+            windows = _joined([(begin_h * HOUR_S, world.online.hours * HOUR_S)], DAY_H * HOUR_S)
+            period_s = DAY_H * HOUR_S
         found[client] = Device(**(drawn | told), windows=windows, period_s=period_s)
     return Devices(found)
 
@@ -171,7 +171,8 @@ def parse_windows(text: str, period_h: float) -> Windows:
         if not (matched := _WINDOW.fullmatch(part)):
             raise ValueError(f"online is {part!r}; it takes always, never, or windows such as 22:00-06:00")
         h0, m0, h1, m1 = map(int, matched.groups())
-        begin, end = (h0 + m0 / 60) * HOUR_S, (h1 + m1 / 60) * HOUR_S
+        begin = (h0 + m0 / 60) * HOUR_S
+        end = (h1 + m1 / 60) * HOUR_S
         if max(begin, end) > period_h * HOUR_S:
             raise ValueError(f"{part} exceeds the period of {period_h:g} hours (period_h)")
         found.append((begin, (end - begin) % (period_h * HOUR_S) or period_h * HOUR_S))

@@ -14,8 +14,13 @@ from .client_timing import ClientTiming
 from .timeline import Timeline
 
 CLIENTS, ROUNDS = 40, 6  # number of rows, evenly from the fastest to the slowest client, and of attempts
-WIDTH, LEFT, RIGHT, BAR, STEP = 760, 120, 130, 9, 14
-CHART, HEAD = 230, 40
+WIDTH = 760
+LEFT = 120
+RIGHT = 130
+BAR = 9
+STEP = 14
+CHART = 230
+HEAD = 40
 STYLE = """text{font:12px system-ui,sans-serif;fill:#1c2b2d}.dim,.tick{fill:#5d6f72}.back{fill:#fff}
 .area,.point{display:none}.rule,.close{stroke:#dfe6e6}
 .train{fill:#0b6b70}.move{fill:#7fb8b6}.late{fill:#b9c3c4}.lost{fill:#c2413a}
@@ -95,12 +100,14 @@ def _timings(timeline: Timeline, rows: Sequence[str], top: int) -> list[str]:
         return []
     shown = timeline.attempts[:ROUNDS]
     end_s = max(shown[-1].ends_s, 1e-9)
-    scale, bottom = (WIDTH - LEFT - RIGHT) / end_s, top + STEP * len(rows)
+    scale = (WIDTH - LEFT - RIGHT) / end_s
+    bottom = top + STEP * len(rows)
 
     def x(at_s: float) -> float:
         return LEFT + min(max(at_s - timeline.began_s, 0.0), end_s) * scale
 
-    found, told = list[str](), float(LEFT)
+    found = list[str]()
+    told = float(LEFT)
     for a in shown:
         place = LEFT + a.ends_s * scale
         found.append(f'<line class="close" x1="{place:.1f}" x2="{place:.1f}" y1="{top - 4}" y2="{bottom}"/>')
@@ -137,7 +144,8 @@ def _heard(timeline: Timeline, rows: Sequence[str], top: int) -> list[str]:
     most = max((timeline.asked[c] for c in rows), default=0) or 1
     found: list[str] = []
     for i, client in enumerate(rows):
-        y, left = top + STEP * i, WIDTH - RIGHT + 12
+        y = top + STEP * i
+        left = WIDTH - RIGHT + 12
         wide = [(RIGHT - 70) * count / most for count in (timeline.asked[client], timeline.heard[client])]
         found.append(f'<rect class="late" x="{left}" y="{y}" width="{wide[0]:.1f}" height="{BAR}"/>')
         found.append(f'<rect class="train" x="{left}" y="{y}" width="{wide[1]:.1f}" height="{BAR}"/>')

@@ -86,11 +86,15 @@ class _Synchronous:
     oldest = None
 
     def __init__(self, world: World, recipe: Recipe, devices: Devices, loads: Loads) -> None:
-        self._world, self._recipe, self._devices, self._loads = world, recipe, devices, loads
+        self._world = world
+        self._recipe = recipe
+        self._devices = devices
+        self._loads = loads
         self._now_s = world.starts_h * HOUR_S
 
     def plan(self, n: int, attempt: int) -> Plan:
-        recipe, cohort = self._recipe, self._recipe.cohort
+        recipe = self._recipe
+        cohort = self._recipe.cohort
         begins_s, there = self._gather(cohort.min)
         selected = select(there, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
         slow = self._stragglers(n, attempt, selected)
@@ -155,7 +159,8 @@ class _Synchronous:
 
     def _close(self, begins_s: float, timings: Sequence[ClientTiming], counted: Sequence[ClientTiming]) -> float:
         """When the round closes. It waits for updates that count, and for silent clients until their timeout."""
-        goal, deadline_s = self._recipe.cohort.goal, self._world.deadline_s
+        goal = self._recipe.cohort.goal
+        deadline_s = self._world.deadline_s
         delivered = sorted(t.uploaded_s for t in counted)
         given_up = [t.lost_s + self._recipe.cohort.patience_s for t in timings if t.lost]
         ends_s = max([*delivered, *given_up], default=max((t.ends_s for t in timings), default=begins_s))
@@ -171,8 +176,11 @@ class _Asynchronous:
     """
 
     def __init__(self, world: World, buffered: Buffered, recipe: Recipe, devices: Devices, loads: Loads) -> None:
-        self._world, self._buffered, self._recipe = world, buffered, recipe
-        self._devices, self._loads = devices, loads
+        self._world = world
+        self._buffered = buffered
+        self._recipe = recipe
+        self._devices = devices
+        self._loads = loads
         self._now_s = world.starts_h * HOUR_S
         self._working: set[str] = set()
         self._free: list[tuple[float, str, ClientTiming]] = []  # when each place becomes free
@@ -189,7 +197,10 @@ class _Asynchronous:
         return min((timing.version for _, _, timing in self._free), default=None)
 
     def plan(self, n: int, attempt: int) -> Plan:
-        size, begins_s, heard, timings = self._buffered.size, self._now_s, list[ClientTiming](), list[ClientTiming]()
+        size = self._buffered.size
+        begins_s = self._now_s
+        heard = list[ClientTiming]()
+        timings = list[ClientTiming]()
         most = _TIMINGS * max(size, self._recipe.cohort.size)
         while len(heard) < size and len(timings) < most:
             if (timing := self._next(n - 1)) is None:

@@ -137,7 +137,8 @@ class Analysis(Algorithm, ABC):
         if COUNTED in model:
             return self.declare(model)
         blank = self.blank()
-        size, cells = len(blank.rows), sum(map(len, self.cells(blank).values()))
+        size = len(blank.rows)
+        cells = sum(map(len, self.cells(blank).values()))
         shapes: dict[str, tuple[int, ...]] = {"limits": (MOST_MIN_PEOPLE + 1,), "pads": (), "changed": (2,)}
         shapes |= {"fingerprints": (size,), "differences": (size, differences.SLOTS + size, 4)}
         counts = {"sets": Counts.sent(size), "cells": Counts.sent(cells)}
@@ -146,8 +147,10 @@ class Analysis(Algorithm, ABC):
     def work(self, site: Site) -> Tensors:
         if not isinstance(table := site.data(), StudyTable):
             raise OperatorError("the run is for a study, but the site's task is not: set study = … in client.toml")
-        model, memory = site.before.to("cpu"), table.memory
-        verdict, labels = model.under(VERDICT), list[int]()
+        model = site.before.to("cpu")
+        memory = table.memory
+        verdict = model.under(VERDICT)
+        labels = list[int]()
         self.check_options(table.min_people)
         if verdict and verdict["limit"] < table.min_people:
             raise OperatorError(f"the run's limit is below this site's of {table.min_people} people").without_data()
@@ -191,14 +194,17 @@ class Analysis(Algorithm, ABC):
         return replace(data, rows={name: mask & bool(used) for (name, mask), used in rows})
 
     def _count(self, server: Server, total: Tensors) -> None:
-        before, fingerprints = server.model.under(VERDICT), total["fingerprints"]
+        before = server.model.under(VERDICT)
+        fingerprints = total["fingerprints"]
         if not before:  # a run that an earlier release started has a state
             server.state = {"levels": torch.zeros(len(fingerprints), dtype=torch.float64), "counts": 0}
-        limit, everyone = int(total["limits"].nonzero().max()), total["sets"][0]
+        limit = int(total["limits"].nonzero().max())
+        everyone = total["sets"][0]
         sets = Counts(total["sets"], limit, int(everyone[1] - everyone[0]))
         used, near = differences.judge(total["differences"], sets)
         due, changed = total["changed"].tolist()
-        renew, levels = due >= limit, server.state["levels"]
+        renew = due >= limit
+        levels = server.state["levels"]
         pad = near & bool(total["pads"]) & (not renew)
         confirm = not renew and not pad.any()
         values: dict[str, Tensor | int] = {

@@ -135,11 +135,9 @@ class Counts:
 
         The counts are (C,), or (C, columns) if each column has a published total. The last line is hidden last.
         """
-        people, spread, hidden = (
-            self.people.reshape(len(hidden), -1),
-            self.sites.reshape(len(hidden), -1),
-            hidden.clone(),
-        )
+        people = self.people.reshape(len(hidden), -1)
+        spread = self.sites.reshape(len(hidden), -1)
+        hidden = hidden.clone()
         order = people.sum(1).index_fill(0, torch.tensor(len(hidden) - 1), MOST).argsort(stable=True)
         while True:
             group = people * hidden[:, None]

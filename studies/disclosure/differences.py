@@ -51,7 +51,8 @@ def judge(differences: Tensor, sets: Counts) -> tuple[Tensor, Tensor]:
     people, sites, emptied, others = differences.unbind(2)
     totals = (emptied > 0) & (emptied < FEWEST_SITES) & ((sites < FEWEST_SITES) | (others < sets.limit))
     few = (people > 0) & (people < sets.limit)
-    used, near = torch.ones(len(people[0]), dtype=torch.bool), torch.zeros(len(people[0]), dtype=torch.bool)
+    used = torch.ones(len(people[0]), dtype=torch.bool)
+    near = torch.zeros(len(people[0]), dtype=torch.bool)
     for at in range(1, len(people)):
         used[SLOTS + at] = sets.widespread[at] & ~(totals[at] & used).any()
         near[SLOTS + at] = used[SLOTS + at] & (few[at] & used & ~near).any()  # padding will change the near ones

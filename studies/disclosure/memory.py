@@ -25,7 +25,9 @@ from murmur.studies.design import Array
 log = logging.getLogger(__name__)
 
 Snapshot = dict[str, Array]  # columns by a digest of their definition, and these:
-PEOPLE, ROW_IDS, RELEASE = "people", "row_ids", "release"
+PEOPLE = "people"
+ROW_IDS = "row_ids"
+RELEASE = "release"
 
 
 class Memory:
@@ -96,5 +98,6 @@ def changed_people(before: Snapshot, after: Snapshot) -> int:
             rows[person].append(row.tobytes())
         return Counter(b"".join(sorted(own)) for own in rows.values())
 
-    old, new = records(before), records(after)
+    old = records(before)
+    new = records(after)
     return max((old - new).total(), (new - old).total())

@@ -109,7 +109,8 @@ def arguments(call: Node) -> dict[str, Node]:
     if call.value not in _FUNCTIONS:
         raise OperatorError(f"there is no function {call.value}: use {', '.join(_FUNCTIONS)}")
     signature = _FUNCTIONS[call.value].split()
-    names, given = [name.rstrip("?") for name in signature], {part.key: part for part in call.parts if part.key}
+    names = [name.rstrip("?") for name in signature]
+    given = {part.key: part for part in call.parts if part.key}
     free = [name for name in names if name not in given]
     given |= dict(zip(free, (part for part in call.parts if not part.key), strict=False))
     if len(given) < len(call.parts) or not {*names} >= given.keys() >= {*names} & {*signature}:
@@ -127,7 +128,8 @@ def rising(node: Node, fewest: int) -> list[float]:
 
 def _compile(node: Node, study: Study) -> Variable:
     named = arguments(node) if node.kind == "call" else {}
-    sign, parts = node.value if named else node.kind, [*named.values()] or node.parts
+    sign = node.value if named else node.kind
+    parts = [*named.values()] or node.parts
     if sign == "name":
         return _column(node.value, study)
     if sign == "number":
@@ -135,7 +137,8 @@ def _compile(node: Node, study: Study) -> Variable:
     if sign in ("text", "list", "~", ":", "spline", "offset"):
         raise OperatorError(f"{node.source} can't be used here: a column, a number or a condition is needed")
     if sign in COMPARISONS and parts[0].kind in ("text", "number"):
-        sign, parts = sign.translate(str.maketrans("<>", "><")), parts[::-1]
+        sign = sign.translate(str.maketrans("<>", "><"))
+        parts = parts[::-1]
     first = _compile(parts[0], study)
     match sign:
         case "I":
@@ -279,7 +282,8 @@ def _cut(node: Node, cut: Variable, named: Mapping[str, Node]) -> Variable:
     closed = named["right"].source.upper() if "right" in named else "TRUE"
     if closed not in ("TRUE", "FALSE"):
         raise OperatorError(f"{node.source}: right is TRUE or FALSE")
-    right, (low, high) = closed == "TRUE", (cut.bounded and cut.column.range) or (-math.inf, math.inf)
+    right = closed == "TRUE"
+    (low, high) = (cut.bounded and cut.column.range) or (-math.inf, math.inf)
     breaks = [
         b for b in rising(named["breaks"], 1) if math.isfinite(b) and (low <= b < high if right else low < b <= high)
     ]

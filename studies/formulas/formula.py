@@ -61,13 +61,17 @@ def parse_formula(text: str, study: Study) -> Formula:
         return Formula(outcome, tuple((one,) for one in others))
     if (tree := read(text)).kind != "~":
         raise OperatorError(f"{text!r} is not a formula: write it as in 'ill ~ age + sex'")
-    expansion, response = _Expansion(study), tree.parts[0]
-    effects, times = expansion.effects(tree.parts[1]), list[Variable]()
+    expansion = _Expansion(study)
+    response = tree.parts[0]
+    effects = expansion.effects(tree.parts[1])
+    times = list[Variable]()
     if (response.kind, response.value) == ("call", "Surv"):
         if len(response.parts) not in (2, 3) or any(part.key for part in response.parts):
             raise OperatorError(f"{response.source}: write Surv(time, event) or Surv(entry, time, event)")
-        times, response = [number(variable_of(part, study)) for part in response.parts[-2::-1]], response.parts[-1]
-    outcome, effects = variable_of(response, study), tuple(sorted(filter(None, effects), key=len))
+        times = [number(variable_of(part, study)) for part in response.parts[-2::-1]]
+        response = response.parts[-1]
+    outcome = variable_of(response, study)
+    effects = tuple(sorted(filter(None, effects), key=len))
     if times and len(outcome.column.categories) != 2:
         raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
     formula = Formula(outcome, effects, expansion.constant, tuple(expansion.offsets), expansion.knots, *times)
@@ -81,8 +85,11 @@ class _Expansion:
     """Turns the right side into effects, and collects what else it says."""
 
     def __init__(self, study: Study) -> None:
-        self._study, self._linear, self.constant = study, set[str](), True
-        self.offsets, self.knots = list[Variable](), dict[str, list[float]]()
+        self._study = study
+        self._linear = set[str]()
+        self.constant = True
+        self.offsets = list[Variable]()
+        self.knots = dict[str, list[float]]()
 
     def effects(self, node: Node, *, added: bool = True) -> list[Effect]:
         """added: the node is a summand of the formula, not a part of an interaction or of what is removed."""
@@ -91,7 +98,8 @@ class _Expansion:
                 self.constant = node.value == "1"
                 return []
             case Node("-", parts=(*kept, Node("number", "1"))) if added:
-                effects, self.constant = self.effects(kept[0]) if kept else [], False
+                effects = self.effects(kept[0]) if kept else []
+                self.constant = False
                 return effects
             case Node("call", "offset") if added:
                 self.offsets.append(number(variable_of(arguments(node)["x"], self._study)))
@@ -99,12 +107,14 @@ class _Expansion:
             case Node("+", parts=(left, right)):
                 return _distinct(self.effects(left, added=added) + self.effects(right, added=added))
             case Node("-", parts=(left, right)):
-                effects, removed = self.effects(left, added=added), [{*one} for one in self.effects(right, added=False)]
+                effects = self.effects(left, added=added)
+                removed = [{*one} for one in self.effects(right, added=False)]
                 if any(one not in map(set, effects) for one in removed):
                     raise OperatorError(f"{right.source} is not a term to remove: for a difference, write I(a - b)")
                 return [effect for effect in effects if {*effect} not in removed]
             case Node("*" | ":", parts=(left, right)):
-                some, others = self.effects(left, added=False), self.effects(right, added=False)
+                some = self.effects(left, added=False)
+                others = self.effects(right, added=False)
                 return _distinct((some + others) * (node.kind == "*") + _crossed(some, others))
             case Node("^", parts=(Node("+") as base, Node("number", "2" | "3" as power))):
                 effects = self.effects(base, added=False)
@@ -126,7 +136,8 @@ class _Expansion:
     def _variable(self, node: Node) -> Variable:
         if (node.kind, node.value) == ("call", "spline"):
             named = arguments(node)
-            one, knots = number(variable_of(named["x"], self._study)), rising(named["knots"], 3)
+            one = number(variable_of(named["x"], self._study))
+            knots = rising(named["knots"], 3)
             if one.column.categories or not all(map(math.isfinite, knots)):
                 raise OperatorError(f"{node.source} needs a number and finite knots")
             conflict = self.knots.setdefault(one.name, knots) != knots or one.name in self._linear

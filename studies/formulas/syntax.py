@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 
 from murmur.protocol.errors import OperatorError
 
-MOST_CHARACTERS, MOST_DEPTH = 4000, 20
+MOST_CHARACTERS = 4000
+MOST_DEPTH = 20
 MOST_TOKENS = 400  # a chain of operators is a tree of half this depth, which Python's stack must hold
 _TOKEN = re.compile(
     r"""\s*(?:(?P<number>(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|Inf\b)|(?P<text>"[^"]*"|'[^']*')"""
@@ -51,7 +52,9 @@ def all_of(filters: Sequence[str]) -> str:
 
 class _Parser:
     def __init__(self, text: str) -> None:
-        self._text, self._at, self._count = text, 0, 0
+        self._text = text
+        self._at = 0
+        self._count = 0
         if len(text) > MOST_CHARACTERS:
             raise OperatorError(f"a formula or filter can have {MOST_CHARACTERS} characters: shorten it")
 

@@ -19,16 +19,19 @@ def pairs(rows: Sample, hazards: Tensor) -> Tensor:
     entry, time = torch.stack([rows.entry, rows.time]).unique(return_inverse=True)[1].numpy()
     events = rows.y.numpy() > 0
     bounds = np.stack([ranks[events], ranks[events] + 1, np.full(events.sum(), len(ranks))])
-    ends, moments = 2 * time + ~events, 2 * time[events]
+    ends = 2 * time + ~events
+    moments = 2 * time[events]
     lower, not_higher, every = _later(ends, ranks, moments, bounds) - _later(2 * entry + 1, ranks, moments, bounds)
     return torch.tensor([(lower + not_higher) / 2, every], dtype=torch.float64)
 
 
 def _later(times: Array, ranks: Array, moments: Array, bounds: Array) -> Array:
     """For each line of bounds, the pairs with a time after the moment and a rank below the bound; one sort per bit."""
-    counts, span = np.zeros(len(bounds)), 4 * len(times) + 2
+    counts = np.zeros(len(bounds))
+    span = 4 * len(times) + 2
     for bit in range(len(ranks).bit_length()):
-        keys, start = np.sort((ranks >> bit) * span + times), ((bounds >> bit) - 1) * span
+        keys = np.sort((ranks >> bit) * span + times)
+        start = ((bounds >> bit) - 1) * span
         later = keys.searchsorted(start + span) - keys.searchsorted(start + moments + 1)
         counts += (later * (bounds >> bit & 1)).sum(1)
     return counts

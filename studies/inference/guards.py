@@ -24,7 +24,8 @@ Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, a
 
 def cells(design: Design, data: SiteData, rows: Array) -> dict[Hashable, list[Array]]:
     """For `Analysis.cells`. rows: the complete ones."""
-    formula, masks = design.formula, dict[Hashable, list[Array]]()
+    formula = design.formula
+    masks = dict[Hashable, list[Array]]()
     for one in _described(design):
         values = replace(data, columns={one.name: one.values(data.columns)})
         masks["values", one.name] = [*_categories([one], data, rows).values()] or [values.unusual(one.name, rows)]
@@ -53,9 +54,11 @@ def cells(design: Design, data: SiteData, rows: Array) -> dict[Hashable, list[Ar
 
 def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
     """Raise OperatorError for a small group. Returns the categories without rows, where two or more others remain."""
-    unused, formula = dict[str, list[str]](), design.formula
+    unused = dict[str, list[str]]()
+    formula = design.formula
     for one in _described(design):
-        counts, remedy = census.cells["values", one.name], _remedy(one.name)
+        counts = census.cells["values", one.name]
+        remedy = _remedy(one.name)
         if one.derived and one not in design.variables:  # a condition inside a number, or the bend of pmin or abs
             counts.require(f"one side of {one.name}", "move that limit, or filter out the rows beyond it")
         for at, category in enumerate(categories := one.column.categories):
@@ -95,7 +98,8 @@ def has_small_table(census: Census) -> bool:
 
 def crossed(design: Design, data: SiteData, rows: Array) -> list[tuple[str, str, Array]]:
     """Each category by outcome, which an estimate and its error reveal. It is counted if no category is small."""
-    outcomes, groups = _outcomes(design, data)[: 1 if design.family.timed else None], _groups(design, data, rows)
+    outcomes = _outcomes(design, data)[: 1 if design.family.timed else None]
+    groups = _groups(design, data, rows)
     return [(name, code, cell & one) for name in groups for code, cell in groups[name].items() for one in outcomes]
 
 
@@ -115,7 +119,8 @@ def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
 
 def distances(design: Design, data: SiteData, rows: Array) -> Tensor:
     """(K, 2 * OCTAVES): for each number, the people by the logarithm of their distance from the median."""
-    shares, counts = data.shares(rows), list[Array]([np.zeros((0, 2 * OCTAVES))])
+    shares = data.shares(rows)
+    counts = list[Array]([np.zeros((0, 2 * OCTAVES))])
     for _, values in _numbers(design, data):
         known = np.isfinite(own := values[rows])
         distance = np.abs(own[known] - (np.median(own[known]) if known.any() else 0))

@@ -43,9 +43,11 @@ def calibrated_sums(risks: Tensor, outcomes: Tensor, shares: Tensor) -> Tensors:
     Rows with equal risks are spread evenly over the tenths that they span.
     """
     values, ranks = risks.float().unique(return_inverse=True)
-    places, sums = ranks + len(values) * outcomes.long(), (torch.ones_like(risks), shares, risks)
+    places = ranks + len(values) * outcomes.long()
+    sums = (torch.ones_like(risks), shares, risks)
     lines = torch.stack([torch.bincount(places, one, 2 * len(values)) for one in sums]).reshape(6, len(values))
-    running, ends = np.pad(lines.cumsum(1), ((0, 0), (1, 0))), np.linspace(0, len(risks), curves.GROUPS + 1)
+    running = np.pad(lines.cumsum(1), ((0, 0), (1, 0)))
+    ends = np.linspace(0, len(risks), curves.GROUPS + 1)
     tenths = np.diff([np.interp(ends, running[0] + running[1], line) for line in running])
     return within_sums(risks, outcomes) | Tensors(tenths=torch.from_numpy(tenths).reshape(3, 2, -1))
 
@@ -55,12 +57,15 @@ def performance(total: Tensors, limit: int) -> Performance:
     rows, events, expected, squares = total["totals"].tolist()
     if "cells" in total:
         cells = total["cells"].numpy()
-        (auc, variance), groups = curves.area(cells[0]), curves.calibration(cells, limit)
+        (auc, variance) = curves.area(cells[0])
+        groups = curves.calibration(cells, limit)
         unequal = abs(np.diff(cells[2] / cells[0].clip(1), axis=0)) > 1e-8  # equal risks are ties in the exact area too
         error = float((cells[0].prod(0) * unequal).sum() / (2 * cells[0].sum(1).prod()))
     else:
         weight, auc, variance = total["areas"].tolist()
-        auc, variance, error = auc / weight, variance / weight**2, 0.0
+        auc = auc / weight
+        variance = variance / weight**2
+        error = 0.0
         groups = curves.calibration(total["tenths"].numpy(), limit) if "tenths" in total else []
     reach = NORMAL_REACH * variance**0.5
     return Performance(

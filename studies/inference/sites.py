@@ -38,9 +38,11 @@ def own_sums(family: Family, rows: Sample, places: list[int], clusters: Tensor |
     places: of the model's terms. clusters: for robust errors. pooled: (3, P), the estimate of all sites, its error, and
     tau² in squared errors. b counts errors from that estimate, so that the sums keep their digits.
     """
-    sums, (centre, unit, between) = pooled.new_zeros(5, pooled.shape[1]), pooled[:, places]
+    sums = pooled.new_zeros(5, pooled.shape[1])
+    (centre, unit, between) = pooled[:, places]
     if own := _own_fit(family, rows, places, clusters):
-        b, w = (own[0] - centre) / unit, 1 / (own[1] / unit.square() + between)
+        b = (own[0] - centre) / unit
+        w = 1 / (own[1] / unit.square() + between)
         if (own[1] * MOST_PRECISION > unit.square()).all():
             sums[:, places] = torch.stack([torch.ones_like(w), w, w * b, w * b.square(), w.square()])
     return sums
@@ -85,7 +87,8 @@ def _own_fit(family: Family, rows: Sample, places: list[int], clusters: Tensor |
     """The estimates and their variances; None if the site has too few people, or a term has no estimate here."""
     if len(rows.people.unique()) < max(ENOUGH_PEOPLE, 3 * (len(places) + 1)):
         return None
-    weights, newton = rows.x.new_zeros(rows.x.shape[1]), Newton({})
+    weights = rows.x.new_zeros(rows.x.shape[1])
+    newton = Newton({})
     for step in range(MOST_STEPS):
         own = family.likelihood(rows, weights, True)
         summed = own.likelihood.of_terms(places)

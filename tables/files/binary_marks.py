@@ -17,7 +17,8 @@ from .limits import check_shape
 
 Place = tuple[int, int]  # row and column, from 0
 _ROW, _FORMAT, _STYLE, _SHEET, _MERGED, _CELL_STYLES = 0, 44, 47, 156, 176, 617  # types of records in .xlsb
-_CELLS, _ERRORS = range(2, 12), (3, 11)
+_CELLS = range(2, 12)
+_ERRORS = (3, 11)
 _ERROR_TEXTS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
 
 
@@ -48,7 +49,8 @@ def xls_marks(path: Path) -> dict[str, Marks]:
     except Exception as error:  # xlrd has no common class for damaged files
         raise OperatorError(f"{path.name} can't be read: save it as .xlsx, without a password") from error
     formats = {number: one.format_str for number, one in book.format_map.items()}
-    percent, sheets = {n for n, xf in enumerate(book.xf_list) if is_percent(xf.format_key, formats)}, dict[str, Marks]()
+    percent = {n for n, xf in enumerate(book.xf_list) if is_percent(xf.format_key, formats)}
+    sheets = dict[str, Marks]()
     for sheet in book.sheets():
         marks = sheets[sheet.name] = Marks(hidden={row for row, about in sheet.rowinfo_map.items() if about.hidden})
         for row, cells in enumerate(sheet.get_rows()):
@@ -62,7 +64,9 @@ def xls_marks(path: Path) -> dict[str, Marks]:
 
 def xlsb_marks(file: zipfile.ZipFile, parts: Mapping[str, str], name: str) -> dict[str, Marks]:
     """By sheet. parts: the file's parts by the id of their link."""
-    formats, styles, sheets = dict[int, str](), list[int](), dict[str, Marks]()
+    formats = dict[int, str]()
+    styles = list[int]()
+    sheets = dict[str, Marks]()
     for kind, data in _records(file, "xl/styles.bin"):
         if kind == _FORMAT:
             formats[int.from_bytes(data[:2], "little")] = _text(data, 2)[0]
@@ -73,7 +77,9 @@ def xlsb_marks(file: zipfile.ZipFile, parts: Mapping[str, str], name: str) -> di
     percent = {style for style, number in enumerate(styles) if is_percent(number, formats)}
     for link in (data for kind, data in _records(file, "xl/workbook.bin") if kind == _SHEET):
         key, end = _text(link, 8)
-        marks, row, width = sheets.setdefault(_text(link, end)[0], Marks()), 0, 0
+        marks = sheets.setdefault(_text(link, end)[0], Marks())
+        row = 0
+        width = 0
         for kind, data in _records(file, parts.get(key, "")):
             if kind == _ROW:
                 row, flags = struct.unpack_from("<I7xB", data)
@@ -93,7 +99,8 @@ def xlsb_marks(file: zipfile.ZipFile, parts: Mapping[str, str], name: str) -> di
 
 def _records(file: zipfile.ZipFile, part: str) -> Iterator[tuple[int, bytes]]:
     """The type and content of each record. Type and size have seven bits in each byte; the eighth means more follow."""
-    data, at = file.read(part) if part in file.namelist() else b"", 0
+    data = file.read(part) if part in file.namelist() else b""
+    at = 0
     while at < len(data):
         numbers = [0, 0]
         for n in (0, 1):

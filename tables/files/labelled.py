@@ -19,14 +19,17 @@ def labelled_grids(program: str, reader: str, path: Path, _sheet: str) -> list[G
         pyreadstat = import_module("pyreadstat")
     except ImportError:
         raise OperatorError(f"reading {program} files needs pyreadstat: pip install pyreadstat") from None
-    read, options = getattr(pyreadstat, reader), {} if reader == "read_xport" else {"user_missing": True}
+    read = getattr(pyreadstat, reader)
+    options = {} if reader == "read_xport" else {"user_missing": True}
     try:
         _, about = read(path, metadataonly=True, output_format="dict")
         check_shape(path.name, about.number_rows or 0, about.number_columns or 0)
         data, about = read(path, output_format="dict", **options)
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
         raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
-    columns, labels, notes = list[list[str]](), dict[str, dict[str, str]](), list[str]()
+    columns = list[list[str]]()
+    labels = dict[str, dict[str, str]]()
+    notes = list[str]()
     missing = dict[str, list[str]]()
     for name, values in data.items():
         cells = {value: _cell(about, name, value) for value in {*values}}

@@ -29,7 +29,8 @@ def sheet_marks(path: Path) -> dict[str, Marks]:
         parts = {link["Id"]: "xl/" + link["Target"].removeprefix("/xl/") for link in links}
         if kind == "bin":
             return xlsb_marks(file, parts, path.name)
-        percent, marks = _percent_styles(file), dict[str, Marks]()
+        percent = _percent_styles(file)
+        marks = dict[str, Marks]()
         for sheet in (a for tag, a in _elements(file, "xl/workbook.xml") if tag == "sheet"):
             if (part := parts.get(sheet.get("id", ""), "")) in file.namelist():
                 marks[sheet["name"]] = _xlsx(file, part, percent, f"{path.name}, sheet {sheet['name']!r},")
@@ -40,7 +41,8 @@ def _parse(
     file: zipfile.ZipFile, part: str, start: Callable[[str, Attributes], None], end: Callable[[str, str], None]
 ) -> None:
     """Call `start` with each tag, without its prefix, and its attributes; `end` with the tag and its text."""
-    parser, texts = expat.ParserCreate(), list[str]()
+    parser = expat.ParserCreate()
+    texts = list[str]()
 
     def opened(tag: str, attributes: Attributes) -> None:
         texts.clear()
@@ -49,7 +51,9 @@ def _parse(
     def closed(tag: str) -> None:
         end(tag.rpartition(":")[2], "".join(texts))
 
-    parser.StartElementHandler, parser.EndElementHandler, parser.CharacterDataHandler = opened, closed, texts.append
+    parser.StartElementHandler = opened
+    parser.EndElementHandler = closed
+    parser.CharacterDataHandler = texts.append
     with file.open(part) as content:
         parser.ParseFile(content)
 
@@ -67,7 +71,9 @@ def _elements(file: zipfile.ZipFile, part: str) -> list[tuple[str, Attributes]]:
 
 def _percent_styles(file: zipfile.ZipFile) -> set[str]:
     """The numbers of the styles that show 0.55 as 55%."""
-    formats, styles, section = dict[int, str](), list[int](), ""
+    formats = dict[int, str]()
+    styles = list[int]()
+    section = ""
     for tag, attributes in _elements(file, "xl/styles.xml"):
         section = tag if tag in ("numFmts", "cellStyleXfs", "cellXfs", "dxfs") else section
         if (section, tag) == ("numFmts", "numFmt"):
@@ -78,12 +84,17 @@ def _percent_styles(file: zipfile.ZipFile) -> set[str]:
 
 
 def _xlsx(file: zipfile.ZipFile, part: str, percent: set[str], name: str) -> Marks:
-    marks, cell, row, column, width = Marks(), Attributes(), -1, -1, 0
+    marks = Marks()
+    cell = Attributes()
+    row = -1
+    column = -1
+    width = 0
 
     def start(tag: str, attributes: Attributes) -> None:
         nonlocal cell, row, column
         if tag == "row":
-            row, column = int(attributes.get("r", row + 2)) - 1, -1
+            row = int(attributes.get("r", row + 2)) - 1
+            column = -1
             if attributes.get("hidden") in ("1", "true"):
                 marks.hidden.add(row)
         elif tag == "c":
@@ -120,7 +131,9 @@ def _ods(file: zipfile.ZipFile, name: str) -> dict[str, Marks]:
     def start(tag: str, attributes: Attributes) -> None:
         nonlocal marks, cell, row, column, rows, columns, width
         if tag == "table":
-            marks, row, width = sheets.setdefault(attributes.get("table:name", ""), Marks()), 0, 0
+            marks = sheets.setdefault(attributes.get("table:name", ""), Marks())
+            row = 0
+            width = 0
         elif tag == "table-row":
             column, rows = 0, int(attributes.get("table:number-rows-repeated", 1))
             if attributes.get("table:visibility", "visible") != "visible":
@@ -155,7 +168,8 @@ def _sums_rows_above(formula: str, row: int, column: int) -> bool:
     """Whether a formula aggregates its own column, as SUM(B2:B9) in B10."""
     for inside in _RANGE.findall(formula) if formula else ():
         if ends := re.fullmatch(r"([A-Z]+\d+):([A-Z]+\d+)", re.sub(r"[$.\[\]]", "", inside)):
-            (top, left), (bottom, right) = _place(ends[1]), _place(ends[2])
+            (top, left) = _place(ends[1])
+            (bottom, right) = _place(ends[2])
             if left == right == column and top < bottom < row:
                 return True
         elif re.fullmatch(r"\w*\[[^@\[\].]+\]", inside):  # the totals row of an Excel table: SUBTOTAL(109,[age])
@@ -164,7 +178,8 @@ def _sums_rows_above(formula: str, row: int, column: int) -> bool:
 
 
 def _place(reference: str) -> Place:
-    letters, column = reference.rstrip("0123456789"), 0
+    letters = reference.rstrip("0123456789")
+    column = 0
     for letter in letters:
         column = column * 26 + ord(letter) - 64
     return int(reference[len(letters) :]) - 1, column - 1

@@ -42,15 +42,19 @@ NARROW = Shape(
 
 def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
     """The plot of all terms but the constant. headed: with the formula above and the result's notes below."""
-    shown, title = [one for one in fit.estimates if one.column], fit.formula
+    shown = [one for one in fit.estimates if one.column]
+    title = fit.formula
     ratios = any(one.ratio is not None for one in shown)  # on a logarithmic axis around 1, else around 0
-    neutral, axis_label = float(ratios), f"{fit.effect}, 95 % confidence interval"
+    neutral = float(ratios)
+    axis_label = f"{fit.effect}, 95 % confidence interval"
     notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
     ends = [end for one in shown for end in one.effect[1:]] + [neutral]
     scale = [_scale(end, ratios) for end in ends]
-    low, high = min(scale), max(scale)
+    low = min(scale)
+    high = max(scale)
     if high - low < 1e-9:
-        low, high = low - 1, high + 1
+        low = low - 1
+        high = high + 1
     low, high = low - 0.03 * (high - low), high + 0.03 * (high - low)
     top = TOP if headed else 8
     width = max(shape.width, *(shape.numbers_x + int(CHARACTER * len(one.text)) for one in shown))

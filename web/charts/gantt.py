@@ -60,7 +60,8 @@ def bar(spans: Sequence[Span], marks: Sequence[Mark], *, end: float, label: str)
 
 def _mark(mark: Mark, x: float) -> Markup:
     """A line for a deadline, a cross for a loss, a dot for an update, distinguishable without colours."""
-    middle, inside = HEIGHT / 2, min(max(x, EDGE), 100 - EDGE)
+    middle = HEIGHT / 2
+    inside = min(max(x, EDGE), 100 - EDGE)
     if mark.kind == "deadline":
         shape = Markup('<line x1="{x}%" x2="{x}%" y1="1" y2="{h}"/>').format(x=_n(x), h=_n(HEIGHT - 1))
     elif mark.kind == "sent":

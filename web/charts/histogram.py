@@ -14,11 +14,15 @@ HEIGHT = 80  # pixels
 
 def histogram(bars: Sequence[tuple[str, float | None]], *, label: str, reach: float = 0.0) -> Markup:
     """bars: names and values, None where a count is hidden. reach: of an axis around 0, for signed values."""
-    names, values = [name for name, _value in bars], [value for _name, value in bars]
-    low, high = -reach, reach or max(value or 1 for value in values)
-    hidden, style = _("hidden"), "+.2f" if reach else ","
+    names = [name for name, _value in bars]
+    values = [value for _name, value in bars]
+    low = -reach
+    high = reach or max(value or 1 for value in values)
+    hidden = _("hidden")
+    style = "+.2f" if reach else ","
     texts = [f"{name}: {hidden if value is None else format(value, style)}" for name, value in bars]
-    scale, wide = HEIGHT / (high - low), 100 / len(bars)
+    scale = HEIGHT / (high - low)
+    wide = 100 / len(bars)
     shapes = Markup("").join(
         Markup('<rect x="{:.1f}%" y="{:.1f}" width="{:.1f}%" height="{:.1f}"/>').format(
             at * wide, (high - max(value, 0)) * scale, 0.9 * wide, abs(value) * scale

@@ -77,7 +77,8 @@ def _joined(found: Iterable[Alert]) -> list[Alert]:
 
 def _standing(detail: RunDetail, offline: dict[str, ClientView], now: datetime | None) -> Iterable[Alert]:
     """Current problems of a run."""
-    run, current = detail.run, detail.current
+    run = detail.run
+    current = detail.current
     if run.paused_by == "":  # by the coordinator itself, for example because of a full disk
         yield Alert(said=labels.first_sentence(labels.reason_of(run)), tone="bad", run=run)
     for name, value in run.latest.items():
@@ -137,7 +138,8 @@ def _happened(events: Sequence[EventView], runs: dict[str, RunView]) -> Iterable
         told = last.model_copy(update={"data": last.data | {"client": names}}) if more else last
         incident = None if last.kind == "sink" else (last.run, None if last.run in failed else last.data.get("round"))
         tone = "warn" if last.kind == "client" or last.data.get("state") == "rejected" else "bad"
-        run, said = runs.get(last.run or ""), labels.event(told, planned)[0]
+        run = runs.get(last.run or "")
+        said = labels.event(told, planned)[0]
         if run and run.state == "failed" and run.cause and last.kind == "run":
             said = _("Run failed at {cause}", cause=labels.headline(run))
         yield Alert(said=said, tone=tone, run=run, at=last.at, incident=incident)
@@ -148,7 +150,8 @@ def _failures(events: Sequence[EventView]) -> Iterable[EventView]:
     last: dict[str | None, object] = {}  # the attempt that ended a run, None until its event is found
     trackers: set[object] = set()  # trackers already handled: only the newest state counts
     for e in reversed(events):
-        state, attempt = e.data.get("state"), (e.data.get("round"), e.data.get("attempt"))
+        state = e.data.get("state")
+        attempt = (e.data.get("round"), e.data.get("attempt"))
         lost = e.kind == "client" and state in ("failed", "dropped") and e.why.code not in {Why.LATE, *EXCUSES}
         if e.kind == "sink":
             if state == "rejected" or (state == "failed" and e.data["sink"] not in trackers):

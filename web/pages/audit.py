@@ -24,7 +24,8 @@ class AuditPage:
     """live_page: renders a template with live updates."""
 
     def __init__(self, console: Console, live_page: Callable[..., Response]) -> None:
-        self._console, self._live_page = console, live_page
+        self._console = console
+        self._live_page = live_page
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], Right, str]]:
         yield "/audit", self.page, Right.READ, "GET"

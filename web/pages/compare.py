@@ -178,7 +178,8 @@ def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
     everyone = {client for run in runs for p in run.points.get(name, ()) for client in p.clients}
     missing: dict[str, list[str]] = {}
     for run in runs:
-        view, points = run.detail.run, [p for p in run.points.get(name, ()) if p.clients]
+        view = run.detail.run
+        points = [p for p in run.points.get(name, ()) if p.clients]
         shown = [p for p in points if p is points[-1] or (name in view.best and p.version == view.best[name].version)]
         if not view.recipe.cohort.size and (clients := {c for p in shown for c in everyone - p.clients}):
             missing[view.id] = sorted(clients)

@@ -169,7 +169,8 @@ class Clients:
     @property
     def found(self) -> list[ClientView]:
         """The clients that fit, those online first."""
-        name, task = self.asked.get("name", "").strip().lower(), self.asked.get("task", "")
+        name = self.asked.get("name", "").strip().lower()
+        task = self.asked.get("task", "")
         fit = (
             c
             for c in self.clients
@@ -276,7 +277,8 @@ def run(console: Console, id: str, *, log_scale: bool = False) -> Run:
 def clients(console: Console, address: str) -> Clients:
     """The clients, with the filter of the page's query string."""
     asked = {name: value for name, value in parse_qsl(address[:400]) if name in ("name", "task", "page")}
-    studies, invitations = [study.name for study in console.studies()], console.invitations()
+    studies = [study.name for study in console.studies()]
+    invitations = console.invitations()
     return Clients(now=console.now(), clients=console.clients(), invitations=invitations, asked=asked, studies=studies)
 
 

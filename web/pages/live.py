@@ -57,7 +57,8 @@ class Audience:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def wake(self) -> None:
-        before, self.changed = self.changed, asyncio.Event()
+        before = self.changed
+        self.changed = asyncio.Event()
         before.set()
 
 

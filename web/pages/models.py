@@ -58,7 +58,8 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
 
 class Registry:
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
-        self._console, self._html = console, html
+        self._console = console
+        self._html = html
 
     def version(self, request: Request, id: str, n: int) -> Response:
         """One version with its ancestors, newest first."""
@@ -88,7 +89,8 @@ class Registry:
     def evaluate(
         self, request: Request, id: str, n: int, against: Annotated[str, Form(max_length=64)] = ""
     ) -> Response:
-        model, other = self._console.lineage(id, _number(id, n)), against and self._lineage(against).version.sha256
+        model = self._console.lineage(id, _number(id, n))
+        other = against and self._lineage(against).version.sha256
         wanted = Wanted(model=model.version.sha256, name=f"{id}@{n}", against=other, against_name=against)
         run = self._console.evaluate(wanted, by=request.state.account.name, owner=request.state.account.id)
         return RedirectResponse(f"/runs/{run}", 303)
@@ -137,12 +139,14 @@ class Registry:
         return RedirectResponse("/models/retention", 303)
 
     def _rules(self, request: Request, draft: Retention, due: tuple[int, int] | None = None) -> Response:
-        rules, models = self._console.retention(), self._console.models()[0]
+        rules = self._console.retention()
+        models = self._console.models()[0]
         return self._html(request, "retention.html", rules=rules, models=models, draft=draft, due=due)
 
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
-        moves, runs = self._console.alias_history(name), self._console.run_page(RunQuery(name=name))
+        moves = self._console.alias_history(name)
+        runs = self._console.run_page(RunQuery(name=name))
         by_site = versions_table(self._console.model_evaluations(name))
         values: dict[str, Any] = {
             "by_site": by_site and section_html(by_site),
@@ -158,10 +162,12 @@ class Registry:
 
     def difference(self, request: Request, old: str, new: str) -> Response:
         """What differs between two versions, each given as RUN@N."""
-        before, after = self._lineage(old), self._lineage(new)
+        before = self._lineage(old)
+        after = self._lineage(new)
         filled = [recipe_form.filled(of.run.recipe.model_dump(mode="json")) for of in (before, after)]
         names = summary.main_metrics((*before.version.metrics, *after.version.metrics), most=None)
-        was, now = set(before.version.who), set(after.version.who)
+        was = set(before.version.who)
+        now = set(after.version.who)
         values: dict[str, Any] = {
             "old": before,
             "new": after,

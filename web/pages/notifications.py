@@ -27,7 +27,8 @@ PATH = "/settings/notifications"
 
 class NotificationsPage:
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
-        self._console, self._html = console, html
+        self._console = console
+        self._html = html
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], Right, str]]:
         yield PATH, self.page, Right.ADMINISTER, "GET"

@@ -169,7 +169,8 @@ def _sections(table: Mapping[str, Any], defs: Mapping[str, Any], path: tuple[str
 
 
 def _field(path: tuple[str, ...], said: Mapping[str, Any], *, required: bool) -> Field:
-    kind, values = said.get("type"), said.get("enum", [True, False] if said.get("type") == "boolean" else [])
+    kind = said.get("type")
+    values = said.get("enum", [True, False] if said.get("type") == "boolean" else [])
     raw = kind == "string"
     if kind == "array":
         return Field(path=path, help=said.get("description", ""), kind="list", default=", ".join(said["default"]))

@@ -141,7 +141,8 @@ class Renderer:
     """
 
     def __init__(self, console: Console, prefix: str = "") -> None:
-        self._console, self._prefix = console, prefix
+        self._console = console
+        self._prefix = prefix
         self._env = environment()
 
     def page(self, template: str, **values: Any) -> str:

@@ -89,7 +89,10 @@ class Pages:
             dependencies = [Depends(self.needs(right))] if right else []
             self.router.add_api_route(path, endpoint, methods=[method], dependencies=dependencies, response_model=None)
 
-        viewer, admin, starter, steerer = Right.READ, Right.ADMINISTER, Right.START, Right.STEER
+        viewer = Right.READ
+        admin = Right.ADMINISTER
+        starter = Right.START
+        steerer = Right.STEER
         for path, endpoint, method in SignInPage(self.console, self._html, self.cookie).routes():
             add(path, endpoint, None, method)
         add("/language", self.choose_language, None, "POST")
@@ -257,7 +260,8 @@ class Pages:
     def run(
         self, request: Request, id: str, scale: Literal["linear", "log"] | None = None, details: bool = False
     ) -> Response:
-        at, log = self._at(), scale == "log"
+        at = self._at()
+        log = scale == "log"
         board = content.run(self.console, id, log_scale=log)
         if board.run.recipe.strategy.name == EVALUATION and not (details or scale):
             if board.run.state == "finished":
@@ -310,7 +314,8 @@ class Pages:
         return Response(self.console.manifest(id, n), media_type="application/json", headers=headers)
 
     def clients(self, request: Request) -> Response:
-        at, board = self._at(), content.clients(self.console, request.url.query)
+        at = self._at()
+        board = content.clients(self.console, request.url.query)
         values: dict[str, Any] = {"run_id": board.address(), "invited": None, "problem": ""}
         return self._live_page(request, "clients", "clients.html", board, at, **values)
 
@@ -417,7 +422,9 @@ class Pages:
         contact: Line = "",
     ) -> Response:
         """The clients page with the new join string, which is not stored and can't be shown again."""
-        invited, problem, by = None, "", request.state.account.name
+        invited = None
+        problem = ""
+        by = request.state.account.name
         message: dict[str, str] = {}
         study = any(study.name == task for study in self.console.studies())
         try:

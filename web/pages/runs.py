@@ -25,7 +25,9 @@ class Listing:
     """The routes about several runs. html, live_page: render a template, the second one with live updates."""
 
     def __init__(self, console: Console, html: Callable[..., Response], live_page: Callable[..., Response]) -> None:
-        self._console, self._html, self._live_page = console, html, live_page
+        self._console = console
+        self._html = html
+        self._live_page = live_page
 
     def runs(self, request: Request) -> Response:
         """A page of the runs that its address asks for, live."""

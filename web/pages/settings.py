@@ -26,7 +26,8 @@ class SettingsPage:
     """html: renders a template for a request."""
 
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
-        self._console, self._html = console, html
+        self._console = console
+        self._html = html
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], Right, str]]:
         yield "/settings", self.page, Right.READ, "GET"

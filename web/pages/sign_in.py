@@ -29,7 +29,9 @@ class SignInPage:
     """html: renders a template for a request."""
 
     def __init__(self, console: Console, html: Callable[..., Response], cookie: SessionCookie) -> None:
-        self._console, self._html, self._cookie = console, html, cookie
+        self._console = console
+        self._html = html
+        self._cookie = cookie
         path = cookie.path.rstrip("/")
         self._state = SessionCookie(secure=cookie.secure, name="murmur-state", lifetime_s=PROVIDER_S, path=path)
 

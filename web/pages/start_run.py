@@ -56,7 +56,8 @@ class Starting:
     """The two routes of the page. html: renders a template with a status."""
 
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
-        self._console, self._html = console, html
+        self._console = console
+        self._html = html
 
     def form(self, request: Request, source: str = "", text: bool = False) -> Response:
         """The page, empty, or with the recipe and the initial model of the run `source`."""
@@ -137,7 +138,8 @@ class Starting:
                 draft.wrong = _by_field(error)
 
     def _page(self, request: Request, draft: Draft, status: int = 200) -> Response:
-        models, clients = self._models(), [c for c in self._console.clients() if c.state == "active"]
+        models = self._models()
+        clients = [c for c in self._console.clients() if c.state == "active"]
         chosen = draft.fields.get(SITES, "").replace(",", " ").split()
         return self._html(
             request,

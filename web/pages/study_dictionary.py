@@ -26,7 +26,8 @@ def filled(proposal: Proposal) -> dict[str, str]:
 
 def confirmed(proposal: Proposal, fields: Mapping[str, str]) -> dict[str, Any]:
     """The dictionary with the form's changes; what the form doesn't show stays. Raises OperatorError."""
-    before, columns = filled(proposal), dict[str, Any]()
+    before = filled(proposal)
+    columns = dict[str, Any]()
     for n, (name, column) in enumerate(proposal.columns.items()):
         own = {
             key: fields.get(f"{n}.{key}", "").strip() for key in ("label", "unit", "event", "missing", "low", "high")

@@ -148,10 +148,12 @@ def _described(summary: Summary) -> list[Described]:
             tiles.append(Described(name=heading, lines=[_("hidden: too few sites know it")]))
             continue
         if column.counts:
-            bars, hidden = [(summary.label(name, code), n) for code, n in column.counts.items()], _("hidden")
+            bars = [(summary.label(name, code), n) for code, n in column.counts.items()]
+            hidden = _("hidden")
             lines = [", ".join(f"{label} {column.count_text(n, hidden)}" for label, n in bars)]
         else:
-            (low, high), size = summary.dictionary["columns"][name]["range"], len(column.histogram)
+            (low, high) = summary.dictionary["columns"][name]["range"]
+            size = len(column.histogram)
             edges = [f"{float(f'{low + (high - low) * n / size:.3g}'):g}" for n in range(size + 1)]
             bars = [*zip(map(" – ".join, pairwise(edges)), column.histogram, strict=True)]
             mean, deviation = column.moment_texts

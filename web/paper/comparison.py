@@ -15,12 +15,15 @@ HEADLINES = {
     "unclear": "No difference shown between the federated model and one trained alone",
     "too few": "This site has too few people in its test data to compare models",
 }
-SHOWN_METRICS, SHOWN_CLIENTS = 2, 10
+SHOWN_METRICS = 2
+SHOWN_CLIENTS = 10
 
 
 def site_section(of: SiteComparison) -> Section:
     """The verdict as the title, with its evidence."""
-    names, notes, warnings = [*of.metrics[FEDERATED]][:SHOWN_METRICS], list[str](), list[str]()
+    names = [*of.metrics[FEDERATED]][:SHOWN_METRICS]
+    notes = list[str]()
+    warnings = list[str]()
     values = [[_("Model"), *(_(METRICS[name]) for name in names)]]
     values += [[_(MODELS[model]), *(text(own.get(name)) for name in names)] for model, own in of.metrics.items()]
     differences = [[_("Models"), _("Metric"), _("Difference"), _("Result")]]
@@ -43,7 +46,9 @@ def site_section(of: SiteComparison) -> Section:
 
 def baselines_section(of: Baselines, metric: str = "", *, matrix: bool = True) -> Section:
     """One metric by client, by default the main one; with many clients, only the summary. In English."""
-    metric, models, notes = metric or of.common_metrics[0], [m for m in (ALONE, POOLED) if m in of.overall.metrics], []
+    metric = metric or of.common_metrics[0]
+    models = [m for m in (ALONE, POOLED) if m in of.overall.metrics]
+    notes = []
     gains = {client: one.gain.get(metric) for client, one in of.clients.items()}
     clients = [*of.clients] if len(of.clients) <= SHOWN_CLIENTS else []
     rows = [["client", *models, FEDERATED, "federated − alone"]]

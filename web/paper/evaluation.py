@@ -58,7 +58,9 @@ def evaluation_section(of: Evaluation, names: Mapping[str, str] | None = None) -
     def listed(sites: Sequence[str]) -> str:
         return ", ".join((names or {}).get(site, site) for site in sites)
 
-    parts, notes, warnings = list[Table | Figure](), list[str](), list[str]()
+    parts = list[Table | Figure]()
+    notes = list[str]()
+    warnings = list[str]()
     if pooled := of.pooled:
         parts += scores_parts(pooled, _("Pooled"), of.against_name)
         notes += [_("The pooled sites are {sites}.", sites=listed(of.sites or ())), *scores_notes(pooled)]
@@ -86,7 +88,8 @@ def evaluation_section(of: Evaluation, names: Mapping[str, str] | None = None) -
         parts.append(
             Table("sites", _("Results that sites share"), [[_("Site"), _("Examples"), *columns.values()], *table])
         )
-        main, rows = next(iter(columns), ""), rows | ({_("Pooled"): pooled} if pooled else {})
+        main = next(iter(columns), "")
+        rows = rows | ({_("Pooled"): pooled} if pooled else {})
         lines = [(site, one, text(one)) for site, scores in rows.items() if (one := scores.metric(main))]
         parts += [Figure("forest", _("{metric} by site", metric=columns[main]), interval_plot(lines))] if lines else []
         if any("–" in row for row in table):

@@ -22,12 +22,15 @@ DASHES = ("none", "7 3", "2 3", "9 3 2 3")
 
 def survival_plot(result: SurvivalCurves) -> Markup:
     """The curves with their 95 % confidence bands, and the numbers at risk below them."""
-    end, curves = result.grid[-1] or 1.0, result.curves
+    end = result.grid[-1] or 1.0
+    curves = result.curves
     shown = [[point for point in curve.points if point.time <= end] for curve in curves]
     lowest = min(point.low for points in shown for point in points)
     step = 0.2 if lowest < 0.5 else 0.1 if lowest < 0.7 else 0.05
     floor = 0.0 if lowest < 0.5 else min(math.floor(lowest / step) * step, 0.9)
-    left, top, bottom = max(110, 56 + CHARACTER * max(len(curve.label) for curve in curves)), 14, 314
+    left = max(110, 56 + CHARACTER * max(len(curve.label) for curve in curves))
+    top = 14
+    bottom = 314
 
     def x(time: float) -> float:
         return left + (WIDTH - 140) * time / end
@@ -48,7 +51,8 @@ def survival_plot(result: SurvivalCurves) -> Markup:
         parts.append(_text(x(end), top + 14, _("Stratified log-rank test: {p}", p=p_text(test.p)), "end"))
     for at, (curve, points) in enumerate(zip(curves, shown, strict=True)):
         band = [(p.time, p.high) for p in points] + [(p.time, p.low) for p in reversed(points)]
-        line, row = [(0.0, 1.0), *((p.time, p.survival) for p in points)], bottom + 76 + LINE * (at + 1)
+        line = [(0.0, 1.0), *((p.time, p.survival) for p in points)]
+        row = bottom + 76 + LINE * (at + 1)
         area, stroke = ("M" + "L".join(f"{x(t):.1f} {y(s):.1f}" for t, s in one) for one in (band, line))
         parts.insert(0, Markup('<path d="{}Z" fill="{}" fill-opacity="0.15"/>').format(area, COLOURS[at]))
         parts += [_path(f"{stroke}M8 {row - 4}h20", COLOURS[at], 1.8, DASHES[at % 4]), _text(33, row, curve.label)]
@@ -59,9 +63,12 @@ def survival_plot(result: SurvivalCurves) -> Markup:
 def calibration_plot(groups: Sequence[RiskGroup]) -> Markup:
     """Observed against predicted risks, with the line on which they are equal."""
     ticks = axis(0, max(max(group.expected, group.observed) for group in groups), want=5)[0]
-    scale, parts = 280 / ticks[-1], [_path("M70 14v280h280"), _path("M70 294l280 -280", "#777777", 1, "4 3")]
+    scale = 280 / ticks[-1]
+    parts = [_path("M70 14v280h280"), _path("M70 294l280 -280", "#777777", 1, "4 3")]
     for tick in ticks:
-        x, y, label = 70 + tick * scale, 294 - tick * scale, f"{100 * tick:.3g}"
+        x = 70 + tick * scale
+        y = 294 - tick * scale
+        label = f"{100 * tick:.3g}"
         parts += [_path(f"M{x} 294v5M70 {y}h-5"), _text(x, 314, label, "middle"), _text(61, y + 4, label, "end")]
     dot = Markup('<circle cx="{:.1f}" cy="{:.1f}" r="4" fill="{}"/>')
     parts += [dot.format(70 + group.expected * scale, 294 - group.observed * scale, COLOURS[0]) for group in groups]
@@ -73,14 +80,16 @@ def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Mar
     """Named curves of points (1 - specificity, recall), with the line of a model that guesses."""
     parts = [_path("M70 14v280h280"), _path("M70 294l280 -280", "#777777", 1, "4 3")]
     for tick in range(0, 101, 20):
-        x, y = 70 + 2.8 * tick, 294 - 2.8 * tick
+        x = 70 + 2.8 * tick
+        y = 294 - 2.8 * tick
         parts += [
             _path(f"M{x} 294v5M70 {y}h-5"),
             _text(x, 314, f"{tick}", "middle"),
             _text(61, y + 4, f"{tick}", "end"),
         ]
     for at, (name, points) in enumerate(curves):
-        line, row = "M" + "L".join(f"{70 + 280 * x:.1f} {294 - 280 * y:.1f}" for x, y in points), 358 + LINE * at
+        line = "M" + "L".join(f"{70 + 280 * x:.1f} {294 - 280 * y:.1f}" for x, y in points)
+        row = 358 + LINE * at
         key = f"M70 {row - 4}h24" * bool(name)
         parts += [_path(line + key, COLOURS[at % 8], 1.8, DASHES[(at + at // 8) % 4]), _text(100, row, name)]
     parts += [_text(210, 334, _("1 − specificity, %"), "middle"), _upright(24, 154, _("Recall, %"))]
@@ -89,9 +98,13 @@ def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Mar
 
 def interval_plot(rows: Sequence[tuple[str, Estimate, str]]) -> Markup:
     """A forest plot of one metric. rows: a name, its estimate, and that as text."""
-    low, high = min(row[1].low for row in rows), max(row[1].high for row in rows)
-    ticks, bottom, parts = axis(low, max(high, low + 1e-3), want=4)[0], 10 + 42 * len(rows), list[Markup]()
-    low, high = min(low, ticks[0]), max(high, ticks[-1])
+    low = min(row[1].low for row in rows)
+    high = max(row[1].high for row in rows)
+    ticks = axis(low, max(high, low + 1e-3), want=4)[0]
+    bottom = 10 + 42 * len(rows)
+    parts = list[Markup]()
+    low = min(low, ticks[0])
+    high = max(high, ticks[-1])
 
     def x(value: float) -> float:
         return round(24 + 322 * (value - low) / (high - low), 1)
@@ -114,7 +127,8 @@ def flow_chart(result: Result) -> Markup:
     reasons = [(_("Not {condition}", condition=one.condition), one.rows) for one in result.exclusions]
     reasons += [(_("Missing values"), result.incomplete)] * (result.incomplete != 0)
     lines = [line for why, n in reasons for line in textwrap.wrap(_counted(why, n), 42, subsequent_indent="\xa0" * 3)]
-    below, parts = 106 + LINE * (len(lines) + 2), list[Markup]()
+    below = 106 + LINE * (len(lines) + 2)
+    parts = list[Markup]()
     parts += _box(200, 8, 240, [_("Rows at the sites"), _counted("", result.screened)])
     parts += _box(200 + 310, 82, 300, [_("Excluded"), *lines], centred=False)
     parts += _box(200, below, 240, [_("Analysed"), _counted("", result.rows)])

@@ -77,7 +77,8 @@ def report_zip(study: str, results: Sequence[Result]) -> bytes:
 
 def methods(results: Sequence[Result]) -> str:
     """A paragraph for a paper's methods section."""
-    sentences, limit = [METHODS["all"]], max(result.min_people for result in results)
+    sentences = [METHODS["all"]]
+    limit = max(result.min_people for result in results)
     for result in results:
         if isinstance(result, Summary):
             sentences += [METHODS["summary"], METHODS["groups"] * bool(result.differences)]
@@ -108,7 +109,8 @@ def _csv(rows: Iterable[Sequence[Any]]) -> str:
 
 def _numbered(sections: Iterable[Section]) -> Iterator[Section]:
     """With numbers in the captions. Questions about the same rows share one flow chart."""
-    seen, counts = set[Figure](), Counter[str]()
+    seen = set[Figure]()
+    counts = Counter[str]()
     for one in sections:
         parts = [part for part in one.parts if isinstance(part, Table) or part.name != "flow" or part not in seen]
         seen |= {part for part in parts if isinstance(part, Figure)}
@@ -121,7 +123,8 @@ def _numbered(sections: Iterable[Section]) -> Iterator[Section]:
 def _word(sections: Sequence[Section], values: Mapping[str, Any]) -> bytes:
     """Office Open XML. Its figures are SVG, which Word 2016 and later can show and edit."""
     figures = [part for one in sections for part in one.parts if isinstance(part, Figure)]
-    images, files = dict[Figure, tuple[int, int, int]](), dict[str, str]()
+    images = dict[Figure, tuple[int, int, int]]()
+    files = dict[str, str]()
     for number, figure in enumerate(figures, 1):
         width, height = map(int, re.findall(r'viewBox="0 0 (\d+) (\d+)"', figure.svg)[0])
         scale = EMU * min(1, TEXT_WIDTH / width)

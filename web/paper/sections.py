@@ -64,9 +64,11 @@ def section(result: Result) -> Section:
     """What to show of a result, in the reader's language."""
     if isinstance(result, Summary):
         title = _("Characteristics by {group}", group=result.label(result.by)) if result.by else _("Characteristics")
-        parts, records = [Table("table", title, [*_characteristics(result)])], [*_summary_records(result)]
+        parts = [Table("table", title, [*_characteristics(result)])]
+        records = [*_summary_records(result)]
     elif isinstance(result, SurvivalCurves):
-        title, parts = _("Kaplan-Meier curves: {formula}", formula=result.formula), [*_survival(result)]
+        title = _("Kaplan-Meier curves: {formula}", formula=result.formula)
+        parts = [*_survival(result)]
         records = [
             {"group": curve.label, **point.model_dump(exclude={"bounds"})}
             | dict(zip(("exact_at_least", "exact_at_most"), point.bounds, strict=True))
@@ -74,11 +76,14 @@ def section(result: Result) -> Section:
             for point in curve.points
         ]
     elif isinstance(result, Fit):
-        title, parts, records = result.formula, [*_regression(result)], [one.model_dump() for one in result.estimates]
+        title = result.formula
+        parts = [*_regression(result)]
+        records = [one.model_dump() for one in result.estimates]
     else:
         assert isinstance(result, RiskFit)
         shares = sorted(result.importance.items(), key=lambda one: -one[1])
-        title, records = _(RISK_TITLES[result.kind]), [{"column": name, "importance": n} for name, n in shares]
+        title = _(RISK_TITLES[result.kind])
+        records = [{"column": name, "importance": n} for name, n in shares]
         rows = [[result.label(name), f"{share:.0%}"] for name, share in shares]
         parts = [Table("importance", result.target, [[_("Column"), _("Importance")], *rows])] if rows else []
         parts = [*parts, *_prediction({_("Held-out rows"): result.performance})]
@@ -97,7 +102,8 @@ def _characteristics(summary: Summary) -> Iterator[list[str]]:
         *[_("Standardized difference")] * compared,
     ]
     for name, overall in summary.columns.items():
-        columns, difference = [part.columns[name] for _label, part in parts], summary.differences.get(name)
+        columns = [part.columns[name] for _label, part in parts]
+        difference = summary.differences.get(name)
         last = ["" if difference is None else f"{difference:.3f}"] * compared
         codes = summary.dictionary["columns"][name].get("categories", ())
         yield [summary.heading(name) + ", n (%)" * bool(codes), *[""] * len(parts), *last]

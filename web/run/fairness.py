@@ -18,7 +18,9 @@ from ..text import labels
 from ..text.language import _, many
 
 LARGE = 0.5  # share of the total weight at which one site is said to dominate the version
-WIDTH, HEIGHT, EDGE = 320, 44, 8
+WIDTH = 320
+HEIGHT = 44
+EDGE = 8
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -75,7 +77,8 @@ def fairness(detail: RunDetail) -> Fairness | None:
 
 def _strip(metric: str, values: list[tuple[str, float]]) -> Markup:
     """Every client as a dot on one axis, from the lowest to the highest value, with its name as a tooltip."""
-    low, span = values[0][1], values[-1][1] - values[0][1]
+    low = values[0][1]
+    span = values[-1][1] - values[0][1]
     dots = Markup("").join(
         Markup('<circle class="dot" cx="{}" cy="14" r="5"><title>{}: {}</title></circle>').format(
             round(EDGE + (v - low) / span * (WIDTH - 2 * EDGE) if span else WIDTH / 2, 1), client, labels.number(v)

@@ -30,7 +30,8 @@ def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence
     """
     if licence and (len(licence) > MOST_LICENCE or not licence.replace("-", "").replace(".", "").isalnum()):
         raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
-    shown, images = current(evaluations), list[str]()
+    shown = current(evaluations)
+    images = list[str]()
     parts = [_head(lineage, licence), _what(lineage), _lineage(lineage), _metrics(lineage, shown)]
     parts += [_evaluations(shown, images), _privacy(lineage), _limits(lineage, shown), _licence(licence)]
     text = "\n".join(line for part in parts for line in part) + "\n"
@@ -61,7 +62,8 @@ def _head(of: LineageView, licence: str) -> Iterator[str]:
 
 
 def _what(of: LineageView) -> Iterator[str]:
-    v, r = of.version, of.run.recipe
+    v = of.version
+    r = of.run.recipe
     yield f"# {of.run.name}, version {v.n}"
     yield ""
     if not v.n:
@@ -79,7 +81,8 @@ def _what(of: LineageView) -> Iterator[str]:
 
 
 def _lineage(of: LineageView) -> Iterator[str]:
-    v, r = of.version, of.run.recipe
+    v = of.version
+    r = of.run.recipe
     yield "## Lineage"
     yield ""
     rows: list[tuple[str, str]] = [

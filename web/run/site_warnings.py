@@ -12,7 +12,8 @@ from ..text.refusals import names
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
     """Sentences for the run's page and for the terminal."""
-    run, code = detail.run, detail.run.code[:12]
+    run = detail.run
+    code = detail.run.code[:12]
     if other := sorted(site for site, of in run.other_code.items() if of):
         if run.recipe.task_sha256:
             yield _("Left out while the task's code is not {code}: {clients}.", clients=names(other), code=code)

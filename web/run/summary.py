@@ -77,7 +77,8 @@ def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
 
 def position(detail: RunDetail) -> tuple[str, str]:
     """A run's progress in two parts: "Round 18", "of 25"; or "Final evaluation", "after 25 rounds"."""
-    run, current = detail.run, detail.current
+    run = detail.run
+    current = detail.current
     if run.recipe.strategy.name.startswith(ANALYSIS):  # it ends when it has a result; its rounds are only a limit
         return many(run.round, "round") if run.over else _("Round {n}", n=run.round + 1), ""
     if run.over:
@@ -177,7 +178,8 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
     done = [r for r in detail.rounds if r.kind == "train" and r.state == "committed" and r.closed_at][-11:]
     if run.state != "running" or waits_for(detail.current) or len(done) < 2:
         return None
-    first, last = done[0].closed_at, done[-1].closed_at
+    first = done[0].closed_at
+    last = done[-1].closed_at
     assert first is not None and last is not None
     pace_s = (last - first).total_seconds() / (len(done) - 1)
     # a round that takes longer than usual does not delay the estimated end
@@ -196,15 +198,20 @@ def progress_strip(detail: RunDetail) -> Markup:
     cells: list[svg.Cell] = []
     count = min(run.rounds, STRIP_CELLS)
     for i in range(count):
-        first, last = run.rounds * i // count + 1, run.rounds * (i + 1) // count
+        first = run.rounds * i // count + 1
+        last = run.rounds * (i + 1) // count
         held = range(first, last + 1)
-        tone, said = "todo", _("not started")
+        tone = "todo"
+        said = _("not started")
         if current in held:
-            tone, said = "now", _("paused") if run.state == "paused" else _("in progress")
+            tone = "now"
+            said = _("paused") if run.state == "paused" else _("in progress")
         elif last <= run.round:
-            tone, said = "ok", _("done")
+            tone = "ok"
+            said = _("done")
         elif any(n in failed for n in held):
-            tone, said = "bad", _("failed")
+            tone = "bad"
+            said = _("failed")
         name = _("Round {n}", n=first) if first == last else _("Rounds {first} to {last}", first=first, last=last)
         cells.append(svg.Cell(tone=tone, title=_("{name}: {said}", name=name, said=said)))
     return svg.strip(cells, label=_("{n} of {of} rounds done", n=run.round, of=run.rounds))
@@ -227,7 +234,8 @@ def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[st
     found: list[Chart] = []
     for name in sorted((n for n in wanted if n in by_name), key=lambda n: FIRST.get(n, 2)):
         points = sorted(by_name[name], key=lambda p: p.x)
-        newest, best = points[-1], detail.run.best.get(name)
+        newest = points[-1]
+        best = detail.run.best.get(name)
         ink = {0: "a", 1: "b"}.get(FIRST.get(name, 2), "cd"[len(found) % 2])
         label = _(
             "{metric} by version: {first} at version {from_n:.0f}, {newest} at version {n:.0f}",

@@ -96,7 +96,8 @@ def _sent_at(a: AssignmentView) -> datetime | None:
 def _row(a: AssignmentView, clock: _Clock, patience_s: float) -> tuple[list[Span], list[Mark], float]:
     """A client's bars and marks, and the minimum length of the axis for them."""
     spans: list[Span] = []
-    until, gone = clock.now, clock.s(a.lost_at) if a.lost_at else None
+    until = clock.now
+    gone = clock.s(a.lost_at) if a.lost_at else None
     if a.state == "failed" and a.updated_at:
         gone = clock.s(a.updated_at)
     last = _heard(a, clock) if a.state in ("dropped", "working") else None
@@ -162,7 +163,8 @@ def _standing(
     a: AssignmentView, clock: _Clock, typical: float | None, patience_s: float, *, secure: bool, evaluate: bool
 ) -> tuple[tuple[str, str], str]:
     """A client's status with its tone, and additional text."""
-    said, why = labels.assignment(a, secure=secure, evaluate=evaluate), ""
+    said = labels.assignment(a, secure=secure, evaluate=evaluate)
+    why = ""
     if a.reason and not a.late:
         why = in_words(a.why)
     if a.late:

@@ -38,15 +38,20 @@ class WorldFigures:
 
 def world(detail: RunDetail, rounds: Iterable[RoundView]) -> WorldFigures | None:
     """The simulated world; None if the run has none, or before its first round. rounds: all rounds of the run."""
-    heard, ends_s, down_bytes, up_bytes = Counter[str](), {0: 0.0}, 0, 0
+    heard = Counter[str]()
+    ends_s = {0: 0.0}
+    down_bytes = 0
+    up_bytes = 0
     for r in rounds:
         if r.world:
             heard.update(a.client for a in r.assignments if not a.lost)
             ends_s[r.n] = r.world.ends_s
-            down_bytes, up_bytes = down_bytes + r.world.down_bytes, up_bytes + r.world.up_bytes
+            down_bytes = down_bytes + r.world.down_bytes
+            up_bytes = up_bytes + r.world.up_bytes
     if len(ends_s) == 1 or not detail.run.simulation:
         return None
-    clients, total = detail.run.simulation.clients, heard.total()
+    clients = detail.run.simulation.clients
+    total = heard.total()
     name = next(iter(summary.main_metrics(m.name for m in detail.metrics)), "")
     return WorldFigures(
         seconds=ends_s[max(ends_s)],

@@ -210,9 +210,11 @@ def assignment(a: AssignmentView, *, secure: bool, evaluate: bool = False) -> tu
     elif a.state == "uploaded" and secure:
         word = _("Masked update sent")
     elif a.late:
-        word, tone = _("Too late"), "warn"
+        word = _("Too late")
+        tone = "warn"
     elif a.excused:
-        word, tone = _("Not available"), "warn"
+        word = _("Not available")
+        tone = "warn"
     return word, tone
 
 
@@ -241,7 +243,8 @@ def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, 
     if level := LEVEL.get(str(data.get("unit"))):
         words["level"] = _(level)
     if "round" in data:
-        n, attempt = words["round"], data.get("attempt", 1)
+        n = words["round"]
+        attempt = data.get("attempt", 1)
         words["where"] = _("Final evaluation") if final else _("Round {n}", n=n) if data["round"] else _("First model")
         if attempt != 1:
             words["where"] = _("{where}, attempt {attempt}", where=words["where"], attempt=attempt)

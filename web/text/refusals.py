@@ -47,5 +47,6 @@ def absent(clients: Iterable[tuple[str, str]]) -> list[str]:
 
 def names(clients: Sequence[str]) -> str:
     """Some of these names, and the number of others."""
-    listed, more = ", ".join(clients[:SHOWN]), len(clients) - SHOWN
+    listed = ", ".join(clients[:SHOWN])
+    more = len(clients) - SHOWN
     return _("{names} and {n:,} more", names=listed, n=more) if more > 0 else listed

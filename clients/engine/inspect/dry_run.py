@@ -21,7 +21,8 @@ class Sampled:
 
     def __init__(self, reference: str, options: Mapping[str, Any], train: int, test: int, memory: str) -> None:
         self._task: Any = load_task(reference, options)
-        self._most, self._memory = {"train": train, "test": test, "validation": test}, memory
+        self._most = {"train": train, "test": test, "validation": test}
+        self._memory = memory
         self.contract = None  # already checked
 
     def __getattr__(self, name: str) -> Any:

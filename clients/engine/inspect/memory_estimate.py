@@ -21,7 +21,8 @@ def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[
     batch: one micro-batch. Its activations are what autograd stores between forward and backward pass. Changes the
     model's weights.
     """
-    module, device = session.module, session.ranks.device
+    module = session.module
+    device = session.ranks.device
     precision = resolve_precision(recipe.train.precision, device)
     kept: dict[int, int] = {}
     own = {t.untyped_storage().data_ptr() for t in (*module.parameters(), *module.buffers())}
@@ -34,7 +35,8 @@ def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[
 
     parameters = session.model.parameters
     module.train()
-    inputs, target = move(batch[0], device), move(batch[1], device)
+    inputs = move(batch[0], device)
+    target = move(batch[1], device)
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
         with autocast(precision, device):
             loss = session.objective.loss(module(inputs), target)

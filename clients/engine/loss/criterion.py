@@ -43,7 +43,8 @@ class _StandIn:
     """A placeholder for an output or a target that records how it is reshaped; anything else raises an exception."""
 
     def __init__(self, name: str, views: tuple[View, ...] = ()) -> None:
-        self.name, self.views = name, views
+        self.name = name
+        self.views = views
 
     def _seen(self, method: str, *args: Any, **options: Any) -> _StandIn:
         if any(isinstance(value, _StandIn) for value in (*args, *options.values())):
@@ -83,7 +84,9 @@ class KnownLoss:
     def __init__(
         self, function: Any, output: tuple[View, ...], target: tuple[View, ...], options: dict[str, Any]
     ) -> None:
-        self.function, self._output, self._target = function, output, target
+        self.function = function
+        self._output = output
+        self._target = target
         self.reduction = options.pop("reduction")
         self.options = {name: value for name, value in options.items() if name not in ("size_average", "reduce")}
         self._weights: Tensor | None = None

@@ -28,7 +28,8 @@ class Teacher:
 
     def __init__(self, session: Session, settings: Distill) -> None:
         """Must be created while the session's model has the round's version."""
-        self.settings, self.own = settings, optional(session.task, "distill")
+        self.settings = settings
+        self.own = optional(session.task, "distill")
         self.module = copy.deepcopy(session.module).eval().requires_grad_(requires_grad=False)
 
     def loss(self, inputs: Any, output: Any) -> Tensor:

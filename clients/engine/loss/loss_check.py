@@ -33,7 +33,8 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
 
     Raises OperatorError for a `loss` that is a mean, and for one that compares each output with every target.
     """
-    objective, adds_up = task.objective, True
+    objective = task.objective
+    adds_up = True
     model.train(False)
     for rows in spread(dataset, PROBE):
         with torch.no_grad():
@@ -101,9 +102,11 @@ def _refuse_broadcast(objective: Objective, output: Any, target: Any) -> None:
     def value(first: slice, second: slice) -> float:
         return _value(objective, lambda _: (outputs[first], targets[second]), torch.arange(0))
 
-    whole, rows = value(slice(size), slice(size)), [slice(i, i + 1) for i in range(size)]
+    whole = value(slice(size), slice(size))
+    rows = [slice(i, i + 1) for i in range(size)]
     pairs = [[value(i, j) for j in rows] for i in rows]
-    every, own = sum(map(sum, pairs)), sum(pairs[i][i] for i in range(size))
+    every = sum(map(sum, pairs))
+    own = sum(pairs[i][i] for i in range(size))
     if objective.criterion is not None and objective.known is None:
         every /= size  # a mean over all pairs, times the number of examples; torch's own losses are summed
     if math.isclose(whole, every, rel_tol=1e-3) and not math.isclose(every, own, rel_tol=1e-2):
@@ -118,7 +121,8 @@ def _distinct(output: Tensor, target: Tensor, size: int) -> tuple[Tensor, Tensor
     """Rows with different outputs and targets; a new model's are similar, and all rows may have one class."""
     order = target.reshape(len(target), -1)[:, 0].argsort()
     rows = order[torch.linspace(0, len(order) - 1, size, device=order.device).long()]
-    output, target = output[rows], target[rows].clone()
+    output = output[rows]
+    target = target[rows].clone()
     if bool((target == target[0]).all()) and _within_unit(target):
         target[1::2] = 1 - target[1::2]
     if output.is_floating_point():

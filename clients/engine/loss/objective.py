@@ -39,7 +39,8 @@ class Objective:
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
-        self.known, self.whole = None, True
+        self.known = None
+        self.whole = True
 
     @property
     def total(self) -> Any:

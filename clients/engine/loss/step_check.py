@@ -46,10 +46,13 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
     batch gives another step. The model is in evaluation mode, so that dropout and BatchNorm make no difference; nothing
     is compared for other randomness, or if a script could not take the step.
     """
-    objective, module, device = task.objective, model.module, ranks.device
+    objective = task.objective
+    module = model.module
+    device = ranks.device
     if objective.criterion is None or isinstance(dataset, Stream):
         return
-    criterion, rows = objective.criterion, spread(dataset, min(EXAMPLES, max(2, piece or 2)))[0]
+    criterion = objective.criterion
+    rows = spread(dataset, min(EXAMPLES, max(2, piece or 2)))[0]
 
     def batches(parts: int) -> list[Any]:
         return [move(batch, device) for batch in task.batches(dataset, iter(rows.chunk(parts)))]
@@ -64,7 +67,8 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         pieces = [Piece(inputs, target, 1.0, counted=1) for inputs, target in batches(parts)]
         count = sum(objective.count(piece.target, len(rows)) for piece in pieces) or 1
         if objective.whole and parts > 1:
-            alone, total = Ranks.alone(str(device)), objective.loss
+            alone = Ranks.alone(str(device))
+            total = objective.loss
             mean: Callable[[Any, Any], Tensor] = lambda *pair: total(*pair) / count  # noqa: E731
             return whole_batch.backward(
                 pieces, module, module, (), mean, Tensor.backward, lambda _: nullcontext(), alone

@@ -23,7 +23,8 @@ class TaskWeights(nn.Module):
         super().__init__()
         if unknown := set(regression) - set(tasks):
             raise OperatorError(f"TaskWeights: {sorted(unknown)[0]!r} is listed as a regression, but is not a task")
-        self.tasks, self._factors = tuple(tasks), {t: 0.5 if t in regression else 1.0 for t in tasks}
+        self.tasks = tuple(tasks)
+        self._factors = {t: 0.5 if t in regression else 1.0 for t in tasks}
         self.log_variance = nn.Parameter(torch.zeros(len(self.tasks)))
 
     def forward(self) -> dict[str, tuple[float, Tensor]]:

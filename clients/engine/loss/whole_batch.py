@@ -44,7 +44,8 @@ def backward(
     plain: the model without gradient exchange. differentiate: runs the backward pass from the loss. exchange: context
     for the passes of a piece; True for the last one. ranks: that share the batch.
     """
-    device, several = ranks.device, len(batch) > 1
+    device = ranks.device
+    several = len(batch) > 1
     inputs = [move(piece.inputs, device) for piece in batch]
     seed = int(torch.randint(1 << 62, ())) if several else 0
 

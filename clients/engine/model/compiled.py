@@ -39,7 +39,9 @@ class Graphs:
         self._use(self._forms[backend])
 
     def _compiled(self, backend: str, ranks: Ranks, rehearse: Callable[[], None]) -> Any:
-        began, why, module = monotonic(), "", self.module
+        began = monotonic()
+        why = ""
+        module = self.module
 
         def call(*args: Any, **options: Any) -> Any:
             # This frame must not belong to torch: module.compile() skips models with a forward of torch's own, such as

@@ -27,7 +27,8 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
 
     Raises OperatorError if they belong to another model; nothing is filled in.
     """
-    stored, tensors = read_own(path, LOCAL), named_tensors(module)
+    stored = read_own(path, LOCAL)
+    tensors = named_tensors(module)
     wanted = {name: (tensors[name].dtype, tensors[name].shape) for name in parts.local}
     if not stored or not wanted:
         return

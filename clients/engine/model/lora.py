@@ -29,7 +29,8 @@ class LoRALinear(nn.Linear):
 
     def __init__(self, base: nn.Linear, *, rank: int, alpha: float, freeze_a: bool, dropout: float, seed: int) -> None:
         super().__init__(base.in_features, base.out_features, bias=_has_bias(base), device="meta")
-        self.weight, self.bias = base.weight, base.bias
+        self.weight = base.weight
+        self.bias = base.bias
         like: dict[str, Any] = {"device": base.weight.device, "dtype": torch.float32}  # a bf16 base has fp32 adapters
         self.down = nn.Linear(base.in_features, rank, bias=False, **like)
         self.up = nn.Linear(rank, base.out_features, bias=False, **like)
@@ -59,7 +60,8 @@ class LoRALinear(nn.Linear):
         layer = nn.Linear(self.in_features, self.out_features, bias=_has_bias(self), device="meta")
         delta = self.scale * (self.up.weight.detach().float() @ self.down.weight.detach().float())
         weight = (self.weight.detach().float() + delta).to(self.weight.dtype)
-        layer.weight, layer.bias = nn.Parameter(weight, requires_grad=False), self.bias
+        layer.weight = nn.Parameter(weight, requires_grad=False)
+        layer.bias = self.bias
         return layer
 
 

@@ -34,7 +34,8 @@ def unfilled(task: Task) -> nn.Module:
 
 @contextmanager
 def _weightless() -> Generator[None]:
-    register, seen = nn.Module.register_parameter, WeakIdKeyDictionary()
+    register = nn.Module.register_parameter
+    seen = WeakIdKeyDictionary()
 
     def on_meta(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
         if param is not None and not param.is_meta:

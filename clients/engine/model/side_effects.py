@@ -31,7 +31,8 @@ class UnsentTensors:
 
     def __init__(self, module: nn.Module, roles: TensorRoles) -> None:
         """Records their current values."""
-        self._module, self._names = module, list[str]()
+        self._module = module
+        self._names = list[str]()
         moved = {*roles.travels, *roles.local}
         for path, part in module.named_modules() if roles.frozen else ():
             if renormalizes(part):
@@ -91,8 +92,10 @@ def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]
     extra = {name: tensor.clone() for name, tensor in extra_state(module).items()}
     members = chain(values, *(c.values() if isinstance(c, dict) else c for c in containers[len(parts) :]))
     tensors = {id(t): t for t in members if isinstance(t, Tensor) and t.layout == torch.strided and not t.is_meta}
-    known, size = {id(part.weight) for part in parts if renormalizes(part)}, 0
-    copies, checksums = list[tuple[Tensor, Tensor]](), list[tuple[Tensor, int]]()
+    known = {id(part.weight) for part in parts if renormalizes(part)}
+    size = 0
+    copies = list[tuple[Tensor, Tensor]]()
+    checksums = list[tuple[Tensor, int]]()
     for tensor in sorted(tensors.values(), key=Tensor.numel):
         if tensor.requires_grad != (trained := isinstance(tensor, nn.Parameter)):  # frozen, or computed from weights
             continue

@@ -54,7 +54,8 @@ class WholeModel:
             keep_inputs_only(block)
         self._graphs = Graphs(self.module)
         self._built = self.roles = parts_of(self.module, local_of(task))
-        travels, local = set(self.roles.travels), set(self.roles.local)
+        travels = set(self.roles.travels)
+        local = set(self.roles.local)
         # Initial local tensors and buffers that are not sent, which every job starts with.
         self._first = {n: b.clone() for n, b in self.module.named_buffers() if n not in travels}
         self._first |= {n: p.detach().clone() for n, p in self.module.named_parameters() if n in local}
@@ -152,7 +153,8 @@ class WholeModel:
 
         wrap: its ranks sum gradients in the backward pass.
         """
-        module, reduce = self.module, job.parallel.reduce
+        module = self.module
+        reduce = job.parallel.reduce
         if wrap and self._ranks.world > 1:
             if self._wrapped is None or self._wrapped[0] != reduce:
                 self._wrapped = None  # released before the new one, which would need memory for the same gradients
@@ -167,7 +169,8 @@ class WholeModel:
 
     def _wrap(self, task: LoadedTask, dataset: Dataset[Any], reduce: str) -> nn.Module:
         """DDP, with support for unused parameters only if needed, because searching for them costs time."""
-        unused, device = 0, self._ranks.device
+        unused = 0
+        device = self._ranks.device
         for inputs, target in task.batches(dataset, iter(samples(dataset, 4)), 0):
             with self._rehearsal():
                 task.objective.loss(self.module(move(inputs, device)), move(target, device)).backward()

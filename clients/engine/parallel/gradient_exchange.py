@@ -155,7 +155,8 @@ class LocalSgd(Exchange):
     Source: Stich 2019, "Local SGD Converges Fast and Communicates Little", arXiv:1805.09767.
     """
 
-    by_ddp, apart = False, True
+    by_ddp = False
+    apart = True
 
     def __init__(self, ranks: Ranks, parameters: Sequence[nn.Parameter], every: int) -> None:
         super().__init__(ranks)
@@ -201,14 +202,16 @@ class Gossip(LocalSgd):
     ) -> None:
         """pairs: the seed for random pairs; None for a ring."""
         super().__init__(ranks, parameters, every)
-        self.pairs, self._connected = pairs, pairs is None
+        self.pairs = pairs
+        self._connected = pairs is None
 
     def finish(self, step: int) -> None:
         self._each(self._average, step)
 
     def neighbours(self, step: int) -> list[int]:
         """The ranks that this one averages with after a step, in ascending order."""
-        rank, world = self.ranks.rank, self.ranks.world
+        rank = self.ranks.rank
+        world = self.ranks.world
         if self.pairs is None:
             return sorted({(rank - 1) % world, (rank + 1) % world} - {rank})
         order = torch.randperm(world, generator=torch.Generator().manual_seed(derive_seed(self.pairs, step))).tolist()

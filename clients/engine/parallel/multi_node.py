@@ -186,10 +186,13 @@ class AgentConnection:
         self.folder = path.parent
         self.asked: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self.cancelled = ""
-        self._path, self._wait_s, self._store = path, wait_s, store
+        self._path = path
+        self._wait_s = wait_s
+        self._store = store
         self._hello = {"world": place.world, "nodes": place.nodes, "pid": os.getpid()}
         self._link: Connection | None = None
-        self._sending, self._busy = threading.Lock(), ""
+        self._sending = threading.Lock()
+        self._busy = ""
         threading.Thread(target=self._read, name="agent", daemon=True).start()
         another: Any = store  # torch's stubs lack clone()
         self._ended = threading.Event()
@@ -298,7 +301,8 @@ class JobFileCopies:
         self._group: Any = dist.new_group(self._firsts, backend="gloo")
         name = hashlib.sha256(f"{place.host}:{place.port}/{place.start}/{place.node}".encode()).hexdigest()[:16]
         self._folder = Path(tempfile.gettempdir()) / f"murmur-{os.getuid()}-{name}"
-        self._away, self._writes = place.node > 0, place.node > 0 and place.local == 0
+        self._away = place.node > 0
+        self._writes = place.node > 0 and place.local == 0
         self.shared = self._is_shared(folder)
         if not self.shared:
             log.info("the nodes do not share the agent's folder: models are sent", extra={"node": place.node})

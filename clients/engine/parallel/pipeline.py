@@ -91,12 +91,17 @@ class Pipeline:
     def __init__(
         self, stages: Mapping[int, Stage], count: int, schedule: str, mesh: Mesh, cuts: Sequence[int] = ()
     ) -> None:
-        self._stages, self._count, self._mesh, self._schedule = stages, count, mesh, schedule
-        self.is_first, self.is_last = 0 in stages, count - 1 in stages
+        self._stages = stages
+        self._count = count
+        self._mesh = mesh
+        self._schedule = schedule
+        self.is_first = 0 in stages
+        self.is_last = count - 1 in stages
         self._made: dict[Any, Any] = {}
         self._rehearsed = weakref.WeakSet[Any]()
         self._loss: Callable[[Any, int], Tensor] = lambda output, number: output
-        self._cuts, self._watch = cuts, Stopwatch(mesh.ranks.device)
+        self._cuts = cuts
+        self._watch = Stopwatch(mesh.ranks.device)
         for number, stage in stages.items() if cuts else ():
             for layer, module in enumerate(stage.layers.children(), cuts[number]):
                 self._watch.watch(("layer", layer), module)
@@ -121,7 +126,8 @@ class Pipeline:
                 piece = batch[number]
                 target = move(piece.target, self._mesh.ranks.device)
                 if 0 < piece.counted < piece.examples:
-                    output, target = rows(output, 0, piece.counted), rows(target, 0, piece.counted)
+                    output = rows(output, 0, piece.counted)
+                    target = rows(target, 0, piece.counted)
                 value = loss(output, target)
             found[number] = value.detach() if piece.counted else torch.zeros_like(value)
             return scaled(value, piece.scale)
@@ -170,13 +176,15 @@ class Pipeline:
     @torch.no_grad()
     def outputs(self, inputs: Sequence[Any], precision: Precision) -> list[Any] | None:
         """The model's output for each micro-batch, on the last stage's rank; None on others."""
-        schedule, last = self._ready(inputs, precision, train=False), self._stages.get(self._count - 1)
+        schedule = self._ready(inputs, precision, train=False)
+        last = self._stages.get(self._count - 1)
         if last is not None:
             last.caught = []
         schedule.step(*[torch.arange(len(inputs))] * self.is_first, return_outputs=False)
         if last is None:
             return None
-        caught, last.caught = last.caught or [], None
+        caught = last.caught or []
+        last.caught = None
         return caught[-len(inputs) :]  # the exchange of shapes creates an additional output
 
     def _ready(self, inputs: Sequence[Any], precision: Precision, *, train: bool) -> Any:
@@ -187,7 +195,8 @@ class Pipeline:
                 "task's collate(items) pad every batch to one shape, or use parallel.shard"
             )
         for number, stage in self._stages.items():
-            stage.precision, stage.device = precision, self._mesh.ranks.device
+            stage.precision = precision
+            stage.device = self._mesh.ranks.device
             stage.feed = inputs if number == 0 else None
         key = (train, len(inputs), precision, shapes[0])
         new = key not in self._made

@@ -62,15 +62,18 @@ class Placement:
         self, task: Task, plan: Parallel, mesh: Mesh, inputs: Callable[[], Any], cuts: Sequence[int] = ()
     ) -> None:
         return_large_blocks()
-        self.mesh, self._plan = mesh, plan
+        self.mesh = mesh
+        self._plan = plan
         model = unfilled(task)
         self._check(model, task)
         self.size = sum(p.numel() for p in model.parameters())
         frozen = any(not p.requires_grad for p in model.parameters())
         whole = built(task) if frozen else model  # frozen tensors are only available from the task
-        found, values = parts_of(whole), named_tensors(whole)
+        found = parts_of(whole)
+        values = named_tensors(whole)
         values = {name: values[name] for name in found.frozen}
-        self._model, self._layout = model, layout_of(model, found)
+        self._model = model
+        self._layout = layout_of(model, found)
         self.still = still(model, found)
         self._specs = {tensor.name: tensor for tensor in self._layout.tensors}
         state = model.state_dict(keep_vars=True)
@@ -91,13 +94,15 @@ class Placement:
         units = [b for b in blocks(task, model) if not shared_parameters(b, model)]
         if mesh.size("tensor") > 1:
             self._cut_layers(task)
-        sharded, buffers = mesh.size("shard") > 1, {name for name, _ in model.named_buffers(remove_duplicate=False)}
+        sharded = mesh.size("shard") > 1
+        buffers = {name for name, _ in model.named_buffers(remove_duplicate=False)}
         self.parts = {
             name: TensorPart(stage=stage_of[name], cut=_cut(getattr(m, key)), sharded=sharded and name not in buffers)
             for m, key, name in slots.values()
             if name is not None
         }
-        first, step = mesh.at("pipeline"), mesh.size("pipeline")
+        first = mesh.at("pipeline")
+        step = mesh.size("pipeline")
         own = {number: parts[number] for number in range(first, len(parts), step)}
         inside = {module for part in own.values() for module in part.modules()}
         self.modules = {number: self._settle(part, units) for number, part in own.items()}
@@ -222,7 +227,9 @@ class Placement:
 
     def bring(self, name: str) -> Tensor:
         """A tensor on the CPU of rank 0, assembled from its parts; empty on other ranks."""
-        part, spec, me = self.parts[name], self._specs[name], self.mesh.ranks.rank
+        part = self.parts[name]
+        spec = self._specs[name]
+        me = self.mesh.ranks.rank
         whole = torch.empty(spec.shape if me == 0 else (), dtype=TYPES[spec.dtype])
         shards = self.mesh.size("shard") if part.sharded else 1
         tensors = self.mesh.size("tensor") if part.cut is not None else 1
@@ -266,7 +273,8 @@ class Placement:
         """Copy a step's gradients to `parameters`; no collective."""
         for _, placed, local in self._pairs:
             if placed is not local:
-                grad, placed.grad = placed.grad, None
+                grad = placed.grad
+                placed.grad = None
                 if isinstance(grad, DTensor) and isinstance(placed, DTensor):
                     grad = grad.redistribute(placements=placed.placements).to_local()
                 local.grad = grad
@@ -289,7 +297,8 @@ class Placement:
 
     def _copies(self, name: str) -> int:
         """Number of ranks with the same part."""
-        part, (_, data, shard, tensor) = self.parts[name], self.mesh.sizes
+        part = self.parts[name]
+        (_, data, shard, tensor) = self.mesh.sizes
         return data * (1 if part.sharded else shard) * (1 if part.cut is not None else tensor)
 
     def zero_grad(self) -> None:

@@ -140,8 +140,11 @@ class Vote:
     """
 
     def __init__(self, ranks: Ranks, wished: Callable[[], bool], done: int = 0) -> None:
-        self.ranks, self.wished = ranks, wished
-        self.next, self.asked_at, self.asked_step = done + 1, monotonic(), done
+        self.ranks = ranks
+        self.wished = wished
+        self.next = done + 1
+        self.asked_at = monotonic()
+        self.asked_step = done
 
     def decided(self, step: int) -> bool:
         """Whether all ranks act before `step`; called with the same steps on every rank."""
@@ -156,7 +159,8 @@ class Vote:
         word = torch.tensor([int(self.wished()), step + ahead])
         dist.broadcast(word, src=0)
         granted, self.next = (int(x) for x in word)
-        self.asked_at, self.asked_step = now, step
+        self.asked_at = now
+        self.asked_step = step
         return bool(granted)
 
 

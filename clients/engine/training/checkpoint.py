@@ -95,11 +95,13 @@ class Checkpoints:
     """
 
     def __init__(self, job: Job, ranks: Ranks, *, parts: bool = False) -> None:
-        self.ranks, self._parts = ranks, parts
+        self.ranks = ranks
+        self._parts = parts
         self.on = job.checkpoint is not None and job.checkpoint_s > 0 and job.kind == "train"
         self._folder = job.checkpoint or Path()
         self._every_s = job.checkpoint_s
-        self._apart, self._parts = job.parallel.local, parts
+        self._apart = job.parallel.local
+        self._parts = parts
         self._job = {"format": FORMAT, "digest": job.digest, "world": ranks.world, "device": ranks.device.type}
         # The site may override these settings, which are not in the run's digest.
         self._job |= {"micro_batch": job.train.micro_batch, "parallel": job.parallel.model_dump()}
@@ -189,7 +191,8 @@ class Checkpoints:
         return Tally(loss_sum=torch.zeros((), dtype=torch.float64, device=self.ranks.device), metrics=metrics)
 
     def _restore(self, saved: Saved, module: Checkpointable, stepper: Stepper) -> Tally:
-        device, state = self.ranks.device, saved.state
+        device = self.ranks.device
+        state = saved.state
         with torch.no_grad():
             for name, tensor in _of_rank(module, whole=True).items():
                 found = (saved.own if name.startswith("buffer.") else saved.shared)[name]
@@ -199,7 +202,8 @@ class Checkpoints:
                 if isinstance(module, nn.Module):
                     set_extra_state(module, {name.partition(".")[2]: tensor})
         shared = json.loads(saved.shared["state"].numpy().tobytes())
-        numbers, host = shared["optimizer"], set(shared["host"])
+        numbers = shared["optimizer"]
+        host = set(shared["host"])
         for index, parameter in enumerate(stepper.parameters):
             entries = {key: numbers[name] for name in numbers for key in _keys(name, index)}
             for name, tensor in saved.shared.items():
@@ -242,7 +246,8 @@ class Checkpoints:
         self._writer.start()
 
     def _copy(self, tally: Tally, module: Checkpointable, stepper: Stepper) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        device, rank = self.ranks.device, self.ranks.rank
+        device = self.ranks.device
+        rank = self.ranks.rank
         kind, words, *rest = np.random.get_state()
         state: dict[str, Any] = self._job | {
             "rank": rank,
@@ -311,7 +316,8 @@ class _Hashing:
     """A file that computes its hash while it is written."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.sha256, self._file = hashlib.sha256(), file
+        self.sha256 = hashlib.sha256()
+        self._file = file
 
     def write(self, data: bytes | memoryview) -> int:
         self.sha256.update(data)

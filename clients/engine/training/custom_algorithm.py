@@ -84,8 +84,13 @@ class EngineSite:
 
     def __init__(self, algorithm: Algorithm, job: Job, session: Session, *, has_model: bool) -> None:
         """has_model: `session` has loaded the task's model; otherwise sites compute only from data."""
-        self._algorithm, self._job, self._session, self._has_model = algorithm, job, session, has_model
-        self.client, self.round, self.lr = job.client, job.round, job.train.lr
+        self._algorithm = algorithm
+        self._job = job
+        self._session = session
+        self._has_model = has_model
+        self.client = job.client
+        self.round = job.round
+        self.lr = job.train.lr
         device = session.ranks.device
         self._version = read_version(job.model)
         self.sent = {name: tensors.to(device) for name, tensors in self._version.sent.items()}
@@ -136,11 +141,13 @@ class EngineSite:
     def _moved(self, start: Tensors) -> Tensors:
         """The changes of the model's tensors, in the dtypes of an update."""
         _ = self.module
-        now, found = self._session.model.trained(self._job), Tensors()
+        now = self._session.model.trained(self._job)
+        found = Tensors()
         for name, before in start.items():
             if before.dtype != torch.bool:
                 dtype = wire_dtype(before)
-                after, start_value = now[name].detach().to(dtype), before.to(now[name].device, dtype)
+                after = now[name].detach().to(dtype)
+                start_value = before.to(now[name].device, dtype)
                 found[name] = (after - start_value).masked_fill_(after == start_value, 0)  # also for a mask of -inf
         return found
 
@@ -159,7 +166,9 @@ class EngineSite:
         return tuple(found)
 
     def loss(self, split: str = "train") -> float:
-        dataset, session, training = self.data(split), self._session, self.module.training
+        dataset = self.data(split)
+        session = self._session
+        training = self.module.training
         if dataset is None or not sum(sizes(dataset)):
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it')
         watch = self._watch or Watch(session.ranks, 0)
@@ -169,7 +178,8 @@ class EngineSite:
         return total / count
 
     def gradients(self) -> Tensors:
-        hook, session = self._hook, self._session
+        hook = self._hook
+        session = self._session
         if hook is None or not hook.batch:
             raise OperatorError(f"{self.who} calls site.gradients() outside of the function given to train()")
         if session.ranks.world > 1 or (session.objective.whole and len(hook.batch) > 1):
@@ -202,7 +212,8 @@ class EngineSite:
         chosen = {n for n in self._parameters if fnmatchcase(n, only or "*") and not (but and fnmatchcase(n, but))}
         if not chosen:
             raise OperatorError(f"{self.who} trains no parameter: only={only!r}, but={but!r} leave none")
-        job, session = replace(self._job, train=train, seed=seed), self._session
+        job = replace(self._job, train=train, seed=seed)
+        session = self._session
         dataset, examples = training_data(session, job)
         schedule = session.schedule(job, dataset, examples)
         self._watch.steps += schedule.steps
@@ -229,9 +240,11 @@ class EngineSite:
 
         watch: of the job; None if there is no model to train.
         """
-        job, custom = self._job, self._job.custom
+        job = self._job
+        custom = self._job.custom
         assert custom is not None, "the job has an algorithm"
-        self._watch, self.examples = watch, examples
+        self._watch = watch
+        self.examples = examples
         with user_code(self._algorithm, "sends"):
             about = custom.model_dump(exclude={"options", "model", "sends"})
             mine = declared(self._algorithm, self._version, **about)
@@ -265,7 +278,9 @@ class _Hook(FedAvg):
         self, named: Mapping[str, nn.Parameter], gradients: Gradients | None, chosen: Iterable[str], who: str
     ) -> None:
         super().__init__(named)
-        self._gradients, self._who, self.chosen = gradients, who, {name: named[name] for name in chosen}
+        self._gradients = gradients
+        self._who = who
+        self.chosen = {name: named[name] for name in chosen}
         self._left = [p for name, p in named.items() if name not in self.chosen]
 
     @torch.no_grad()

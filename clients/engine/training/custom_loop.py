@@ -116,7 +116,9 @@ def train_by_itself(
     report is called on rank 0. stop is checked at each report if there is one process; several are killed. Raises
     OperatorError for settings that only the engine's loop supports, and if the returned model has other tensors.
     """
-    started, ranks, task = monotonic(), session.ranks, session.task
+    started = monotonic()
+    ranks = session.ranks
+    task = session.task
     if job.kind == "train":
         _check(job)
     steps = job.train.steps_over(examples)
@@ -207,10 +209,12 @@ def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = No
 
 def validate(session: Session, job: Job, watch: Watch, reporter: Reporter | None = None) -> Totals:
     """The job's validation metrics; empty if it has none, or the site has no validation data."""
-    names, totals = on_validation(job.metrics), Totals()
+    names = on_validation(job.metrics)
+    totals = Totals()
     if not names or (dataset := session.data("validation")) is None:
         return totals
-    own, job = measures_by_itself(session.task), replace(job, metrics=names)
+    own = measures_by_itself(session.task)
+    job = replace(job, metrics=names)
     has_loss = optional(session.task, "loss") or optional(session.task, "criterion")
     if has_loss and not (own and trains_by_itself(session.task)):
         watch.steps += evaluation_batches(job, dataset, session.mesh)

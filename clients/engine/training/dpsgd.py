@@ -81,7 +81,8 @@ class DpSgd:
 
     def __init__(self, session: Session, job: Job) -> None:
         self.ranks = session.ranks
-        self.bound, self.std = job.dp.clip_norm * (1 - SLACK), job.dp.noise_multiplier * job.dp.clip_norm
+        self.bound = job.dp.clip_norm * (1 - SLACK)
+        self.std = job.dp.noise_multiplier * job.dp.clip_norm
         self.expected = job.train.batch_size
         self.named = [(name, p) for name, p in session.module.named_parameters() if p.requires_grad]
         sizes = [p.numel() for _, p in self.named]
@@ -180,7 +181,8 @@ def _check_examples(session: Session, dataset: Dataset[Any]) -> None:
     Trains on the first example twice, each time together with another one.
     """
     size: int = len(dataset)  # pyright: ignore[reportArgumentType]: data() has checked it
-    module, named = session.module, [(n, p) for n, p in session.module.named_parameters() if p.requires_grad]
+    module = session.module
+    named = [(n, p) for n, p in session.module.named_parameters() if p.requires_grad]
     session.model.train()
     for layer in module.modules():
         if isinstance(layer, nn.modules.dropout._DropoutNd):  # pyright: ignore[reportPrivateUsage]: all its kinds

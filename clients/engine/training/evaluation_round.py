@@ -31,7 +31,8 @@ def evaluation_round(
     algorithm: Algorithm, question: Question, task: Task, job: Job, session: Session, watch: Watch
 ) -> Result:
     """Write what the algorithm sends. The result of round 1 has the site's own scores, which are not sent."""
-    started, scores = monotonic(), ""
+    started = monotonic()
+    scores = ""
     session.set_task(task)
     site = EngineSite(algorithm, job, session, has_model=False)
     if job.round == 1:

@@ -119,7 +119,8 @@ class Scaffold(FedAvg):
             return LocalOutcome(tensors=after, own=self.own)
         own = dict(self.own)
         for (name, correction), y in zip(self.correction.items(), self.weights, strict=True):
-            x, control = self.version[name].to(y.device), CONTROL + name
+            x = self.version[name].to(y.device)
+            control = CONTROL + name
             mean = (x.to(correction.dtype) - y.to(correction.dtype)) / (steps * self.lr)
             after[control] = mean  # the difference to c is sent
             own[control] = (mean - correction).cpu()
@@ -147,7 +148,8 @@ class Normalized(FedAvg):
 def effective_steps(steps: int, train: Train) -> float:
     """The sum of FedNova's a: how far SGD moves in this many steps with gradients and learning rate 1."""
     options = train.optimizer_options
-    momentum, fresh = float(options.get("momentum", 0)), 1 - float(options.get("dampening", 0))
+    momentum = float(options.get("momentum", 0))
+    fresh = 1 - float(options.get("dampening", 0))
     nesterov = bool(options.get("nesterov", False))
     if not momentum:
         return float(steps)

@@ -50,7 +50,8 @@ def follow_schedule(optimizer: torch.optim.Optimizer, job: Job, step: int, steps
     train = job.train
     if not job.rounds:
         raise OperatorError("train.schedule and train.warmup need the run's number of rounds: upgrade the coordinator")
-    done, total = (job.round - 1) * steps + step, job.rounds * steps
+    done = (job.round - 1) * steps + step
+    total = job.rounds * steps
     warmup = round(train.warmup * total)
     decayed = min(1.0, (done - warmup) / max(total - warmup, 1))
     factor = {"constant": 1.0, "linear": 1 - decayed, "cosine": (1 + math.cos(math.pi * decayed)) / 2}[train.schedule]

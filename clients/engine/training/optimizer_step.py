@@ -76,7 +76,9 @@ class Stepper:
         parts: SplitParameters | None = None,
     ) -> None:
         self.precision: Precision = resolve_precision(train.precision, device)
-        self.parameters, self.clip_norm, self.taken = parameters, train.clip_norm, 0
+        self.parameters = parameters
+        self.clip_norm = train.clip_norm
+        self.taken = 0
         self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
         self.optimizer.register_step_post_hook(self._count)
         self.local = local
@@ -95,7 +97,8 @@ class Stepper:
     def restore_scale(self, kept: Mapping[str, Tensor]) -> None:
         """Start with the loss scale of the client's last round, if there is one."""
         if kept and self.scaler.is_enabled():
-            scale, growth = float(kept["scale"]), int(kept["growth"])
+            scale = float(kept["scale"])
+            growth = int(kept["growth"])
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale, "_growth_tracker": growth})
 
     def scale(self) -> dict[str, Tensor]:

@@ -69,7 +69,8 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
             f"the task's data(\"train\") has {examples} examples, and this site's ledger was charged for "
             f"{job.expected}: the data changed in between"
         )
-    fewest, most = session.ranks.least(examples), -session.ranks.least(-examples)
+    fewest = session.ranks.least(examples)
+    most = -session.ranks.least(-examples)
     if fewest != most:
         raise OperatorError(
             f'the task\'s data("train") has {fewest:.0f} examples on one process and {most:.0f} on another: each '
@@ -101,7 +102,9 @@ def train_model(
     schedule: the steps, from `Session.schedule`. checkpoints: for resuming after a kill, with `metrics`, those of the
     incoming model. local: the hook of a local algorithm for `session.model.shared`; by default the job's.
     """
-    ranks, mesh, model = session.ranks, session.mesh, session.model
+    ranks = session.ranks
+    mesh = session.mesh
+    model = session.model
     watch = watch or Watch(ranks, schedule.steps)
     checkpoints = checkpoints or Checkpoints(replace(job, checkpoint=None), ranks, parts=mesh.splits_model)
     peers = exchange(job, ranks, model.parameters)
@@ -158,7 +161,8 @@ def train_model(
         for loss in losses:
             step_loss += loss * (own / (count or 1)) if take_step.shares_loss else loss
         if stepper.taken == taken and not step_loss.isfinite():  # fp16 overflowed: neither the step nor its loss counts
-            step_loss, own = torch.zeros_like(step_loss), 0
+            step_loss = torch.zeros_like(step_loss)
+            own = 0
         tally.step += 1
         peers.weights(tally.step)
         tally.loss_sum += step_loss * mesh.speaks
@@ -210,12 +214,17 @@ class RankTrainingStep(TrainingStep):
     ) -> None:
         """wrapped: the session's model from `prepare_training`."""
         super().__init__(wrapped, session.objective.loss, stepper, session.ranks.device)
-        self.wrapped, self.held, self.peers = wrapped, session.model, peers
-        self.shaping, self.teacher, self.private = shaping, teacher, private
+        self.wrapped = wrapped
+        self.held = session.model
+        self.peers = peers
+        self.shaping = shaping
+        self.teacher = teacher
+        self.private = private
         # Gradients are summed once per step, in its last backward pass.
         self.waits = session.ranks.world > 1 and peers.by_ddp and private is None
         self.sharing = Ranks.alone(str(self.device)) if peers.apart else session.ranks  # ranks that share a batch
-        self.whole, self.count = session.objective.whole, session.objective.count
+        self.whole = session.objective.whole
+        self.count = session.objective.count
         self.shares_loss = self.whole and self.sharing.world > 1  # each rank has the loss of all examples
         if self.whole and (self.held.pipeline or session.mesh.size("tensor") > 1 or teacher or private):
             raise OperatorError(
@@ -238,7 +247,8 @@ class RankTrainingStep(TrainingStep):
 
     def _in_stages(self, batch: Sequence[Piece]) -> list[Tensor]:
         assert self.held.pipeline is not None
-        precision, scaled = self.optimizer.precision, self.optimizer.scaled
+        precision = self.optimizer.precision
+        scaled = self.optimizer.scaled
         return [self.held.pipeline.train(batch, precision, loss=self.loss, scaled=scaled)]
 
     def _by_piece(self, batch: Sequence[Piece]) -> list[Tensor]:

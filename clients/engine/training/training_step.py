@@ -60,7 +60,10 @@ class TrainingStep:
         device: torch.device,
     ) -> None:
         """loss: of output and target, a sum over a micro-batch."""
-        self.model, self.loss, self.optimizer, self.device = model, loss, optimizer, device
+        self.model = model
+        self.loss = loss
+        self.optimizer = optimizer
+        self.device = device
 
     def __call__(self, batch: Sequence[Piece]) -> list[Tensor]:
         with nullcontext() if self.model in _CHECKED else _refusing_lost_gradients(self.model):
@@ -73,9 +76,11 @@ class TrainingStep:
         return [self.both_passes(piece) for piece in batch]
 
     def both_passes(self, piece: Piece) -> Tensor:
-        inputs, target = piece.inputs, piece.target
+        inputs = piece.inputs
+        target = piece.target
         if self.device.type != "cpu":
-            inputs, target = move(inputs, self.device), move(target, self.device)
+            inputs = move(inputs, self.device)
+            target = move(target, self.device)
         loss, minimized = self.forward(inputs, target)
         self.optimizer.backward(minimized, piece.scale)
         return loss.detach()

@@ -34,7 +34,8 @@ class Identity(NamedTuple):
 
 class Accounts:
     def __init__(self, db: Database, credentials: Credentials) -> None:
-        self._db, self._credentials = db, credentials
+        self._db = db
+        self._credentials = credentials
 
     def all(self) -> list[UserView]:
         with self._db.read() as c:
@@ -66,7 +67,8 @@ class Accounts:
 
         Without a role, revokes the account's sessions and tokens, and raises NotAuthenticated.
         """
-        ended, identity = list[str](), {"issuer": who.issuer, "subject": who.subject}
+        ended = list[str]()
+        identity = {"issuer": who.issuer, "subject": who.subject}
         with self._db.write() as t:
             known = t.execute(select(account).filter_by(**identity)).first()
             name = known.name if known else _free_name(t, who.name)

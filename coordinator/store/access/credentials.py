@@ -88,7 +88,8 @@ class Credentials:
             row = {"token_hash": token_hash, "kind": kind, "account": name, "created_at": t.now, "name": label}
             row |= {"verified": verified and kind == "api"}
             t.execute(insert(credential).values(**row, role=role, expires_at=expires_at, parent=parent or None))
-            holder, acts_as = name or OPERATOR, least(own, role)
+            holder = name or OPERATOR
+            acts_as = least(own, role)
             if kind == "api":
                 t.append("audit", action="API token made", account=holder)
                 details = {"account": holder, "role": acts_as, "until": f"{utc(expires_at):%Y-%m-%d}", "name": label}

@@ -19,12 +19,15 @@ from .vault import Vault
 
 # After five wrong codes in a row, each further one doubles the wait, up to a day. That allows about 380 guesses a
 # year, each with a chance of 3 in a million.
-FREE_TRIES, WAIT_S = 5, 60.0
+FREE_TRIES = 5
+WAIT_S = 60.0
 
 
 class SecondFactors:
     def __init__(self, db: Database, credentials: Credentials, vault: Vault) -> None:
-        self._db, self._credentials, self._vault = db, credentials, vault
+        self._db = db
+        self._credentials = credentials
+        self._vault = vault
 
     def has(self, name: str) -> bool:
         with self._db.read() as c:
@@ -113,7 +116,8 @@ class SecondFactors:
                 raise Conflict(Why.OWN_SECOND_FACTOR_FIRST())
             t.execute(delete(sign_in_policy))
             t.execute(insert(sign_in_policy).values(id=1, **policy.model_dump()))
-            required, days = "required" if policy.second_factor else "optional", f"{policy.token_days or 'unlimited'}"
+            required = "required" if policy.second_factor else "optional"
+            days = f"{policy.token_days or 'unlimited'}"
             note(t, "sign-in policy changed", "sign-in", by=by, factor=required, days=days)
             ended = _apply(t, policy, by)
         self._credentials.report_ended(ended)

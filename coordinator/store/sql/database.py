@@ -106,7 +106,8 @@ class Database:
         assert self._group is not None, "only SQLite has a group commit"
         callbacks = list[Callable[[], None]]()
         with _in_words(), self._single.connect() as reader:
-            self._together.reader, self._together.callbacks = reader, callbacks
+            self._together.reader = reader
+            self._together.callbacks = callbacks
             try:
                 with self._group.together(asked_at):
                     yield

@@ -18,7 +18,8 @@ class ExpiringCache(Generic[T]):
     """Values by key, read again after a while, and after `clear`."""
 
     def __init__(self, db: Database) -> None:
-        self._db, self._lifetime_s = db, SHARED_S if db.shared else FRESH_S
+        self._db = db
+        self._lifetime_s = SHARED_S if db.shared else FRESH_S
         self._values: dict[str, tuple[float, T]] = {}
 
     def peek(self, key: str) -> T | None:
@@ -29,7 +30,8 @@ class ExpiringCache(Generic[T]):
     def get(self, key: str, read: Callable[[], T]) -> T:
         if (known := self.peek(key)) is not None:
             return known
-        now, values = self._db.clock(), self._values
+        now = self._db.clock()
+        values = self._values
         if len(values) >= KEPT:
             values.clear()
         value = read()

@@ -123,7 +123,8 @@ class GroupCommit:
     def together(self, asked_at: float) -> Generator[None]:
         """In this block, `join` returns immediately in this thread. The block ends when all is on disk."""
         batches = set[_Batch]()
-        self._deferred.batches, self._deferred.asked_at = batches, asked_at
+        self._deferred.batches = batches
+        self._deferred.asked_at = asked_at
         try:
             yield
         finally:

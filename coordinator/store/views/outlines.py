@@ -39,7 +39,8 @@ class _Outline:
         """Merge neighbouring pieces until there are at most PIECES."""
         while self.upto > self.size * PIECES:
             self.size *= 2
-            before, self.extremes = self.extremes, {}
+            before = self.extremes
+            self.extremes = {}
             for low, high in before.values():
                 self.add(low, high)
 

@@ -122,7 +122,8 @@ def _with_sizes(c: Connection, run_id: str, of: RoundView) -> RoundView:
 def _round(a: RowMapping, parts: Sequence[RowMapping], *, timed: bool) -> RoundView:
     """A round's view. If a client failed after its update was summed, it still counts as part of the version."""
     state: Any = a["state"]
-    opened_at, contributors = utc(a["opened_at"]), a["contributors"] or ()
+    opened_at = utc(a["opened_at"])
+    contributors = a["contributors"] or ()
     included = frozenset(contributors)
     assignments = tuple(_part(p, counted=p["client"] in included, timed=timed) for p in parts)
     if not assignments:

@@ -59,7 +59,8 @@ def page(c: Connection, query: RunQuery, *, deleted: bool = False) -> RunPage:
         found = found.where(here < there if down else here > there)
     order = (key.desc(), run.c.id.desc()) if down else (key, run.c.id)
     rows = c.execute(found.order_by(*order).limit(query.limit + 1)).all()
-    more, rows = len(rows) > query.limit, rows[: query.limit]
+    more = len(rows) > query.limit
+    rows = rows[: query.limit]
     if back:
         rows = rows[::-1]
     first, last = (cursor(rows[i].key, rows[i].id) if rows else "" for i in (0, -1))
@@ -139,7 +140,8 @@ def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[R
 
 def _order(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
     """What a list is sorted by, whether it falls, and the tables that this needs."""
-    falling, name = sort.startswith("-"), sort.removeprefix("-")
+    falling = sort.startswith("-")
+    name = sort.removeprefix("-")
     for prefix, column in ((METRIC, result.c.value), (BEST, result.c.best)):
         if name.startswith(prefix):
             metric = name.removeprefix(prefix)

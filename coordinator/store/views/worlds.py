@@ -38,7 +38,8 @@ def parts(saved: Mapping[str, Any], opened_at: datetime) -> tuple[AssignmentView
 
 def _part(client: str, record: Sequence[Any], times: Sequence[datetime]) -> AssignmentView:
     """times: start of each phase and end of the last one; empty if they were not stored."""
-    delivered, late = record[0] == "heard", record[0] == "late"
+    delivered = record[0] == "heard"
+    late = record[0] == "late"
     begun = zip(PHASES, times if delivered else times[:-1], strict=False)
     ended = times[-1] if times else None
     return AssignmentView(

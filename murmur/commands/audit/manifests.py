@@ -131,7 +131,8 @@ def keep(texts: dict[int, str], folder: Path) -> tuple[int, list[str]]:
 
     Existing files are kept; a different manifest is written next to them as evidence.
     """
-    new, other = 0, list[str]()
+    new = 0
+    other = list[str]()
     if texts:
         folder.mkdir(parents=True, exist_ok=True)
     for n, text in sorted(texts.items()):

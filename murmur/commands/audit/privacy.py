@@ -61,7 +61,8 @@ def audit_privacy(
         raise OperatorError(f"--delta {delta:g}, but the accounted epsilon is for delta = {claimed_delta:g}")
     from murmur.simulation.canary_audit import audit_run
 
-    path, unnamed = Path(target) / "recipe.toml", {"name": "audit", "task": "audit"}
+    path = Path(target) / "recipe.toml"
+    unnamed = {"name": "audit", "task": "audit"}
     recipe = load_recipe(path, **changes) if path.exists() else parse_recipe(changed(unnamed, changes))
     with out.status("auditing: one run with canaries") if out.is_terminal and not json_ else nullcontext():
         found = audit_run(

@@ -88,7 +88,8 @@ def plan_command(site: SiteUnderCheck, *, as_json: bool) -> int:
 
 def resolved(site: SiteUnderCheck, report: Report) -> dict[str, Any]:
     """The plan with values for all "auto" and 0 settings; memory in bytes, for the whole model in one process."""
-    facts, train = report.facts, site.recipe.train
+    facts = report.facts
+    train = site.recipe.train
     processes = facts.get("processes", 0)
     replicas = processes // _model_parallel(site) if processes else 0
     mine = -(-train.batch_size // replicas) if replicas else 0

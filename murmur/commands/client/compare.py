@@ -30,7 +30,9 @@ def compare(
     from murmur.web.paper.comparison import site_section
 
     with exit_on_error(), TemporaryDirectory(prefix="murmur-") as folder:
-        settings, given, file = load_settings(directory), load_recipe(recipe) if recipe else None, Path(model)
+        settings = load_settings(directory)
+        given = load_recipe(recipe) if recipe else None
+        file = Path(model)
         if not file.is_file():
             if file.suffix == ".safetensors" or file.name != model:
                 fail(f"there is no file {model}", USAGE)

@@ -132,7 +132,8 @@ def _verify(path: Path, key: str, *, as_json: bool) -> None:
         found = verify_receipt(data)
         if key and key != found["fingerprint"]:
             raise OperatorError(f"it is signed with the key {found['fingerprint']}, not with {key}")
-    sent, runs = found["sent"], sorted({asked["about"]["run"] for asked in found["asked"]})
+    sent = found["sent"]
+    runs = sorted({asked["about"]["run"] for asked in found["asked"]})
     facts = {
         "client": found["client"],
         "fingerprint": found["fingerprint"],

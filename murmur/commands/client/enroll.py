@@ -62,7 +62,8 @@ def task_entries(tasks: list[str], options: dict[str, Any]) -> dict[str, TaskEnt
 
 def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
     """Add name=reference to an enrolled client; returns the name. Options are named `key` or `task.key`."""
-    name, settings = task.partition("=")[0], load_settings(directory)
+    name = task.partition("=")[0]
+    settings = load_settings(directory)
     entries = task_entries([task], {f"{name}.{key.removeprefix(f'{name}.')}": v for key, v in options.items()})
     entry = with_tasks(settings, entries).tasks[name]
     change_settings(directory, ("tasks", name), entry.model_dump(exclude_defaults=True))
@@ -74,7 +75,8 @@ def study_from_variables(directory: Path) -> None:
 
     The columns are not mapped here: a person at the site has to look at the proposal.
     """
-    study, table = environment.variable("MURMUR_CLIENT_STUDY"), environment.variable("MURMUR_CLIENT_TABLE")
+    study = environment.variable("MURMUR_CLIENT_STUDY")
+    table = environment.variable("MURMUR_CLIENT_TABLE")
     if not study:
         return
     from murmur.commands.client.study import add_study

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from murmur.tables.study import Mapping, Study
     from murmur.tables.suggest import Suggestion
 
-MAP, DICTIONARY = "map.toml", "study.toml"
+MAP = "map.toml"
+DICTIONARY = "study.toml"
 
 
 def add_study(directory: Path, name: str, table: str) -> Path:
@@ -82,7 +83,8 @@ def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
     """Check the site's tables, and whether their dictionaries are current. False if a table doesn't match."""
     from murmur.commands.table import show_check
 
-    settings, fits = load_settings(directory), True
+    settings = load_settings(directory)
+    fits = True
     for study, path in settings.studies.items():
         if name in ("", study):
             fits = show_check(path, as_json=as_json) and fits
@@ -159,7 +161,8 @@ def _write_dictionary(folder: Path, study: Study) -> list[str]:
     """Write study.toml. Returns the differences from the previously accepted one."""
     from murmur.tables.study import load_study, study_text
 
-    path, said = folder / DICTIONARY, list[str]()
+    path = folder / DICTIONARY
+    said = list[str]()
     if path.exists():
         before = load_study(path)
         if before.sha256 == study.sha256:
@@ -191,7 +194,8 @@ def _ask(study: Study, suggestion: Suggestion) -> None:
 def _show(path: Path, study: Study, mapping: Mapping, found: Suggestion) -> None:
     rows: list[list[str]] = []
     for name in study.columns:
-        there, source = name in mapping.columns, mapping.source(name)
+        there = name in mapping.columns
+        source = mapping.source(name)
         codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
         rows.append([name, (source.from_ or name) if there else "", source.unit, codes, found.question(name)])
     print_table(plain(path), ["column", "in your table", "unit", "codes", "to decide"], rows)

@@ -137,7 +137,8 @@ def invite(
 
     if folder and not compose:
         raise typer.BadParameter("--to needs --compose")
-    folder, tasks = folder or Path(name), parse_pairs(task) if compose else {}
+    folder = folder or Path(name)
+    tasks = parse_pairs(task) if compose else {}
     to_send = ClientFolder(
         path=folder, image=image, tasks=tasks, options=parse_values(option), study=study, table=table
     )

@@ -25,7 +25,8 @@ def found(folder: Path) -> tuple[Path, Path]:
     """
     from murmur.coordinator.settings import FILE, Settings
 
-    path, data = folder / FILE, folder / Settings.model_fields["data"].default
+    path = folder / FILE
+    data = folder / Settings.model_fields["data"].default
     if data.exists() and (not data.is_dir() or not is_empty(data)):
         raise OperatorError(f"{data} is not empty: choose another folder")
     try:

@@ -86,13 +86,15 @@ def _write_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path
     from murmur.clients.task import load_task, optional
     from murmur.commands.model.hub_folder import CARD, check_empty, write_folder
 
-    task, card = load_task(tuned.reference, tuned.options) if tuned.reference else None, ""
+    task = load_task(tuned.reference, tuned.options) if tuned.reference else None
+    card = ""
     if lineage := tuned.lineage:
         with connected(data) as client:
             card = client.card(lineage.version.run, lineage.version.n, license=licence)
     if task is not None and (save := optional(task, "save_pretrained", "merged")):
         check_empty(to)
-        model, contents = load_model(task, tuned.file), "the model in its library's format"
+        model = load_model(task, tuned.file)
+        contents = "the model in its library's format"
         to.mkdir(parents=True, exist_ok=True)
         usage = save(model, to, merged)
         card = card or f"Exported by Murmur from {tuned.file.name}.\n"

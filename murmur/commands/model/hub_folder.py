@@ -19,7 +19,9 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.registry import LineageView
 
-WEIGHTS, CONFIG, CARD = "model.safetensors", "config.json", "README.md"
+WEIGHTS = "model.safetensors"
+CONFIG = "config.json"
+CARD = "README.md"
 
 
 def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, task: Task | None = None) -> Path:
@@ -66,6 +68,7 @@ def _bits(tensor: Tensor) -> Tensor:
 
 def _config(lineage: LineageView) -> dict[str, Any]:
     """Metadata for loaders; no model hub's library can create the model itself."""
-    v, r = lineage.version, lineage.run.recipe
+    v = lineage.version
+    r = lineage.run.recipe
     facts = {"task": r.task, "run": v.run, "version": v.n, "sha256": v.sha256, "recipe_sha256": lineage.recipe}
     return {"model_type": "murmur", "murmur": {"model": lineage.run.name, **facts, "code_sha256": lineage.code or None}}

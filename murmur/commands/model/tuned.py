@@ -62,14 +62,18 @@ def opened(
     from murmur.protocol.recipe import load_recipe
 
     with tempfile.TemporaryDirectory() as folder:
-        file, lineage = Path(version), None
+        file = Path(version)
+        lineage = None
         settings = load_recipe(recipe) if recipe else None
         if not file.is_file():
             with connected(data) as client:
-                stored, file = find_version(client, version), Path(folder) / "model.safetensors"
+                stored = find_version(client, version)
+                file = Path(folder) / "model.safetensors"
                 client.pull(stored.sha256, file)
                 lineage = client.lineage(stored.run, stored.n)
-            settings, version = lineage.run.recipe, f"{stored.run}@{stored.n}"
+            settings = lineage.run.recipe
+            version = f"{stored.run}@{stored.n}"
         if settings:
-            task, options = task or built_in(settings), options | settings.task_options
+            task = task or built_in(settings)
+            options = options | settings.task_options
         yield Tuned(name=version, file=file, reference=task, options=options, lineage=lineage)

@@ -165,7 +165,8 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     from murmur.commands.run.report import show
 
     with knowing(data, run_id) as c:
-        found, newest = c.run(run_id), next(iter(c.versions(run_id, limit=1)), None)
+        found = c.run(run_id)
+        newest = next(iter(c.versions(run_id, limit=1)), None)
     if json_:
         return print_json(found.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
     show(found, newest)
@@ -294,7 +295,8 @@ def prune_runs(
             last = datetime.now(UTC) - timedelta(days=older)
             ids += [r.id for r in c.runs(state="over") if (r.finished_at or r.created_at) < last]
         found = [c.prune_run(id, every=every) for id in dict.fromkeys(ids)]
-    count, size = sum(n for n, _ in found), sum(size for _, size in found)
+    count = sum(n for n, _ in found)
+    size = sum(size for _, size in found)
     if json_:
         return print_json({"versions": count, "bytes": size})
     out.print(f"{many(count, 'model file')} deleted, {size:,} bytes; the space is free within a day")

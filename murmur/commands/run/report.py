@@ -47,7 +47,8 @@ def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | N
     from murmur.protocol.recipe import parse_recipe
 
     with tempfile.TemporaryDirectory() as folder:
-        path, found = Path(folder) / "model.safetensors", load_task(task, options, recipe.task_options)
+        path = Path(folder) / "model.safetensors"
+        found = load_task(task, options, recipe.task_options)
         if init is None:
             initial_model(found, recipe.seed, path)
         else:
@@ -129,7 +130,8 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     names = ("round", "state", "attempt", "counted", *of_world, "accuracy before", "loss before", "reason")
     print_table("Rounds", names, rows)
     if lived:
-        down, up = size(sum(w.down_bytes for w in lived)), size(sum(w.up_bytes for w in lived))
+        down = size(sum(w.down_bytes for w in lived))
+        up = size(sum(w.up_bytes for w in lived))
         out.print(f"{took(lived[-1].ends_s)} of simulated time, {down} to the clients, {up} from them")
     if detail.rounds and detail.rounds[-1].groups:
         rows = ((g.n, g.clients, g.left, told(g.why)) for g in detail.rounds[-1].groups)
@@ -204,7 +206,8 @@ def show_comparison(
     metric = metric or next(iter(known), "")
     target, found = (costs(runs, metric) if metric else None) or (None, [])
     metric = metric and parse_metric(metric)[0]
-    differ, missing = differing(runs), left_out(runs, metric)
+    differ = differing(runs)
+    missing = left_out(runs, metric)
     if as_json:
         rows = [
             {"run": cost.run.detail.run.id, "best": cost.best, "epsilon": cost.run.epsilon}

@@ -78,7 +78,9 @@ def follow(
     client: Client, detail: RunDetail, screen: Console = out, *, timeout_s: float | None = None
 ) -> Generator[tuple[EventView, str]]:
     """Yield each event of the run with the run's state, while a live view, or lines without a terminal, show it."""
-    run, state, known = detail.run, detail.run.state, None
+    run = detail.run
+    state = detail.run.state
+    known = None
     with _board(client, detail, screen):
         for event in client.watch(run.id, timeout_s=timeout_s):
             state = _state(event, state)
@@ -112,7 +114,8 @@ def _committed(detail: RunDetail, n: int, *, final: bool) -> str:
 
 def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     """The output for an event; omits what the live view shows."""
-    data, round_n = event.data, event.data.get("round", 0)
+    data = event.data
+    round_n = event.data.get("round", 0)
     if event.kind == "phase" and "withheld" in data:
         yield "[yellow]version 0[/]: its metrics are withheld, because with its earlier ones they would reveal a site's"
     elif event.kind == "phase" and not live:
@@ -137,7 +140,8 @@ def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
 
 def _pause(event: EventView) -> str:
     """Text for pausing or resuming; empty for any other event. Starting a run names it, resuming does not."""
-    by, reason = plain(event.data.get("by", "")), plain(told(event.why))
+    by = plain(event.data.get("by", ""))
+    reason = plain(told(event.why))
     if event.data.get("state") == "paused":
         return f"[yellow]{reason}[/]" if event.why.code in NAMES_STATE else f"[yellow]paused: {reason}[/]"
     if event.data.get("state") == "running" and "name" not in event.data:
@@ -161,7 +165,8 @@ def log_line(event: EventView, rounds: int) -> str:
 @contextmanager
 def _board(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
     """The run's live view at the bottom of a terminal, updated every second; otherwise a line for each new wait."""
-    ended, printed = threading.Event(), set[tuple[int, str]]()
+    ended = threading.Event()
+    printed = set[tuple[int, str]]()
     view = Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) if screen.is_terminal else None
     with view or nullcontext():
 
@@ -192,7 +197,8 @@ def _board(client: Client, detail: RunDetail, screen: Console) -> Generator[None
 
 def board(detail: RunDetail, now: datetime) -> RenderableType:
     """A summary of a run: rounds, remaining time, metric, epsilon, and each client of the round."""
-    run, current = detail.run, detail.current
+    run = detail.run
+    current = detail.current
     secure = run.recipe.secure.on
     rows: list[RenderableType] = [f"[bold]{run.id}[/]  {run.recipe.strategy.name}, {kind(run)}, {plain(standing(run))}"]
     bar = Table.grid(padding=(0, 2))
@@ -237,14 +243,16 @@ def _metric(detail: RunDetail) -> str:
 def sparkline(values: Sequence[float], width: int = 40) -> str:
     """The last `width` values as a row of bars, scaled from the lowest to the highest."""
     shown = values[-width:]
-    low, span = min(shown), max(shown) - min(shown)
+    low = min(shown)
+    span = max(shown) - min(shown)
     return "".join(TICKS[round((v - low) / span * (len(TICKS) - 1)) if span else 0] for v in shown)
 
 
 def _clients(current: RoundView, *, secure: bool) -> Table:
     from murmur.web.text.labels import assignment
 
-    table, assignments = Table.grid(padding=(0, 2)), current.assignments
+    table = Table.grid(padding=(0, 2))
+    assignments = current.assignments
     for a in assignments[:SHOWN]:
         word, tone = assignment(a, secure=secure, evaluate=current.kind == "evaluate")
         colour = TONES.get(tone, "dim")

@@ -71,7 +71,8 @@ def _cells(result: StatisticsResult, name: str) -> list[str]:
 def _regression(fit: RegressionResult) -> None:
     from murmur.studies.report import per
 
-    ratios, rows = any(one.ratio is not None for one in fit.estimates), list[list[str]]()
+    ratios = any(one.ratio is not None for one in fit.estimates)
+    rows = list[list[str]]()
     for one in fit.estimates:
         value, low, high = one.effect_texts
         code = one.term.removeprefix(f"{one.column}: ")
@@ -131,6 +132,7 @@ def _curve(model: RiskModelResult, name: str) -> str:
     effects = [effect for label, effect in model.curves[name] if label != "missing"]
     if "categories" in model.dictionary["columns"][name] or len(effects) < 3:
         return ", ".join(texts)
-    low, span = min(effects), max(effects) - min(effects) or 1
+    low = min(effects)
+    span = max(effects) - min(effects) or 1
     line = "".join(BARS[round((effect - low) / span * 7)] for effect in effects[:: 1 + len(effects) // 16])
     return f"{texts[0]} {line} {', '.join(texts[len(effects) - 1 :])}"

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 
 def show_status(study: PublishedStudy, *, as_json: bool) -> None:
-    sites, runs = study.status(), study.runs()
+    sites = study.status()
+    runs = study.runs()
     if as_json:
         rows = [site.model_dump(exclude={"obstacle"}) | {"ready": site.ready, "why": site.why()} for site in sites]
         about = {"study": study.name, "sha256": study.sha256, "sites": rows, "runs": [run.id for run in runs]}

@@ -29,9 +29,12 @@ class ClientParameters:
 
     def __init__(self, start: Mapping[str, Tensor], clients: int, train: Train, mu: float) -> None:
         self._start = {name: t.detach() for name, t in start.items()}
-        self._train, self._mu, self._active = train, mu, clients
+        self._train = train
+        self._mu = mu
+        self._active = clients
         self.values = {n: nn.Parameter(t.repeat(clients, *(1 for _ in t.shape))) for n, t in self._start.items()}
-        values, options = self.values.values(), train.optimizer_options
+        values = self.values.values()
+        options = train.optimizer_options
         self._optimizer = build(train.optimizer, values, train.lr, options, foreach=None) if start else None
         if self._optimizer and train.optimizer in REPLAYED and replays(next(iter(values)).device):
             self._optimizer.param_groups[0]["capturable"] = True  # keeps the step counters on the device

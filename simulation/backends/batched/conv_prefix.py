@@ -29,7 +29,8 @@ class ConvPrefix(nn.Module):
     ) -> None:
         """layers: each with the names of its weights. values: the number of clients, and all weights by name."""
         super().__init__()
-        self._layers, self._values = layers, values
+        self._layers = layers
+        self._values = values
 
     def forward(self, rows_R: Tensor) -> Tensor:
         active, values = self._values()
@@ -59,7 +60,8 @@ class _Apply(torch.autograd.Function):
                     made[k] = front.alone(_last(rows_AB[k]), weights), weights
 
         by_clients(active, run)
-        ctx.made, ctx.values = made, values
+        ctx.made = made
+        ctx.values = values
         return torch.cat([out.detach() for out, _ in made])
 
     @staticmethod

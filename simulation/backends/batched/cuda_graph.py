@@ -25,7 +25,8 @@ class GraphedWork:
     """
 
     def __init__(self, work: Callable[[], None]) -> None:
-        self._work, self._times = work, 0
+        self._work = work
+        self._times = 0
         self._replay: Callable[[], None] | None = None
 
     def __call__(self) -> None:
@@ -56,7 +57,8 @@ def _beside() -> Generator[None]:
     if not torch.cuda.is_available():
         yield
         return
-    usual, own = torch.cuda.current_stream(), _stream()
+    usual = torch.cuda.current_stream()
+    own = _stream()
     own.wait_stream(usual)
     with torch.cuda.stream(own):
         yield

@@ -42,11 +42,14 @@ class Lockstep:
         mu: float,
     ) -> None:
         """forward: (R, …) to (R, …), with the weights in `values`. loss: of each row, (R,)."""
-        self._forward, self._loss, self.clients = forward, loss, clients
+        self._forward = forward
+        self._loss = loss
+        self.clients = clients
         self._stacked = ClientParameters(start, clients, train, mu)
         self._scheduled: tuple[Any, Any] = None, None
         self._given: tuple[Tensor, ...] = ()  # inputs, targets and weights of a step's rows
-        self._step, self._leave = GraphedWork(self._one_step), GraphedWork(self._add)
+        self._step = GraphedWork(self._one_step)
+        self._leave = GraphedWork(self._add)
         first = next(iter(start.values()))
         self._total = torch.zeros((), dtype=torch.float64, device=first.device)
         self._weight_K = torch.zeros(clients, dtype=torch.float64, device=first.device)
@@ -66,7 +69,9 @@ class Lockstep:
         for total in (self._total, *self._sums.values()):
             total.zero_()
         share_SR, leaving = self._schedule(group, weights)
-        inputs, targets, at_SR = group.inputs_KN.flatten(0, 1), group.target_SKB.flatten(1, 2), group.at_SKB.flatten(1)
+        inputs = group.inputs_KN.flatten(0, 1)
+        targets = group.target_SKB.flatten(1, 2)
+        at_SR = group.at_SKB.flatten(1)
         if not self._given:
             self._given = inputs[at_SR[0]], targets[0].clone(), share_SR[0].clone()
         for number, at_R in enumerate(at_SR.unbind()):
@@ -88,7 +93,8 @@ class Lockstep:
         """
         about = group.sizes, [*weights]
         if self._scheduled[0] != about:
-            sizes_SK, weight_K = group.sizes_SK, torch.tensor(weights, dtype=torch.float64)
+            sizes_SK = group.sizes_SK
+            weight_K = torch.tensor(weights, dtype=torch.float64)
             valid_SKB = torch.arange(group.at_SKB.shape[2]) < (sizes_SK * (weight_K > 0)).unsqueeze(2)
             share_SR = (valid_SKB / sizes_SK.clamp(min=1).double().unsqueeze(2)).flatten(1)
             last_SK = (sizes_SK > 0) & (torch.cat([sizes_SK[1:], torch.zeros_like(sizes_SK[:1])]) == 0)

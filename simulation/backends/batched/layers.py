@@ -41,7 +41,8 @@ class GroupState:
     at_once: bool = False  # compute convolutions of all clients at once: faster on GPUs, slower on CPUs
 
     def at(self, step: GroupStep) -> None:
-        self.active, self.sizes = step.active, step.sizes
+        self.active = step.active
+        self.sizes = step.sizes
 
 
 def by_layers(module: nn.Module, copies: GroupState) -> nn.Module:
@@ -74,7 +75,8 @@ def by_layers(module: nn.Module, copies: GroupState) -> nn.Module:
 
 def _with_prefix(module: nn.Module, made: nn.Module, copies: GroupState) -> nn.Module:
     """Combine the first convolutions of a sequence, and the layers between them, in one `ConvPrefix`."""
-    front, rest = list[tuple[Layer, tuple[str, ...]]](), [layer for _, layer in chain(made)]
+    front = list[tuple[Layer, tuple[str, ...]]]()
+    rest = [layer for _, layer in chain(made)]
     convolution: nn.Module | None = None  # the convolution before this layer, perhaps followed by ReLU
     for (path, given), layer in zip(chain(module), [*rest], strict=True):
         if isinstance(layer, _Convolution):
@@ -159,7 +161,8 @@ def _shim(path: str, layer: nn.Module, copies: GroupState) -> nn.Module | None:
 class _Shim(nn.Module):
     def __init__(self, path: str, copies: GroupState) -> None:
         super().__init__()
-        self._path, self._copies = path, copies
+        self._path = path
+        self._copies = copies
 
     def _value(self, name: str) -> Tensor | None:
         return self._copies.values.get(f"{self._path}.{name}".lstrip("."))
@@ -173,7 +176,8 @@ class _Linear(_Shim):
         return out_ABO.reshape(*rows.shape[:-1], out_ABO.shape[-1])
 
     def _stacked(self, rows_ABI: Tensor) -> Tensor:
-        weight_AOI, bias_AO = self._value("weight"), self._value("bias")
+        weight_AOI = self._value("weight")
+        bias_AO = self._value("bias")
         assert weight_AOI is not None
         self._copies.rows[self._path] = rows_ABI.shape[1] / max(self._copies.sizes)
         self._copies.uses[self._path] = self._copies.uses.get(self._path, 0) + 1
@@ -196,7 +200,8 @@ class _Products(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> tuple[Tensor | None, Tensor, Tensor | None]:
-        (rows_ABI, weight_AOI), (gradient_ABO,) = ctx.saved_tensors, gradients
+        (rows_ABI, weight_AOI) = ctx.saved_tensors
+        (gradient_ABO,) = gradients
         by_rows = torch.bmm(gradient_ABO, weight_AOI) if ctx.needs_input_grad[0] else None
         by_bias = gradient_ABO.sum(1) if ctx.needs_input_grad[2] else None
         return by_rows, torch.bmm(gradient_ABO.mT, rows_ABI), by_bias
@@ -215,7 +220,8 @@ _BETWEEN = frozenset({*_ACTIVATIONS, *_POOLS, nn.Flatten})
 class _Convolution(_Shim):
     def __init__(self, path: str, layer: nn.Conv1d | nn.Conv2d, copies: GroupState) -> None:
         super().__init__(path, copies)
-        self._convolve, self._groups = _CONVOLUTIONS[type(layer)], layer.groups
+        self._convolve = _CONVOLUTIONS[type(layer)]
+        self._groups = layer.groups
         self._how: dict[str, Any] = {"stride": layer.stride, "padding": layer.padding, "dilation": layer.dilation}
         self.names = tuple(name for name, _ in layer.named_parameters())
 
@@ -225,7 +231,9 @@ class _Convolution(_Shim):
 
     def forward(self, rows_R: Tensor) -> Tensor:
         active = self._copies.active
-        rows_AB, weight_A, bias_A = rows_R.unflatten(0, (active, -1)), self._value("weight"), self._value("bias")
+        rows_AB = rows_R.unflatten(0, (active, -1))
+        weight_A = self._value("weight")
+        bias_A = self._value("bias")
         assert weight_A is not None
         if not self._copies.at_once:
             biases = [None] * active if bias_A is None else bias_A.unbind()
@@ -256,7 +264,8 @@ class _Dropout(nn.Module):
 
     def __init__(self, p: float, copies: GroupState) -> None:
         super().__init__()
-        self._p, self._copies = p, copies
+        self._p = p
+        self._copies = copies
 
     def forward(self, rows_R: Tensor) -> Tensor:
         noise_AB = torch.zeros(rows_R.shape, dtype=rows_R.dtype).unflatten(0, (self._copies.active, -1))

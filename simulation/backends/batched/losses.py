@@ -27,7 +27,9 @@ class _Unknown:
         return NotImplemented
 
 
-_OUTPUT, _TARGET, _SUM = _Unknown(), _Unknown(), _Unknown()
+_OUTPUT = _Unknown()
+_TARGET = _Unknown()
+_SUM = _Unknown()
 _USUAL = {"weight": None, "size_average": None, "ignore_index": -100, "reduce": None, "label_smoothing": 0.0}
 
 
@@ -54,6 +56,7 @@ def suits(output_RC: Tensor, target_R: Tensor) -> bool:
 
 def cross_entropy(output_RC: Tensor, target_R: Tensor) -> tuple[Tensor, Tensor]:
     """The sum over the rows, and its gradient (R, C)."""
-    log_CR, target_1R = functional.log_softmax(output_RC.T.contiguous(), 0), target_R[None]
+    log_CR = functional.log_softmax(output_RC.T.contiguous(), 0)
+    target_1R = target_R[None]
     loss = -log_CR.gather(0, target_1R).sum()
     return loss, log_CR.exp_().scatter_(0, target_1R, -1.0, reduce="add").T.contiguous()

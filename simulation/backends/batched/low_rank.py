@@ -53,7 +53,10 @@ class _LowRank(ABC):
     """Common part of both forms: the recursions and the sum."""
 
     def __init__(self, name: str, layer: nn.Linear, sgd: Sgd, buffers: Buffers) -> None:
-        self.name, self.layer, self._sgd, self._buffers = name, layer, sgd, buffers
+        self.name = name
+        self.layer = layer
+        self._sgd = sgd
+        self._buffers = buffers
         self._anchor = torch.zeros(0, requires_grad=True, device=layer.weight.device)  # makes autograd call backward
 
     def _begin(self, clients: int, rows: int) -> None:
@@ -84,12 +87,15 @@ class _LowRank(ABC):
 
     def step(self) -> None:
         """Update the weights. Like torch.optim.SGD, skip a layer without gradients."""
-        gradient, self.gradient_ABO = self.gradient_ABO, None
+        gradient = self.gradient_ABO
+        self.gradient_ABO = None
         if gradient is None:
             return
-        s, active = self._sgd, len(gradient)
+        s = self._sgd
+        active = len(gradient)
         moved = self.coefficients_KTO[:active]
-        decay, pull = s.mu + s.decay, s.mu * (self.kept - 1) + s.decay * self.kept
+        decay = s.mu + s.decay
+        pull = s.mu * (self.kept - 1) + s.decay * self.kept
         if not s.momentum:
             if decay:
                 moved.mul_(1 - s.lr * decay)
@@ -98,7 +104,8 @@ class _LowRank(ABC):
         else:
             fresh = 1 - s.dampening
             if self._momenta_KTO is None:
-                self._momenta_KTO, fresh = torch.zeros_like(self.coefficients_KTO), 1.0
+                self._momenta_KTO = torch.zeros_like(self.coefficients_KTO)
+                fresh = 1.0
             momenta = self._momenta_KTO[:active].mul_(s.momentum)
             if decay:
                 momenta.add_(moved, alpha=fresh * decay)
@@ -168,7 +175,8 @@ class LowRank(_LowRank):
 
     def step(self) -> None:
         super().step()
-        self._seen, self._width = self._seen + self._width, 0
+        self._seen = self._seen + self._width
+        self._width = 0
 
     def _add(self, to_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
         to_ATO[:, self._seen : self._seen + self._width].add_(gradient_ABO, alpha=factor)
@@ -219,7 +227,9 @@ class FirstLayer(_LowRank):
         return found_ABO.flatten(0, 1)
 
     def outputs(self, rows: GroupStep) -> Tensor:
-        self._at_R, self._distinct, active = rows.at_R, rows.valid is None, rows.active
+        self._at_R = rows.at_R
+        self._distinct = rows.valid is None
+        active = rows.active
         out_ABO = self._base.index_select(0, self._at_R).unflatten(0, (active, -1))
         if self.kept != 1:
             out_ABO *= self.kept
@@ -236,14 +246,16 @@ class FirstLayer(_LowRank):
         self._moved = True
 
     def _add(self, to_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
-        to_XO, gradient_RO = to_ATO.flatten(0, 1), gradient_ABO.flatten(0, 1)
+        to_XO = to_ATO.flatten(0, 1)
+        gradient_RO = gradient_ABO.flatten(0, 1)
         if self._distinct:  # four times as fast
             to_XO.index_copy_(0, self._at_R, to_XO.index_select(0, self._at_R).add_(gradient_RO, alpha=factor))
         else:
             to_XO.index_add_(0, self._at_R, gradient_RO, alpha=factor)
 
     def _summed(self, scaled_KTO: Tensor) -> Tensor:
-        scaled, found = self._group.by_block(scaled_KTO), dict[int, Tensor]()
+        scaled = self._group.by_block(scaled_KTO)
+        found = dict[int, Tensor]()
 
         def add(part: range) -> None:
             sum_OI = found[part.start] = torch.zeros_like(self.weight)

@@ -52,7 +52,10 @@ class BatchedModel:
     """
 
     def __init__(self, module: nn.Module, recipe: Recipe, buffers: Buffers, device: torch.device) -> None:
-        self._module, self._recipe, self._buffers, self._device = module, recipe, buffers, device
+        self._module = module
+        self._recipe = recipe
+        self._buffers = buffers
+        self._device = device
         self._copies = GroupState(at_once=replays(device))
         self._parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
         self._draws = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
@@ -121,16 +124,20 @@ class BatchedModel:
 
         members: most examples first. loss: of each row; must be the same in all calls.
         """
-        train, largest = self._recipe.train, members[0]
+        train = self._recipe.train
+        largest = members[0]
         if self._draws or not suits(train):
             return None
         shape = Group.shape(len(largest), train)[1], largest.inputs.shape[1:], largest.targets.shape[1:]
-        few, many = len(members), ROOMY * len(members)
+        few = len(members)
+        many = ROOMY * len(members)
         found = next((one for s, one in self._locksteps if s == shape and few <= one.clients <= many), None)
         if found is None:
             found = Lockstep(self._made, loss, self._parameters, few, train, self._recipe.strategy.mu)
             self._locksteps = [(shape, found), *self._locksteps][:RECORDS]
-        self._copies.values, self._copies.active, self._copies.sizes = found.values, found.clients, (1,)
+        self._copies.values = found.values
+        self._copies.active = found.clients
+        self._copies.sizes = (1,)
         return found
 
     def small(self, members: Sequence[Member]) -> bool:
@@ -146,7 +153,8 @@ class BatchedModel:
 
     def begin(self, group: Group) -> None:
         """Reset every client of the group to the version's weights."""
-        k, largest = len(group.members), max(group.sizes)
+        k = len(group.members)
+        largest = max(group.sizes)
         steps, width = Group.shape(largest, self._recipe.train)
         low = self._lean(steps * width, largest)
         self._group = group
@@ -257,7 +265,8 @@ class BatchedModel:
 
     def _alone(self, m: Member, given: Tensor) -> Tensor:
         """The model's output for one client alone; also measures the memory for gradients."""
-        kept, weights = dict[int, int](), {p.data_ptr() for p in self._module.parameters()}
+        kept = dict[int, int]()
+        weights = {p.data_ptr() for p in self._module.parameters()}
 
         def keep(t: Tensor) -> Tensor:
             kept[t.data_ptr()] = 0 if t.data_ptr() in weights else t.nbytes // 4

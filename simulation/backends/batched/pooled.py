@@ -23,7 +23,8 @@ def pooled(convolution: nn.Module, pool: nn.Module) -> Callable[..., Tensor] | N
     """relu(pool(convolution(rows))) as a function of rows, weight and bias; None if unsupported or without numba."""
     if type(convolution) is not nn.Conv2d or type(pool) is not nn.MaxPool2d or convolution.bias is None:
         return None
-    (high, wide), padding = convolution.kernel_size, convolution.padding
+    (high, wide) = convolution.kernel_size
+    padding = convolution.padding
     usual = convolution.stride == convolution.dilation == (1, 1) and convolution.groups == 1
     if not usual or high != wide or isinstance(padding, str) or padding[0] != padding[1]:
         return None
@@ -52,7 +53,8 @@ class _Apply(torch.autograd.Function):
         from .kernels.pooled import gradients
 
         rows_BHWI, weight_OkkI, out, place = (_last(t) for t in ctx.saved_tensors)
-        by_weight, by_bias = np.zeros_like(weight_OkkI), np.zeros(len(weight_OkkI), weight_OkkI.dtype)
+        by_weight = np.zeros_like(weight_OkkI)
+        by_bias = np.zeros(len(weight_OkkI), weight_OkkI.dtype)
         by_row = np.empty_like(rows_BHWI if ctx.needs_input_grad[0] else rows_BHWI[:0])
         gradients(_last(grads[0]), out, place, rows_BHWI, weight_OkkI, ctx.padding, by_weight, by_bias, by_row)
         row, weight = (torch.from_numpy(part).permute(0, 3, 1, 2) for part in (by_row, by_weight))

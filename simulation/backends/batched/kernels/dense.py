@@ -74,10 +74,14 @@ def train(
     weight_K, and the last address is that of the examples' products with each other, plus 1 (N, N). start_P: zeros with
     space for the largest C; then a, 1, and zeros up to a whole LINE; then the other layers. total_P starts with a.
     """
-    own_P, loss, first, room = _aligned(len(start_P), start_P), 0.0, 0, len(start_P) - len(total_P)
+    own_P = _aligned(len(start_P), start_P)
+    loss = 0.0
+    first = 0
+    room = len(start_P) - len(total_P)
     moved_P = np.empty_like(start_P) if sgd[1] else start_P[:0].copy()
     for k in range(len(clients_K5)):
-        rows, examples = clients_K5[k, 2], clients_K5[k, 3]
+        rows = clients_K5[k, 2]
+        examples = clients_K5[k, 3]
         width, known = (sizes[1], examples) if room else (sizes[0], 0)
         inputs = carray(_pointer(clients_K5[k, 0], start_P), (rows, width))
         targets = carray(_pointer(clients_K5[k, 1], order), (rows,))
@@ -110,22 +114,31 @@ def _epoch(
     batch: int,
 ) -> float:
     """Train one epoch: updates own_P and the momentum moved_P, and returns the sum of the losses."""
-    layers, known, number = len(sizes) - 1, len(gram_NN), start_P.dtype.type
-    rate, momentum, decay, pull = sgd[0], number(sgd[1]), number(sgd[0] * sgd[2]), number(sgd[0] * sgd[3])
-    widest, loss = batch * sizes.max(), 0.0
+    layers = len(sizes) - 1
+    known = len(gram_NN)
+    number = start_P.dtype.type
+    rate = sgd[0]
+    momentum = number(sgd[1])
+    decay = number(sgd[0] * sgd[2])
+    pull = number(sgd[0] * sgd[3])
+    widest = batch * sizes.max()
+    loss = 0.0
     widest += -widest % LINE
     outputs = _aligned((layers + 1) * widest, start_P).reshape(layers + 1, widest)
     gradients = _aligned(2 * widest, start_P).reshape(2, widest)
     target_P = moved_P if momentum else own_P
     for first in range(0, len(order), batch):
         rows = order[first : first + batch]
-        b, at = len(rows), 0
+        b = len(rows)
+        at = 0
         rows_BI = outputs[0, : b * sizes[0]].reshape(b, sizes[0])
         for r in range(0 if known else b):
             _copy(inputs[rows[r]], rows_BI[r])
         for n in range(layers):
-            i, o = sizes[n], sizes[n + 1]
-            out_BO, least = outputs[n + 1, : b * o].reshape(b, o), number(0 if n < layers - 1 else -np.inf)
+            i = sizes[n]
+            o = sizes[n + 1]
+            out_BO = outputs[n + 1, : b * o].reshape(b, o)
+            least = number(0 if n < layers - 1 else -np.inf)
             if known and not n:
                 _recall(inputs, gram_NN, rows, own_P, least, out_BO)
                 at = known * o + LINE
@@ -137,9 +150,12 @@ def _epoch(
         gradient_BO = gradients[layers % 2, : b * sizes[layers]].reshape(b, sizes[layers])
         loss += _cross_entropy(rows_BI, targets, rows, gradient_BO, number(-rate / b))
         for n in range(layers - 1, -1, -1):
-            i, o, end = sizes[n], sizes[n + 1], at
+            i = sizes[n]
+            o = sizes[n + 1]
+            end = at
             at = at - o * i - o if n else 0
-            rows_BI, before_BI = outputs[n, : b * i].reshape(b, i), gradients[n % 2, : b * i].reshape(b, i)
+            rows_BI = outputs[n, : b * i].reshape(b, i)
+            before_BI = gradients[n % 2, : b * i].reshape(b, i)
             if n:
                 before_BI[:] = 0
                 _add_products(gradient_BO.T, own_P[at : at + o * i].reshape(o, i), before_BI)
@@ -166,7 +182,8 @@ def _recall(base_NO: Array, gram_NN: Array, rows: Array, own_P: Array, least: fl
     kept = own_P[n * o]
     gram_BN = np.empty((len(rows), n), gram_NN.dtype)
     for r in range(len(rows)):
-        base, out = base_NO[rows[r]], out_BO[r]
+        base = base_NO[rows[r]]
+        out = out_BO[r]
         for k in range(o):
             out[k] = kept * base[k]
         _copy(gram_NN[rows[r]], gram_BN[r])
@@ -202,7 +219,8 @@ def _let_through(rows_BI: Array, gradient_BI: Array) -> None:
     """Backward pass of ReLU: zero where the output was 0."""
     zero = rows_BI.dtype.type(0)
     for r in range(len(rows_BI)):
-        row, gradient = rows_BI[r], gradient_BI[r]
+        row = rows_BI[r]
+        gradient = gradient_BI[r]
         for k in range(len(row)):
             gradient[k] = zero if row[k] <= zero else gradient[k]
 
@@ -212,7 +230,9 @@ def _cross_entropy(out_BO: Array, targets: Array, rows: Array, gradient_BO: Arra
     """The sum of the losses over the rows; writes its gradient times the factor to gradient_BO."""
     loss = 0.0
     for r in range(len(out_BO)):
-        right, most, total = targets[rows[r]], out_BO[r].max(), 0.0
+        right = targets[rows[r]]
+        most = out_BO[r].max()
+        total = 0.0
         for k in range(out_BO.shape[1]):
             gradient_BO[r, k] = exp(out_BO[r, k] - most)
             total += gradient_BO[r, k]
@@ -226,12 +246,20 @@ def _cross_entropy(out_BO: Array, targets: Array, rows: Array, gradient_BO: Arra
 @njit(nogil=True, cache=True, fastmath={"contract", "nsz", "reassoc"})  # allows any order of sums, like BLAS
 def _multiply(rows_BI: Array, weight_OI: Array, bias_O: Array, least: float, out_BO: Array) -> None:
     """out_BO = max(rows_BI · weight_OIᵀ + bias_O, least), in blocks of 5 rows by 2 outputs."""
-    (b, inputs), o, zero = rows_BI.shape, len(bias_O), weight_OI.dtype.type(0)
-    fives, pairs = b - b % 5, o - o % 2
+    (b, inputs) = rows_BI.shape
+    o = len(bias_O)
+    zero = weight_OI.dtype.type(0)
+    fives = b - b % 5
+    pairs = o - o % 2
     for k in range(0, pairs, 2):
-        v, w = weight_OI[k], weight_OI[k + 1]
+        v = weight_OI[k]
+        w = weight_OI[k + 1]
         for r in range(0, fives, 5):
-            x0, x1, x2, x3, x4 = rows_BI[r], rows_BI[r + 1], rows_BI[r + 2], rows_BI[r + 3], rows_BI[r + 4]
+            x0 = rows_BI[r]
+            x1 = rows_BI[r + 1]
+            x2 = rows_BI[r + 2]
+            x3 = rows_BI[r + 3]
+            x4 = rows_BI[r + 4]
             v0 = v1 = v2 = v3 = v4 = w0 = w1 = w2 = w3 = w4 = zero
             for i in range(inputs):
                 v0 += x0[i] * v[i]
@@ -248,7 +276,9 @@ def _multiply(rows_BI: Array, weight_OI: Array, bias_O: Array, least: float, out
                 out_BO[r + n, k], out_BO[r + n, k + 1] = left, right
     for r in range(b):
         for k in range(pairs if r < fives else 0, o):
-            total, v, x = zero, weight_OI[k], rows_BI[r]
+            total = zero
+            v = weight_OI[k]
+            x = rows_BI[r]
             for i in range(inputs):
                 total += v[i] * x[i]
             out_BO[r, k] = total
@@ -260,17 +290,46 @@ def _multiply(rows_BI: Array, weight_OI: Array, bias_O: Array, least: float, out
 @compiled
 def _add_products(factor_KM: Array, rows_KI: Array, sum_MI: Array) -> None:
     """sum_MI += factor_KMᵀ · rows_KI, in blocks of 5 sums by 4 rows. LLVM vectorizes this order of loops."""
-    (k, inputs), m = rows_KI.shape, len(sum_MI)
-    fives, fours, pairs = m - m % 5, k - k % 4, k - k % 2
+    (k, inputs) = rows_KI.shape
+    m = len(sum_MI)
+    fives = m - m % 5
+    fours = k - k % 4
+    pairs = k - k % 2
     for s in range(0, fives, 5):
-        s0, s1, s2, s3, s4 = sum_MI[s], sum_MI[s + 1], sum_MI[s + 2], sum_MI[s + 3], sum_MI[s + 4]
+        s0 = sum_MI[s]
+        s1 = sum_MI[s + 1]
+        s2 = sum_MI[s + 2]
+        s3 = sum_MI[s + 3]
+        s4 = sum_MI[s + 4]
         for r in range(0, fours, 4):
-            u, v, w, x = rows_KI[r], rows_KI[r + 1], rows_KI[r + 2], rows_KI[r + 3]
-            e, f, g, h = factor_KM[r], factor_KM[r + 1], factor_KM[r + 2], factor_KM[r + 3]
-            e0, e1, e2, e3, e4 = e[s], e[s + 1], e[s + 2], e[s + 3], e[s + 4]
-            f0, f1, f2, f3, f4 = f[s], f[s + 1], f[s + 2], f[s + 3], f[s + 4]
-            g0, g1, g2, g3, g4 = g[s], g[s + 1], g[s + 2], g[s + 3], g[s + 4]
-            h0, h1, h2, h3, h4 = h[s], h[s + 1], h[s + 2], h[s + 3], h[s + 4]
+            u = rows_KI[r]
+            v = rows_KI[r + 1]
+            w = rows_KI[r + 2]
+            x = rows_KI[r + 3]
+            e = factor_KM[r]
+            f = factor_KM[r + 1]
+            g = factor_KM[r + 2]
+            h = factor_KM[r + 3]
+            e0 = e[s]
+            e1 = e[s + 1]
+            e2 = e[s + 2]
+            e3 = e[s + 3]
+            e4 = e[s + 4]
+            f0 = f[s]
+            f1 = f[s + 1]
+            f2 = f[s + 2]
+            f3 = f[s + 3]
+            f4 = f[s + 4]
+            g0 = g[s]
+            g1 = g[s + 1]
+            g2 = g[s + 2]
+            g3 = g[s + 3]
+            g4 = g[s + 4]
+            h0 = h[s]
+            h1 = h[s + 1]
+            h2 = h[s + 2]
+            h3 = h[s + 3]
+            h4 = h[s + 4]
             for i in range(inputs):
                 a, b, c, d = u[i], v[i], w[i], x[i]  # read before a write that might change them
                 s0[i] = s0[i] + e0 * a + f0 * b + g0 * c + h0 * d
@@ -279,11 +338,23 @@ def _add_products(factor_KM: Array, rows_KI: Array, sum_MI: Array) -> None:
                 s3[i] = s3[i] + e3 * a + f3 * b + g3 * c + h3 * d
                 s4[i] = s4[i] + e4 * a + f4 * b + g4 * c + h4 * d
         for r in range(fours, pairs, 2):
-            u, v, e, f = rows_KI[r], rows_KI[r + 1], factor_KM[r], factor_KM[r + 1]
-            e0, e1, e2, e3, e4 = e[s], e[s + 1], e[s + 2], e[s + 3], e[s + 4]
-            f0, f1, f2, f3, f4 = f[s], f[s + 1], f[s + 2], f[s + 3], f[s + 4]
+            u = rows_KI[r]
+            v = rows_KI[r + 1]
+            e = factor_KM[r]
+            f = factor_KM[r + 1]
+            e0 = e[s]
+            e1 = e[s + 1]
+            e2 = e[s + 2]
+            e3 = e[s + 3]
+            e4 = e[s + 4]
+            f0 = f[s]
+            f1 = f[s + 1]
+            f2 = f[s + 2]
+            f3 = f[s + 3]
+            f4 = f[s + 4]
             for i in range(inputs):
-                a, b = u[i], v[i]
+                a = u[i]
+                b = v[i]
                 s0[i] = s0[i] + e0 * a + f0 * b
                 s1[i] = s1[i] + e1 * a + f1 * b
                 s2[i] = s2[i] + e2 * a + f2 * b
@@ -292,6 +363,7 @@ def _add_products(factor_KM: Array, rows_KI: Array, sum_MI: Array) -> None:
     for s in range(m):
         x = sum_MI[s]
         for r in range(pairs if s < fives else 0, k):
-            v, factor = rows_KI[r], factor_KM[r, s]
+            v = rows_KI[r]
+            factor = factor_KM[r, s]
             for i in range(inputs):
                 x[i] += factor * v[i]

@@ -35,19 +35,29 @@ def gradients(
 
     grad_BhwO: gradient of ReLU's output, out_BhwO. place_BhwO: index of each maximum in the convolution's output.
     """
-    (b, h, w, o), (_, high, wide, i), k = grad_BhwO.shape, rows_BHWI.shape, weight_OkkI.shape[1]
-    around, line, piece = wide + 2 * padding, (wide + 2 * padding) * i, k * i
+    (b, h, w, o) = grad_BhwO.shape
+    (_, high, wide, i) = rows_BHWI.shape
+    k = weight_OkkI.shape[1]
+    around = wide + 2 * padding
+    line = (wide + 2 * padding) * i
+    piece = k * i
     padded = np.zeros((b, high + 2 * padding, around, i), rows_BHWI.dtype)
     for n in range(b):
         for y in range(high):
             _copy(rows_BHWI[n, y], padded[n, padding + y][padding : padding + wide])
     wanted = len(by_row_BHWI) > 0
     by_padded = np.zeros_like(padded) if wanted else padded[:0]
-    flat, by_flat, weights = padded.reshape(-1), by_padded.reshape(-1), weight_OkkI.reshape(-1)
+    flat = padded.reshape(-1)
+    by_flat = by_padded.reshape(-1)
+    weights = weight_OkkI.reshape(-1)
     room = b * h * w + BLOCK
-    first_O, factor_O, count_O = np.empty((o, room), np.int64), np.empty((o, room), flat.dtype), np.zeros(o, np.int64)
-    firsts, channels = np.empty(o, np.int64), np.empty(o, np.int64)
-    pieces, factors = np.empty(o + BLOCK, np.int64), np.empty(o + BLOCK, flat.dtype)
+    first_O = np.empty((o, room), np.int64)
+    factor_O = np.empty((o, room), flat.dtype)
+    count_O = np.zeros(o, np.int64)
+    firsts = np.empty(o, np.int64)
+    channels = np.empty(o, np.int64)
+    pieces = np.empty(o + BLOCK, np.int64)
+    factors = np.empty(o + BLOCK, flat.dtype)
     for n in range(b):
         for r in range(h):
             for c in range(w):
@@ -61,7 +71,9 @@ def gradients(
                         firsts[left], channels[left] = first, m
                         left += 1
                 while wanted and left:  # all channels with their maximum at the same place
-                    first, same, others = firsts[0], 0, 0
+                    first = firsts[0]
+                    same = 0
+                    others = 0
                     for j in range(left):
                         if firsts[j] == first:
                             pieces[same], factors[same] = channels[j] * k * piece, grad_BhwO[n, r, c, channels[j]]
@@ -98,9 +110,20 @@ def _add(into: Array, factors: Array, firsts: Array, count: int, ahead: int, fla
     for j in range(count, count + -count % BLOCK):
         factors[j], firsts[j] = 0, 0
     for j in range(0, count, BLOCK):
-        f0, f1, f2, f3, f4 = factors[j], factors[j + 1], factors[j + 2], factors[j + 3], factors[j + 4]
-        a0, a1, a2, a3, a4 = firsts[j], firsts[j + 1], firsts[j + 2], firsts[j + 3], firsts[j + 4]
-        v0, v1, v2 = flat[a0 + ahead :][:length], flat[a1 + ahead :][:length], flat[a2 + ahead :][:length]
-        v3, v4 = flat[a3 + ahead :][:length], flat[a4 + ahead :][:length]
+        f0 = factors[j]
+        f1 = factors[j + 1]
+        f2 = factors[j + 2]
+        f3 = factors[j + 3]
+        f4 = factors[j + 4]
+        a0 = firsts[j]
+        a1 = firsts[j + 1]
+        a2 = firsts[j + 2]
+        a3 = firsts[j + 3]
+        a4 = firsts[j + 4]
+        v0 = flat[a0 + ahead :][:length]
+        v1 = flat[a1 + ahead :][:length]
+        v2 = flat[a2 + ahead :][:length]
+        v3 = flat[a3 + ahead :][:length]
+        v4 = flat[a4 + ahead :][:length]
         for i in range(length):
             into[i] += f0 * v0[i] + f1 * v1[i] + f2 * v2[i] + f3 * v3[i] + f4 * v4[i]
