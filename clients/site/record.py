@@ -23,11 +23,9 @@ from pydantic import ValidationError
 from murmur.protocol.availability import Decision
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
-from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_sections import MAX_WEIGHT, NARROW_MAX_WEIGHT
-from murmur.protocol.studies import ANALYSIS
 
 from ..job import Result
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of
@@ -149,7 +147,7 @@ def terms_of(assignment: Assignment) -> str:
     its options decide all of them.
     """
     settings = assignment.settings()
-    if assignment.custom and assignment.custom.name.startswith((ANALYSIS, EVALUATION)):
+    if assignment.custom and assignment.run_kind.rules.approved_once:
         question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
         question |= {"task": assignment.task, "masked": assignment.secure is not None, "dp": assignment.dp.mode}
         return sha256_hex(canonical_json(question))

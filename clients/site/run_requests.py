@@ -9,7 +9,8 @@ from pathlib import Path
 
 from murmur.protocol.evaluation.question import question_of
 from murmur.protocol.messages import Assignment, Kind
-from murmur.protocol.studies import SCANS, question_in_words
+from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.studies import question_in_words
 from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
 from murmur.web.text.language import _, many
@@ -36,7 +37,7 @@ def request_in_words(a: Assignment, directory: Path, record: Record) -> list[tup
     what = question or _("Train a model with this site's task {task}", task=a.task)
     if evaluation := question_of(a.custom):
         what = _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=a.task)
-    elif a.custom and a.custom.name == SCANS:
+    elif a.run_kind is RunKind.SCANS:
         what = _("Quartiles of the spacing, size and intensity of the scans of the task {task}", task=a.task)
     rows = [
         (_("Who asks"), request.requested_by or unknown),

@@ -14,8 +14,8 @@ from types import FrameType
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.tensors import read_layout
 from murmur.rounds.algorithms import AlgorithmServer, Seen, check_server_optimizer, resolve_installed
 from murmur.rounds.steps import Mean
@@ -48,7 +48,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
         check_server_optimizer(algorithm, strategy)
         recipe = recipe.model_copy(update={"strategy": strategy})
         trains = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
-        trains &= strategy.name != EVALUATION
+        trains &= recipe.run_kind is not RunKind.EVALUATION
         plan = _server(recipe, files, clients, trains=trains).begin(blobs.path(model), version, state)
         size = version.stat().st_size
         return Start(recipe=recipe, sha256=blobs.adopt(version), bytes=size, state=blobs.adopt(state), plan=plan)

@@ -7,8 +7,9 @@ from pathlib import Path
 import numpy as np
 
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
-from murmur.protocol.evaluation.question import EVALUATION, MODELS, Question, Request, question_of
+from murmur.protocol.evaluation.question import MODELS, Question, Request, question_of
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_file
 from murmur.protocol.views.registry import LineageView

@@ -6,14 +6,13 @@ The files themselves are deleted by the next sweep, if nothing else needs them.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, assert_never
 
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.reasons import Why
-from murmur.protocol.studies import ANALYSIS
+from murmur.protocol.run_kinds import DeletedVersions, RunKind
 from murmur.protocol.views.registry import Retention
 
 from .access.audit import note
@@ -135,26 +134,32 @@ class Deletion:
         """The blobs that `give_up_steps` has given up."""
         with self._db.read() as c:
             recipe = c.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}
-            if not is_analysis(recipe, EVALUATION):
+            if stored_run_kind(recipe).rules.deleted_versions is DeletedVersions.NONE:
                 return set()
             query = select(version.c.sha256, version.c.optimizer).where(version.c.run == run_id, version.c.n > 0)
             return {blob for row in c.execute(query.where(version.c.deleted_at.is_not(None))) for blob in row if blob}
 
 
-def is_analysis(recipe: Mapping[str, Any], *others: str) -> bool:
-    """Whether a stored recipe is that of a study's analysis, or of one of these algorithms."""
-    return recipe.get("strategy", {}).get("name", "").startswith((ANALYSIS, *others))
+def stored_run_kind(recipe: Mapping[str, Any]) -> RunKind:
+    """Return the kind of a run from its stored recipe, without validating all of it."""
+    return RunKind.of(recipe.get("strategy", {}).get("name", ""))
 
 
 def give_up_steps(t: Transaction, run_id: str) -> None:
-    """When an analysis ends, give up its versions and the server's states, except its result: they have hidden sums."""
+    """Delete the versions and server states of an ended run that contain sums which its result suppresses."""
     ended = t.execute(select(run.c.state, run.c.recipe).where(run.c.id == run_id)).one()
-    if is_analysis(ended.recipe):
-        newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
-        spared = (0, newest) if ended.state == "finished" else (0,)
-        _give_up(t, run_id, version.c.run == run_id, version.c.n.not_in(spared), by="coordinator")
-    elif is_analysis(ended.recipe, EVALUATION):  # its result is in the database
-        _give_up(t, run_id, version.c.run == run_id, by="coordinator")
+    deleted_versions = stored_run_kind(ended.recipe).rules.deleted_versions
+    match deleted_versions:
+        case DeletedVersions.NONE:
+            pass
+        case DeletedVersions.INTERMEDIATE:
+            newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
+            spared = (0, newest) if ended.state == "finished" else (0,)
+            _give_up(t, run_id, version.c.run == run_id, version.c.n.not_in(spared), by="coordinator")
+        case DeletedVersions.ALL:
+            _give_up(t, run_id, version.c.run == run_id, by="coordinator")
+        case _:
+            assert_never(deleted_versions)
 
 
 _later = version.alias("later")

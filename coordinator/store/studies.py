@@ -10,12 +10,13 @@ from sqlalchemy import Connection, RowMapping, Select, func, insert, select, upd
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, exposed
 
 from ..core.rounds import State
 from .access.audit import note
 from .attempts import Key
-from .deletion import is_analysis
+from .deletion import stored_run_kind
 from .sql.database import Database
 from .sql.times import utc
 from .tables import attempt, round_, run, study, study_release, version
@@ -70,7 +71,7 @@ class Studies:
         return [
             (Key(row.run, row.round, row.n), State(row.state), Recipe.model_validate(row.recipe), row.sha256)
             for row in rows
-            if is_analysis(row.recipe)
+            if stored_run_kind(row.recipe) is RunKind.ANALYSIS
         ]
 
     def replan(self, key: Key, recipe: Recipe, plan: RoundPlan) -> None:

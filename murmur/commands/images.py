@@ -64,7 +64,8 @@ def _group() -> None:
 def start_describing(client: Client, recipe: Recipe) -> str:
     """Start the masked sum at the sites that would train, and return the run's id."""
     from murmur.protocol.recipe import parse_recipe
-    from murmur.protocol.studies import FEWEST_SITES, SCANS
+    from murmur.protocol.run_kinds import SCANS
+    from murmur.protocol.studies import FEWEST_SITES
     from murmur.protocol.tensors import Layout, write_file
 
     names: dict[str, Any] = {key: recipe.task_options.get(key) for key in ("classes", "channels")}

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Protocol
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..recipe_sections import Name
+from ..run_kinds import RunKind
 from ..studies import FEWEST_SITES, newly_exposed
 
-EVALUATION = "model.evaluation"  # the algorithm; its only option is `question`, as JSON
 MODELS, FINDINGS = ("model", "against"), "findings"  # tensors of bytes: files in its first version, JSON in its last
 Digest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 
@@ -71,7 +71,10 @@ class _Algorithm(Protocol):
 
 
 def question_of(algorithm: _Algorithm | None) -> Question | None:
-    """The question of a recipe's strategy or an assignment's algorithm; None if that is no evaluation."""
+    """The question of a recipe's strategy or an assignment's algorithm; None if that is no evaluation.
+
+    The algorithm of an evaluation has one option, `question`, as JSON.
+    """
     with suppress(ValidationError):
-        if algorithm and algorithm.name == EVALUATION:
+        if algorithm and RunKind.of(algorithm.name) is RunKind.EVALUATION:
             return Question.model_validate_json(str(algorithm.options.get("question")))

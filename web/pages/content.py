@@ -232,8 +232,6 @@ def overview(console: Console, _: str) -> Overview:
     running = [console.run(r.id, rounds=summary.PACE_ROUNDS) for r in going_on.runs]
     states = console.run_states()
     clients = console.clients()
-    finished = [run for run in console.run_page(RunQuery(state="finished", limit=1)).runs if run.version]
-    versions = console.versions(finished[0].id, most=1) if finished else console.model_versions(PAGE_ROWS, 0)[0]
     events = [e for e in console.recent_events(None, LOG_READ) if e.kind not in ("progress", "secure")]
     named = console.some_runs(list({e.run: None for e in events if e.run}))
     return Overview(
@@ -244,14 +242,28 @@ def overview(console: Console, _: str) -> Overview:
         recent=list(console.run_page(RunQuery(state="over", limit=ENDED_SHOWN)).runs),
         run_count=states.total(),
         clients=clients,
-        # the initial model does not count as new
-        newest=max(versions, key=lambda v: (v.n > 0, v.created_at), default=None),
+        newest=_newest_model(console),
         version_count=console.count_versions(),
         run_names={r.id: r.name for r in named},
         planned={r.id: r.rounds for r in named},
         log=events[-LOG_LINES:],
         alerts=alerts(running, named, clients, events, console.notices(), now=console.now()),
     )
+
+
+def _newest_model(console: Console) -> VersionView | None:
+    """Return the model of the last finished run that produced one, or else the newest version of any run."""
+    finished = console.run_page(RunQuery(state="finished", limit=PAGE_ROWS)).runs
+    for finished_run in finished:
+        if finished_run.version and finished_run.recipe.run_kind.rules.produces_model:
+            return console.versions(finished_run.id, most=1)[0]
+
+    versions, _count = console.model_versions(PAGE_ROWS, 0)
+    runs_of_versions = console.some_runs(list({version.run for version in versions}))
+    with_model = {run.id for run in runs_of_versions if run.recipe.run_kind.rules.produces_model}
+    candidates = [version for version in versions if version.run in with_model]
+    # An initial model counts only if there is no trained one.
+    return max(candidates, key=lambda version: (version.n > 0, version.created_at), default=None)
 
 
 def _log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> list[EventView]:

@@ -107,7 +107,6 @@ def environment() -> Environment:
         wait_lines=wait_lines,
         wait_text=wait_text,
         table=run_table,
-        is_analysis=study_results.is_analysis,
         question=study_results.question,
         why_not=partial(SiteStatus.why, words=_),
         timeline=timeline,

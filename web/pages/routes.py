@@ -18,10 +18,10 @@ from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Re
 
 from murmur.protocol.encoding import DIGEST, b64
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
-from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe_sections import Name
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import site_statuses
 from murmur.protocol.system.client_folder import zipped_folder
 from murmur.protocol.views.accounts import Profile
@@ -263,11 +263,11 @@ class Pages:
         at = self._at()
         log = scale == "log"
         board = content.run(self.console, id, log_scale=log)
-        if board.run.recipe.strategy.name == EVALUATION and not (details or scale):
+        if board.run.recipe.run_kind is RunKind.EVALUATION and not (details or scale):
             if board.run.state == "finished":
                 return models.Registry(self.console, self._html).evaluation(request, id)
             return self._live_page(request, "run", "evaluation.html", board, at, run_id=id, shown=None)
-        if study_results.is_analysis(board.run) and not (details or scale):
+        if study_results.is_study_run(board.run) and not (details or scale):
             answer = study_results.answer(self.console, board.run)
             return self._live_page(request, "run", "study_run.html", board, at, run_id=id, answer=answer)
         return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)

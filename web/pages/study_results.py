@@ -12,7 +12,8 @@ from markupsafe import Markup
 from starlette.responses import Response
 
 from murmur.protocol.errors import MurmurError, NotFound
-from murmur.protocol.studies import ANALYSIS, SiteStatus, StudyView, question_text, site_statuses
+from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.studies import SiteStatus, StudyView, question_text, site_statuses
 from murmur.protocol.study_results import Fit, Result, RiskFit, Summary, read_result
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.protocol.views import RunView
@@ -65,8 +66,9 @@ def board(console: Console, name: str) -> StudyBoard:
     return StudyBoard(now=console.now(), study=study, sites=sites, runs=analyses(console, name))
 
 
-def is_analysis(run: RunView) -> bool:
-    return run.recipe.strategy.name.startswith(ANALYSIS) and not run.simulation
+def is_study_run(run: RunView) -> bool:
+    """Return whether a run belongs on the page of a study. A stored simulation of an analysis does not."""
+    return run.recipe.run_kind is RunKind.ANALYSIS and not run.simulation
 
 
 def question(run: RunView) -> str:
@@ -81,7 +83,7 @@ def analyses(console: Console, study: str) -> list[RunView]:
     pages = [console.run_page(RunQuery(task=study, limit=MOST))]
     while after := pages[-1].after:
         pages.append(console.run_page(RunQuery(task=study, limit=MOST, after=after)))
-    return [run for page in pages for run in page.runs if is_analysis(run)]
+    return [run for page in pages for run in page.runs if is_study_run(run)]
 
 
 def reported(study: StudyView, runs: Sequence[RunView]) -> list[RunView]:
@@ -112,7 +114,7 @@ def stored(path: Path) -> Result:
 
 def answer(console: Console, run: RunView) -> Answer | None:
     """None unless the run is a finished analysis."""
-    finished = results(console, run.recipe.task, [run]) if is_analysis(run) else ()
+    finished = results(console, run.recipe.task, [run]) if is_study_run(run) else ()
     return next((shown(result) for _run, result in finished), None)
 
 

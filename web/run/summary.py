@@ -9,7 +9,6 @@ from datetime import datetime
 from markupsafe import Markup
 
 from murmur.protocol.messages import OF_TRAINING
-from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views import AssignmentView, Best, RoundView, RunDetail
 
 from .. import svg
@@ -79,7 +78,7 @@ def position(detail: RunDetail) -> tuple[str, str]:
     """A run's progress in two parts: "Round 18", "of 25"; or "Final evaluation", "after 25 rounds"."""
     run = detail.run
     current = detail.current
-    if run.recipe.strategy.name.startswith(ANALYSIS):  # it ends when it has a result; its rounds are only a limit
+    if run.recipe.run_kind.rules.rounds_are_limit:
         return many(run.round, "round") if run.over else _("Round {n}", n=run.round + 1), ""
     if run.over:
         return many(run.round, "round"), _("of {n}", n=run.rounds)
@@ -190,7 +189,7 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
 def progress_strip(detail: RunDetail) -> Markup:
     """One cell per round of the run: done, failed, in progress or pending. An analysis has no planned number."""
     run = detail.run
-    if run.recipe.strategy.name.startswith(ANALYSIS):
+    if run.recipe.run_kind.rules.rounds_are_limit:
         return Markup()
     failed = {r.n for r in detail.rounds if r.kind == "train" and r.state == "failed"}
     going_on = detail.current and detail.current.state != "committed" and not run.over

@@ -10,7 +10,7 @@ from typing import Any
 
 from murmur.protocol.reasons import EXCUSES, Why
 from murmur.protocol.recipe_sections import CLIPPED, Dp, clipped_tensors
-from murmur.protocol.studies import ANALYSIS
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
 from .form_errors import with_study_labels
@@ -306,7 +306,7 @@ def reason_of(run: RunView) -> str:
     """Why a run is in its state, with consequences, for a note on its page; empty if there is nothing to explain."""
     why = told(run.why)
     if run.paused_by is None:
-        return with_study_labels(why) if run.recipe.strategy.name.startswith(ANALYSIS) else why
+        return with_study_labels(why) if run.recipe.run_kind is RunKind.ANALYSIS else why
     if run.paused_by:
         said = why[:1].upper() + why[1:]
         if run.simulation:

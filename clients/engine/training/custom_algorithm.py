@@ -20,8 +20,8 @@ from murmur.aggregation.algorithm.installed import load
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.evaluation.question import EVALUATION
 from murmur.protocol.recipe_sections import changed_train
+from murmur.protocol.run_kinds import RunKind
 
 from ...job import Job, Result
 from ...task import Task, optional, task_imports
@@ -53,7 +53,7 @@ def custom_algorithm(job: Job, task: Task, mesh: Mesh) -> Algorithm | None:
     algorithm = job.code if isinstance(job.code, Algorithm) else load(str(job.code), job.custom)
     who = type(algorithm).__name__
     own_loop = optional(task, "train") is not None and not isinstance(task, nn.Module)
-    if optional(task, "work") is not None or (own_loop and job.custom.name != EVALUATION):
+    if optional(task, "work") is not None or (own_loop and job.run_kind is not RunKind.EVALUATION):
         raise OperatorError(f"{who} needs Murmur's own training loop, and the task trains by itself")
     if mesh.splits_model or job.parallel.local:
         raise OperatorError(

@@ -18,7 +18,6 @@ from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.recipe_sections import CLIPPED, clipped_tensors
-from murmur.protocol.studies import ANALYSIS
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
@@ -101,7 +100,7 @@ def _committed(detail: RunDetail, n: int, *, final: bool) -> str:
     run = detail.run
     total = (
         f"at most {run.rounds}"
-        if run.recipe.stop.patience or run.recipe.strategy.name.startswith(ANALYSIS)
+        if run.recipe.stop.patience or run.recipe.run_kind.rules.rounds_are_limit
         else run.rounds
     )
     parts = ["final evaluation done" if final or n > run.rounds else f"round {n} of {total} committed"]

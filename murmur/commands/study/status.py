@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.studies import ANALYSIS, FEWEST_SITES, Release
+from murmur.protocol.run_kinds import ANALYSIS
+from murmur.protocol.studies import FEWEST_SITES, Release
 
 if TYPE_CHECKING:
     from murmur.study import PublishedStudy

@@ -8,9 +8,10 @@ from murmur.clients.settings import SitePolicy
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import b64, canonical_json, fingerprint, sha256_hex
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
-from murmur.protocol.evaluation.question import EVALUATION, Question
+from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipe_sections import Train
+from murmur.protocol.run_kinds import EVALUATION
 
 OLD, NEW = bytes(range(32)), bytes(32)
 

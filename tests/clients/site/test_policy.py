@@ -6,10 +6,11 @@ from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
-from murmur.protocol.evaluation.question import EVALUATION, Question
+from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipe_sections import Train
 from murmur.protocol.refusals import REASONS
+from murmur.protocol.run_kinds import EVALUATION
 
 COHORT = ("a", "b", "c", "d")
 

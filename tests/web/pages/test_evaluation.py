@@ -1,17 +1,20 @@
 """An evaluation's results on its own page, its version's and its model's."""
 
 import numpy as np
+import pytest
 from sqlalchemy import update
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
-from murmur.coordinator.store.runs import end_run
+from murmur.coordinator.store.runs import add_version, end_run
 from murmur.coordinator.store.tables import evaluation
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
-from murmur.protocol.evaluation.question import EVALUATION, Question
+from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Findings
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.run_kinds import EVALUATION, SCANS
+from murmur.web.pages.content import overview
 
 from ..federation import Federation
 from ..markup import text_of
@@ -35,3 +38,16 @@ def test_the_pages_show_the_figures_and_a_file_name_stays_text(
         assert "AUC 0.750 (" in text_of(page) and "x (external)" in text_of(page) and "<i>.st" not in page
         assert all(f'aria-label="{plot}"' in page for plot in ("ROC curve", "Calibration", "Forest plot"))
     assert "x 0.750 (" in text_of(viewer.get("/models/named/heart-disease").text)
+
+
+@pytest.mark.parametrize("algorithm", [EVALUATION, SCANS])
+def test_the_newest_model_is_no_evaluation_or_description_of_scans(
+    algorithm: str, console: Service, federation: Federation
+) -> None:
+    trained = overview(console, "").newest
+    recipe = parse_recipe({"name": "measured", "task": "heart-disease", "strategy": {"name": algorithm}})
+    federation.store.runs.start("m", recipe, sha256="e" * 64, size=1, by="ada")
+    with federation.store.db.write() as t:
+        add_version(t, {"run": "m", "n": 1, "sha256": "f" * 64, "bytes": 1, "contributors": [], "optimizer": None})
+        end_run(t, "m", "finished", by="coordinator")
+    assert trained is not None and overview(console, "").newest == trained

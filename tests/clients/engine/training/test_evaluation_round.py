@@ -16,9 +16,10 @@ from murmur.clients.engine.first_model import initial_model
 from murmur.clients.engine.loop import run_job
 from murmur.clients.job import Job
 from murmur.protocol.errors import OperatorError, PeerError
-from murmur.protocol.evaluation.question import EVALUATION, Question
+from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Scores
 from murmur.protocol.recipe_sections import Train
+from murmur.protocol.run_kinds import EVALUATION
 from murmur.studies.evaluation import Evaluation
 
 
