@@ -153,9 +153,9 @@ def parse(text: str, study: Study, family: Family, row_weights: str = "") -> Des
     categories = formula.outcome.column.categories
     if len(categories) > 2:
         raise OperatorError(f"{outcome.name} has {len(categories)} categories: an outcome is a number or has two")
-    rates = categories and formula.offsets and family.name == "poisson"  # of events for the time of the offset
+    rates = categories and formula.offsets and family.rates  # of events for the time of the offset
     if (family.binary != bool(categories) and not rates) or (formula.time and not family.timed):
-        remedy = "use --family risk-ratio, or an offset" if categories and family.name == "poisson" else "omit --family"
+        remedy = "use --family risk-ratio, or an offset" if categories and family.rates else "omit --family"
         raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome.name}: {remedy}")
     if categories:
         explained = Term((Factor(outcome, categories[-1] if outcome.derived else modelled_event(study, outcome.name)),))

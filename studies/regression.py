@@ -17,6 +17,7 @@ from torch import Tensor
 
 from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.families import SANDWICHES
 from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums, report
@@ -24,7 +25,7 @@ from murmur.studies.design import Array, Design, parse
 from murmur.studies.disclosure.analysis import Census, limit_of
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.estimable import check_terms, spread
-from murmur.studies.families import SANDWICHES, family_named
+from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import derived_columns
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.inference import concordance, guards, performance, sites

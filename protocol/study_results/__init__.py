@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ..errors import OperatorError
+from ..families import FAMILY_DESCRIPTIONS
 from .base import Exclusion, Model, Result
 from .curves import SurvivalCurves
 from .models import FEW_ROWS, RISK_TITLES, Estimate, Fit, RiskFit, RiskKind
@@ -66,8 +67,8 @@ def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[s
         event = categories[1]
         implied |= {"event": event, "event_label": columns[outcome].get("labels", {}).get(event, event)}
     if family := stored.get("family"):
-        effects = {"logistic": "odds ratio", "poisson": "rate ratio", "cox": "hazard ratio", "linear": "coefficient"}
+        description = FAMILY_DESCRIPTIONS[family]
         references = {name: c["categories"][0] for name, c in columns.items() if "categories" in c and name != outcome}
-        time = dictionary["time"] if family == "cox" else None
-        implied |= {"effect": effects[family], "references": references, "time": time}
+        time = dictionary["time"] if description.timed else None
+        implied |= {"effect": description.effect, "references": references, "time": time}
     return implied

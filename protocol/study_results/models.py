@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Literal
 
+from ..families import FAMILY_DESCRIPTIONS
 from ..fit_checks import Heterogeneity, JointTest, Performance
 from .base import Model, Values
 from .texts import Note, exponent, p_text, rounded
@@ -112,6 +113,12 @@ class Fit(Model):
     heterogeneity: list[Heterogeneity] = []
     performance: Performance | None = None
     validation: Performance | None = None
+
+    @property
+    def family_title(self) -> str:
+        """The family's name in a sentence, for example "modified Poisson" for `risk-ratio`."""
+        description = FAMILY_DESCRIPTIONS.get(self.family)  # a later release may have more families
+        return description.title if description else self.family
 
     def note_values(self) -> Iterator[Note]:
         yield from self._basis()

@@ -13,10 +13,9 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.formula_syntax import COMPARISONS, Node, read
 from murmur.tables.columns import YES_NO, Column
 from murmur.tables.study import Study
-
-from .syntax import COMPARISONS, Node, read
 
 # N = rows
 

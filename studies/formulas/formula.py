@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from itertools import product
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.formula_syntax import Node, roles
 from murmur.tables.study import Study
 
 from .expressions import Variable, arguments, number, rising, variable_of
-from .syntax import Node, read
 
 MOST_TERMS = 200  # coefficients of a model
 
@@ -49,36 +49,45 @@ class Formula:
 
 
 def parse_formula(text: str, study: Study) -> Formula:
-    """Raises OperatorError."""
-    left, tilde, right = text.partition("~")
-    if not (left.strip() and tilde and right.strip()):
-        raise OperatorError(f"{text!r} is not a formula: write it as in 'ill ~ age + sex'")
-    names = [name.strip() for name in (left, *right.split("+"))]
-    if all(name in study.columns for name in names):  # such names may have any characters
-        if len({*names}) < len(names):
-            raise OperatorError(f"{text!r} names a column twice")
-        outcome, *others = (variable_of(Node("name", name), study) for name in names)
-        return Formula(outcome, tuple((one,) for one in others))
-    if (tree := read(text)).kind != "~":
-        raise OperatorError(f"{text!r} is not a formula: write it as in 'ill ~ age + sex'")
+    """Return a formula's outcome, times and effects as variables of a study.
+
+    Raises:
+        OperatorError: The formula is invalid, names an unknown column, or uses a column in two roles.
+    """
+    parts = roles(text, study.columns)
+    if parts.is_plain_sum:
+        _check_distinct([node.value for node in (parts.outcome, *parts.terms)], text)
+        outcome = variable_of(parts.outcome, study)
+        return Formula(outcome, tuple((variable_of(node, study),) for node in parts.terms))
+
+    (right_side,) = parts.terms
     expansion = _Expansion(study)
-    response = tree.parts[0]
-    effects = expansion.effects(tree.parts[1])
-    times = list[Variable]()
-    if (response.kind, response.value) == ("call", "Surv"):
-        if len(response.parts) not in (2, 3) or any(part.key for part in response.parts):
-            raise OperatorError(f"{response.source}: write Surv(time, event) or Surv(entry, time, event)")
-        times = [number(variable_of(part, study)) for part in response.parts[-2::-1]]
-        response = response.parts[-1]
-    outcome = variable_of(response, study)
-    effects = tuple(sorted(filter(None, effects), key=len))
-    if times and len(outcome.column.categories) != 2:
+    effects = [effect for effect in expansion.effects(right_side) if effect]  # without the intercept
+    effects.sort(key=len)
+
+    time = number(variable_of(parts.time, study)) if parts.time else None
+    entry = number(variable_of(parts.entry, study)) if parts.entry else None
+    outcome = variable_of(parts.outcome, study)
+    if time and len(outcome.column.categories) != 2:
         raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
-    formula = Formula(outcome, effects, expansion.constant, tuple(expansion.offsets), expansion.knots, *times)
-    names = [one.name for one in (*formula.variables, *times, outcome)]
-    if len({*names}) < len(names):
-        raise OperatorError(f"{text!r} names a column twice")
+
+    formula = Formula(
+        outcome=outcome,
+        effects=tuple(effects),
+        constant=expansion.constant,
+        offsets=tuple(expansion.offsets),
+        knots=expansion.knots,
+        time=time,
+        entry=entry,
+    )
+    variables = filter(None, (*formula.variables, time, entry, outcome))
+    _check_distinct([variable.name for variable in variables], text)
     return formula
+
+
+def _check_distinct(names: list[str], formula: str) -> None:
+    if len(set(names)) < len(names):
+        raise OperatorError(f"{formula!r} names a column twice")
 
 
 class _Expansion:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 from murmur import Server
+from murmur.protocol.formula_syntax import Node, read
 from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
 from murmur.studies.disclosure.cells import SiteData
 from murmur.tables.study import Study
 
 from .expressions import Array, Variable, condition, variable_of
-from .syntax import Node, read
 
 EXCLUDED = "excluded"
 

@@ -10,6 +10,7 @@ import pytest
 from murmur.commands.study.status import release_lines
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import Release
 from murmur.studies import plan
 from murmur.study import PublishedStudy
@@ -41,8 +42,8 @@ class Coordinator:
         return [SimpleNamespace(id=site, state="active", online=True, info=info[site]) for site in self.sites]
 
     def runs(self, task: str) -> list[Any]:
-        strategy, sites = SimpleNamespace(name="study.statistics"), SimpleNamespace(clients=self.earlier)
-        return [SimpleNamespace(version=2, recipe=SimpleNamespace(strategy=strategy, cohort=sites))]
+        recipe = SimpleNamespace(run_kind=RunKind.ANALYSIS, cohort=SimpleNamespace(clients=self.earlier))
+        return [SimpleNamespace(version=2, recipe=recipe)]
 
 
 def cohort(coordinator: Coordinator, formula: str = "pulse ~ age") -> tuple[str, ...]:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from murmur.commands.study.group import Family
+from murmur.commands.study.group import FAMILY_CHOICE
 from murmur.commands.study.show import show_result
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.study_results import Estimate, read_result
@@ -185,7 +185,7 @@ def test_statistics_show_labels_and_keep_equal_ones_apart(capsys: pytest.Capture
 
 
 def test_the_command_offers_every_family():
-    assert [*Family] == ["auto", *(family.name for family in FAMILIES)]
+    assert [*FAMILY_CHOICE.choices] == ["auto", *(family.name for family in FAMILIES)]
 
 
 def test_rows_show_labels_and_the_paragraph_names_no_file(capsys: pytest.CaptureFixture[str]):

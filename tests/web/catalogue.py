@@ -21,6 +21,7 @@ from murmur.clients.site import page_routes as site_app
 from murmur.clients.site.policy_form import policy_fields
 from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
+from murmur.protocol.families import FAMILY_DESCRIPTIONS
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
 from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
@@ -83,6 +84,7 @@ def _tables() -> Iterator[str]:
     yield from corrections.STUDY_LABELS.values()
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
+    yield from (family.label for family in FAMILY_DESCRIPTIONS.values())
     yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())
     yield from (*comparison.MODELS.values(), *comparison.HEADLINES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())

@@ -32,6 +32,7 @@ from ..text.reasons import told
 from ..text.waits import wait_lines, wait_text
 from . import run_table, study_results
 from .content import PAGES
+from .study_questions import family_choices
 
 HERE = Path(__file__).parents[1]
 STATIC = HERE / "static"
@@ -108,6 +109,7 @@ def environment() -> Environment:
         wait_text=wait_text,
         table=run_table,
         question=study_results.question,
+        family_choices=family_choices,
         why_not=partial(SiteStatus.why, words=_),
         timeline=timeline,
         people=people,

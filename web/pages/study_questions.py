@@ -1,13 +1,15 @@
-"""The form for a study's questions: its fields as the arguments of a method of `murmur.study.Analyses`."""
+"""The form with which people ask a study's questions."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Literal, assert_never
 
 from pydantic import BaseModel, Field
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.families import FAMILY_DESCRIPTIONS
+from murmur.protocol.formula_syntax import formula_of
+from murmur.protocol.questions import FitQuestion, Question, RiskQuestion, StatsQuestion, SurvivalQuestion
 from murmur.protocol.studies import StudyView
 
 from ..text.language import _
@@ -15,7 +17,7 @@ from ..text.language import _
 Ask = Literal["stats", "fit", "survival", "fit_risk_model"]
 
 
-class Question(BaseModel):
+class QuestionForm(BaseModel):
     """The fields of all kinds of questions. The form shows only those that `ask` uses."""
 
     ask: Ask = "fit"
@@ -33,40 +35,62 @@ class Question(BaseModel):
     kind: str = "curves"
     purpose: str = Field(default="", max_length=2000)
 
-    def arguments(self) -> dict[str, Any]:
-        """Raises OperatorError if the fields contradict each other. The analysis checks everything else."""
-        where = self.where.strip()
-        if self.ask == "stats":
-            return {"by": self.by, "columns": self.columns, "where": where}
-        if self.ask == "survival":
-            formula = f"Surv({_quoted(self.time)}, {_quoted(self.outcome)}) ~ {_sum([self.by] * bool(self.by)) or 1}"
-            return {"formula": formula, "event": self.event, "where": where}
-        model = {"formula": self._formula(), "event": self.event}
-        if self.ask == "fit_risk_model":
-            return model | {"kind": self.kind}
-        options = self.model_dump(include={"time", "family", "errors", "weights", "site_effects"})
-        return model | options | {"where": where}
+    def to_question(self) -> Question:
+        """Return the question that the fields ask.
 
-    def _formula(self) -> str:
-        if bool(self.formula.strip()) == bool(self.columns):
+        Raises:
+            OperatorError: The fields contradict each other. The analysis checks everything else.
+        """
+        where = self.where.strip()
+        match self.ask:
+            case "stats":
+                return StatsQuestion(by=self.by, columns=self.columns, where=where)
+            case "survival":
+                groups = [self.by] if self.by else []
+                formula = formula_of(self.outcome, groups, time=self.time)
+                return SurvivalQuestion(formula=formula, event=self.event, where=where)
+            case "fit_risk_model":
+                return RiskQuestion(kind=self.kind, formula=self._model_formula(), event=self.event)
+            case "fit":
+                return FitQuestion(
+                    formula=self._model_formula(),
+                    where=where,
+                    family=self.family,
+                    event=self.event,
+                    time=self.time,
+                    site_effects=self.site_effects,
+                    errors=self.errors,
+                    weights=self.weights,
+                )
+            case _:
+                assert_never(self.ask)
+
+    def _model_formula(self) -> str:
+        typed_formula = self.formula.strip()
+        if bool(typed_formula) == bool(self.columns):
             raise OperatorError(_("Either choose columns or write a formula."))
-        return self.formula.strip() or f"{_quoted(self.outcome)} ~ {_sum(self.columns)}"
+        return typed_formula or formula_of(self.outcome, self.columns)
+
+
+def family_choices() -> dict[str, str]:
+    """Return the label of each family of regression, by name, in the reader's language."""
+    labels = {"auto": _("By the outcome")}
+    for family in FAMILY_DESCRIPTIONS.values():
+        labels[family.name] = _(family.label)
+    return labels
 
 
 def choices(study: StudyView) -> dict[str, dict[str, str]]:
-    """The columns that the form's fields offer, with their labels."""
-    offered: dict[str, dict[str, str]] = {"all": {}, "numbers": {}, "groups": {}, "binary": {}}
+    """Return the labels of the columns that the form offers, by name, for each kind of field."""
+    labels: dict[str, dict[str, str]] = {"all": {}, "numbers": {}, "groups": {}, "binary": {}}
     for name, column in study.values["columns"].items():
-        if name != study.values.get("person") and column.get("type") not in ("text", "date"):
-            categories = len(column.get("categories", ()))
-            for key in ("all", "groups" if categories else "numbers", *["binary"] * (categories == 2)):
-                offered[key][name] = f"{column['label']} ({name})" if column.get("label") else name
-    return offered
+        if name == study.values.get("person") or column.get("type") in ("text", "date"):
+            continue
 
-
-def _sum(columns: Sequence[str]) -> str:
-    return " + ".join(map(_quoted, columns))
-
-
-def _quoted(column: str) -> str:
-    return column if column.isidentifier() else f"`{column}`"
+        label = f"{column['label']} ({name})" if column.get("label") else name
+        categories = column.get("categories", ())
+        labels["all"][name] = label
+        labels["groups" if categories else "numbers"][name] = label
+        if len(categories) == 2:
+            labels["binary"][name] = label
+    return labels

@@ -86,13 +86,6 @@ def analyses(console: Console, study: str) -> list[RunView]:
     return [run for page in pages for run in page.runs if is_study_run(run)]
 
 
-def reported(study: StudyView, runs: Sequence[RunView]) -> list[RunView]:
-    """Of runs with the newest first, the finished ones of the current release, with the oldest first."""
-    current = study.releases[-1].n if study.releases else None
-    finished = [run for run in reversed(runs) if run.state == "finished"]
-    return [r for r in finished if study.release_of(r.recipe.cohort.clients, r.recipe.strategy.options) == current]
-
-
 def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[tuple[RunView, Result | None]]:
     """The finished runs. None stands for a result that was deleted, or that this release can't read."""
     sites = site_statuses(console.clients(), console.study(study))

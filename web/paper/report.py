@@ -87,8 +87,7 @@ def methods(results: Sequence[Result]) -> str:
     sites = max(len(result.site_names) or result.sites for result in results)
     sentences = [sentence.format(sites=sites, limit=limit) for sentence in sentences]
     for fit in (result for result in results if isinstance(result, Fit)):
-        family = fit.family.capitalize() if fit.family in ("cox", "poisson") else fit.family
-        sentences.append(f"We fitted {fit.formula} by {family} regression. {fit.method}".rstrip())
+        sentences.append(f"We fitted {fit.formula} by {fit.family_title} regression. {fit.method}".rstrip())
     return " ".join(dict.fromkeys(filter(None, sentences)))
 
 

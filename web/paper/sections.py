@@ -9,6 +9,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from murmur.protocol.families import LINEAR
 from murmur.protocol.fit_checks import Performance
 from murmur.protocol.study_results import (
     NOTES,
@@ -168,7 +169,7 @@ def _median(low: float, high: float | None, unit: str) -> str:
 
 
 def _regression(fit: Fit) -> Iterator[Table | Figure]:
-    shown = [one for one in fit.estimates if one.column or fit.family == "linear"]
+    shown = [one for one in fit.estimates if one.column or fit.family == LINEAR.name]
     effect = f"{fit.effect.capitalize()} (95 % CI)"
     rows = [[one.label, _signed(_interval(*one.effect_texts)), p_text(one.p, named=False)] for one in shown]
     if rows:

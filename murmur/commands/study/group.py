@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import sys
 from contextlib import ExitStack
-from enum import StrEnum
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
+import click
 import typer
 
 from murmur.commands.coordinator.group import Data, connected
 from murmur.commands.run.group import Timeout
 from murmur.options import Json
 from murmur.output import exit_on_error, fail, out, plain, print_json, print_table
+from murmur.protocol.families import FAMILY_DESCRIPTIONS
+from murmur.protocol.formula_syntax import all_of
 
 if TYPE_CHECKING:
     from murmur.tables.columns import Column
@@ -86,16 +87,7 @@ def check(file: Annotated[Path, typer.Argument(help="study.toml")], json_: Json 
         out.print("no outcome is named: set outcome = … above [columns]")
 
 
-class Family(StrEnum):
-    """The names of `studies.families.FAMILIES`, which imports torch."""
-
-    AUTO = "auto"
-    LINEAR = "linear"
-    LOGISTIC = "logistic"
-    POISSON = "poisson"
-    COX = "cox"
-    RISK_RATIO = "risk-ratio"
-
+FAMILY_CHOICE = click.Choice(["auto", *FAMILY_DESCRIPTIONS])
 
 Target = Annotated[str, typer.Argument(metavar="STUDY", help="name of a published study, or study.toml")]
 Maps = Annotated[
@@ -169,6 +161,7 @@ def stats(
     """Describe the columns of a study from masked sums over its sites, also by group."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
+    from murmur.protocol.questions import StatsQuestion
     from murmur.study_results import check_files
 
     chosen = [name.strip() for name in columns.split(",") if columns]
@@ -184,9 +177,19 @@ def stats(
     watch = watch or bool(csv)
     with exit_on_error():
         check_files("statistics", csv=csv)
-        question = {"by": by, "where": _all_of(where), "columns": chosen}
-        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
-        if summary := ask(target, "stats", question, maps or (), introduce=name_others):
+        question = StatsQuestion(by=by, where=all_of(where or ()), columns=chosen)
+        summary = answer(
+            target,
+            question,
+            maps or (),
+            description=description,
+            watch=watch,
+            timeout_s=timeout,
+            data=data,
+            as_json=json_,
+            introduce=name_others,
+        )
+        if summary:
             write_files(summary, csv=csv, plot=None, save=None)
             show_result(summary, as_json=json_)
 
@@ -210,6 +213,7 @@ def survival(
     """Estimate Kaplan-Meier curves with intervals and numbers at risk, and the log-rank test stratified by site."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
+    from murmur.protocol.questions import SurvivalQuestion
     from murmur.study_results import check_files
 
     try:
@@ -220,9 +224,18 @@ def survival(
     watch = watch or bool(csv or plot)
     with exit_on_error():
         check_files("survival", csv=csv, plot=plot)
-        question = {"formula": formula, "where": _all_of(where), "event": event, "times": chosen}
-        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
-        if curves := ask(target, "survival", question, maps or ()):
+        question = SurvivalQuestion(formula=formula, where=all_of(where or ()), event=event, times=chosen)
+        curves = answer(
+            target,
+            question,
+            maps or (),
+            description=description,
+            watch=watch,
+            timeout_s=timeout,
+            data=data,
+            as_json=json_,
+        )
+        if curves:
             write_files(curves, csv=csv, plot=plot, save=None)
             show_result(curves, as_json=json_)
 
@@ -235,8 +248,8 @@ def fit(
     ] = "",
     maps: Maps = None,
     family: Annotated[
-        Family, typer.Option(help="poisson for counts, cox for the time until the outcome")
-    ] = Family.AUTO,
+        str, typer.Option(click_type=FAMILY_CHOICE, help="poisson for counts, cox for the time until the outcome")
+    ] = "auto",
     event: Annotated[str, typer.Option(help="category of the outcome to model \\[default: the dictionary's]")] = "",
     time: Annotated[str, typer.Option(help="column with the time until the outcome \\[default: the study's]")] = "",
     where: Where = None,
@@ -264,12 +277,13 @@ def fit(
     """Fit a regression, curves, trees or a network from masked sums over a study's sites."""
     from murmur.commands.study.runs import answer, write_files
     from murmur.commands.study.show import show_result
+    from murmur.protocol.questions import FitQuestion, RiskQuestion
     from murmur.study_results import check_files
 
     if formula.endswith(".toml"):  # the formula was omitted
         formula, maps = "", [Path(formula), *(maps or ())]
     kinds = [kind for kind, chosen in (("curves", curves), ("trees", trees), ("network", network)) if chosen]
-    if len(kinds) + (family != Family.AUTO or bool(time)) > 1:
+    if len(kinds) + (family != "auto" or bool(time)) > 1:
         fail("use only one of --curves, --trees, --network and --family or --time")
     if kinds and (where or site_effects or weights or errors != "auto"):
         fail("--where, --site-effects, --errors and --weights are for regressions")
@@ -279,14 +293,31 @@ def fit(
     watch = watch or bool(csv or plot or save)
     with exit_on_error():
         check_files(kinds[0] if kinds else "regression", csv=csv, plot=plot, save=save)
-        question: dict[str, Any] = {"formula": formula, "event": event}
         if kinds:
-            question |= {"kind": kinds[0], "hold_out": hold_out}
+            question = RiskQuestion(kind=kinds[0], formula=formula, event=event, hold_out=hold_out)
         else:
-            question |= {"family": family.value, "time": time, "where": _all_of(where)}
-            question |= {"site_effects": site_effects, "errors": errors, "weights": weights}
-        ask = partial(answer, description=description, watch=watch, timeout_s=timeout, data=data, as_json=json_)
-        if model := ask(target, "fit_risk_model" if kinds else "fit", question, maps or (), name=name):
+            question = FitQuestion(
+                formula=formula,
+                where=all_of(where or ()),
+                family=family,
+                event=event,
+                time=time,
+                site_effects=site_effects,
+                errors=errors,
+                weights=weights,
+            )
+        model = answer(
+            target,
+            question,
+            maps or (),
+            name=name,
+            description=description,
+            watch=watch,
+            timeout_s=timeout,
+            data=data,
+            as_json=json_,
+        )
+        if model:
             write_files(model, csv=csv, plot=plot, save=save)
             show_result(model, as_json=json_)
 
@@ -336,12 +367,6 @@ def report(
         for warning in shown.warnings:
             out.print(plain(warning), soft_wrap=True, style="yellow")
     out.print(f"wrote {plain(to / 'report.html')}, report.docx, questions.toml, and CSV and SVG files", soft_wrap=True)
-
-
-def _all_of(filters: list[str] | None) -> str:
-    from murmur.studies.formulas.syntax import all_of
-
-    return all_of(filters or ())
 
 
 def _lacks(about: Study) -> dict[str, str]:

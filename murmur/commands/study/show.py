@@ -88,7 +88,7 @@ def _regression(fit: RegressionResult) -> None:
             ]
         )
     print_table(
-        f"{plain(fit.formula)}: {fit.family} regression, {fit.rows} complete rows from {fit.sites} sites",
+        f"{plain(fit.formula)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites",
         ["term", "coefficient", "error", "p", *[fit.effect] * ratios, "95 % interval"],
         rows,
     )
