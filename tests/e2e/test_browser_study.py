@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import re
-import shlex
 import shutil
 import zipfile
 from pathlib import Path
@@ -15,7 +13,7 @@ import pytest
 from murmur.client import Client, find_access
 
 from ..command import murmur
-from .sites import begun
+from .sites import begun, enroll_arguments
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
@@ -59,7 +57,7 @@ def test_upload_publish_invite_release_ask_download(tmp_path: Path):
             page.get_by_text("Invite a site…").click()
             page.get_by_label("Name of the organization").fill(name)
             press("Invite")
-            enroll = shlex.split(re.findall(r"murmur (client enroll .*)", page.inner_text("#join"))[0])
+            enroll = enroll_arguments(page.inner_text("#join"))
             assert not murmur(*enroll, "--dir", tmp_path / name, "--table", EXAMPLE / table).code
             assert not murmur("client", "map", "--dir", tmp_path / name).code
             page.get_by_role("link", name="Show new entries").click()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 import shutil
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from murmur.client import Client, find_access
 from murmur.clients.site.record import FILE, Record
 
 from ..command import murmur
-from .sites import begun
+from .sites import begun, enroll_arguments
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
@@ -40,7 +39,7 @@ def test_invite_approve_start_watch_promote_download(tmp_path: Path):
             page.get_by_label("Name of the organization").fill(name)
             press("Invite")
             data = f"data={HOSPITALS}/data/processed.{name}.data"
-            command = shlex.split(page.inner_text("#join"))[1:]
+            command = enroll_arguments(page.inner_text("#join"))
             assert not murmur(
                 *command, "--dir", tmp_path / name, "--task", f"heart={task}", "--option", f"heart.{data}"
             ).code

@@ -15,7 +15,6 @@ import datetime as dt
 import json
 import os
 import re
-import shlex
 import shutil
 import socket
 import subprocess
@@ -33,7 +32,7 @@ from murmur.coordinator import tls
 from ..authenticator import code_at
 from ..command import murmur
 from ..waiting import wait_until
-from .sites import NAMES, TASKS, begun
+from .sites import NAMES, TASKS, begun, enroll_arguments
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM, NGINX, NODE = map(shutil.which, ("chromium", "nginx", "node"))
@@ -146,7 +145,7 @@ def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path
         for k, name in enumerate(NAMES):
             page.get_by_label("Name of the organization").fill(name)
             press("Invite")
-            command = shlex.split(re.findall(r"murmur (client enroll .*)", page.inner_text("#join"))[0])
+            command = enroll_arguments(page.inner_text("#join"))
             assert command[2].endswith(f"@localhost:{port}/murmur?ca=system")
             task = "--task", f"t={TASKS}:Line", "--option", f"t.seed={k}", "--option", "t.rows=6"
             assert not murmur(*command, "--dir", tmp_path / name, *task).code
