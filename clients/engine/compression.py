@@ -29,48 +29,66 @@ Tensors = dict[str, Tensor]
 
 
 def read_tensors(path: Path) -> tuple[Tensors, frozenset[str]]:
-    """The tensors of a model's file by name, and which of them are buffers; int8 weights are converted to F32.
+    """Read a model's file, and convert its int8 weights to F32.
 
-    Raises BadUpdate for a file that is not canonical.
+    Returns:
+        The tensors by name, without the scales of int8 weights, and the names of those that are buffers.
+
+    Raises:
+        BadUpdate: The file is not canonical.
     """
     layout = read_layout(path)
-    found = map_tensors(path, layout)
-    tensors = {name: tensor for name, tensor in found.items() if _scaled(name.removesuffix(SCALE), found) is None}
-    for name in found:
-        if (scale_C := _scaled(name, found)) is not None:
-            tensors[name] = found[name].float() * _by_channel(scale_C, found[name])
+    stored = map_tensors(path, layout)
+
+    # Leave out the int8 weights and their scales, then add each such weight as F32.
+    tensors = {
+        name: tensor for name, tensor in stored.items() if _int8_scales(name.removesuffix(SCALE), stored) is None
+    }
+    for name, tensor in stored.items():
+        if (scale_C := _int8_scales(name, stored)) is not None:
+            tensors[name] = tensor.float() * _by_channel(scale_C, tensor)
     return tensors, layout.buffers
 
 
-def _scaled(name: str, found: Mapping[str, Tensor]) -> Tensor | None:
-    """The scales of an int8 weight; None for any other tensor."""
-    weight = found.get(name)
-    scale = found.get(name + SCALE)
+def _int8_scales(name: str, stored: Mapping[str, Tensor]) -> Tensor | None:
+    """Return the scales of the int8 weight with this name, or None for any other tensor."""
+    weight = stored.get(name)
+    scale = stored.get(name + SCALE)
     if weight is None or scale is None or weight.dtype != torch.int8 or scale.shape != weight.shape[:1]:
         return None
     return scale
 
 
 def weights(tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset()) -> list[str]:
-    """The names of the tensors to prune and round."""
-    return [n for n, t in tensors.items() if t.is_floating_point() and t.ndim > 1 and n not in buffers]
+    """Return the names of the tensors to prune and round."""
+    return [
+        name
+        for name, tensor in tensors.items()
+        if tensor.is_floating_point() and tensor.ndim > 1 and name not in buffers
+    ]
 
 
 def pruned(tensors: Mapping[str, Tensor], buffers: frozenset[str], share: float) -> Tensors:
-    """The tensors with this share of all their weights set to zero: the smallest in magnitude over all layers.
+    """Return the tensors with this share of all their weights set to zero: the smallest in magnitude over all layers.
 
     Source: Han et al. 2015, "Learning both Weights and Connections for Efficient Neural Networks", arXiv:1506.02626.
+
+    Raises:
+        OperatorError: The model has no weights.
     """
     names = weights(tensors, buffers)
     if not names:
         raise OperatorError("the model has no weights of two or more dimensions: there is nothing to prune")
-    places = [(_Holder(tensors[name]), "weight") for name in names]
-    torch_prune.global_unstructured(places, torch_prune.L1Unstructured, amount=float(share))
-    for place in places:
-        torch_prune.remove(*place)
+
+    holders = [_Holder(tensors[name]) for name in names]
+    parameters = [(holder, "weight") for holder in holders]
+    torch_prune.global_unstructured(parameters, torch_prune.L1Unstructured, amount=float(share))
+    for holder in holders:
+        torch_prune.remove(holder, "weight")  # makes the pruning permanent
+
     # Multiplying by the mask creates negative zeros; adding zero removes their sign.
-    cut = {name: holder.weight.detach() + 0.0 for (holder, _), name in zip(places, names, strict=True)}
-    return {**tensors, **cut}
+    pruned_weights = {name: holder.weight.detach() + 0.0 for holder, name in zip(holders, names, strict=True)}
+    return {**tensors, **pruned_weights}
 
 
 class _Holder(nn.Module):
@@ -82,38 +100,45 @@ class _Holder(nn.Module):
 
 
 def quantized(tensors: Mapping[str, Tensor], buffers: frozenset[str]) -> Tensors:
-    """The tensors with their weights as int8 and a scale per channel; raises OperatorError for NaN."""
-    found = dict(tensors)
+    """Return the tensors with each weight as int8, and its scale per channel under the name `<weight>.scale`.
+
+    Raises:
+        OperatorError: A weight is not finite, or the model already has a tensor with the name of its scales.
+    """
+    converted = dict(tensors)
     for name in weights(tensors, buffers):
         if name + SCALE in tensors:
             raise OperatorError(f"the model has a tensor {name + SCALE!r}, which int8 needs for the scales of {name!r}")
-        scale_C = _scale(tensors[name].float())
+
+        scale_C = _channel_scales(tensors[name].float())
         if not scale_C.isfinite().all():
             raise OperatorError(f"{name!r} has values that are not finite")
-        found[name] = (tensors[name].float() / _by_channel(scale_C, tensors[name])).round().to(torch.int8)
-        found[name + SCALE] = scale_C
-    return found
+
+        converted[name] = (tensors[name].float() / _by_channel(scale_C, tensors[name])).round().to(torch.int8)
+        converted[name + SCALE] = scale_C
+    return converted
 
 
 def narrowed(tensors: Mapping[str, Tensor]) -> Tensors:
-    """The tensors with F32 and F64 converted to BF16."""
+    """Return the tensors with F32 and F64 converted to BF16."""
     wide = (torch.float32, torch.float64)
-    return {name: t.to(torch.bfloat16) if t.dtype in wide else t for name, t in tensors.items()}
+    return {name: tensor.to(torch.bfloat16) if tensor.dtype in wide else tensor for name, tensor in tensors.items()}
 
 
-def _scale(weight: Tensor) -> Tensor:
-    """(C,): the difference between two levels; 1 for a channel of zeros."""
+def _channel_scales(weight: Tensor) -> Tensor:
+    """Return the difference between two int8 levels for each channel, (C,); 1 for a channel of zeros."""
     scale_C = weight.flatten(1).abs().amax(1) / LEVELS
     return torch.where(scale_C == 0, 1.0, scale_C)
 
 
 def _by_channel(scale_C: Tensor, weight: Tensor) -> Tensor:
+    """Reshape the scales to (C, 1, …), so that they broadcast over the weight."""
     return scale_C.view(-1, *[1] * (weight.ndim - 1))
 
 
 def rounded(weight: Tensor) -> Tensor:
-    """A weight after rounding to int8 and back, in its own dtype."""
-    scale = _by_channel(_scale(weight.float()), weight)
+    """Return a weight after rounding to int8 and back, in its own dtype."""
+    scale = _by_channel(_channel_scales(weight.float()), weight)
     return ((weight.float() / scale).round() * scale).to(weight.dtype)
 
 
@@ -126,23 +151,28 @@ class Shaping:
     """
 
     def __init__(self, module: nn.Module, train: Train) -> None:
-        self.rounds = train.qat
-        self.parameters = [p for p in module.parameters() if p.ndim > 1 and p.is_floating_point()]
-        self.masks = [(p, p.detach() != 0) for p in self.parameters if train.keep_zeros and p.requires_grad]
+        self.rounds_weights = train.qat
+        self.parameters = [weight for weight in module.parameters() if weight.ndim > 1 and weight.is_floating_point()]
+        self.masks: list[tuple[nn.Parameter, Tensor]] = []  # True where the weight may change
+        if train.keep_zeros:
+            self.masks = [(weight, weight.detach() != 0) for weight in self.parameters if weight.requires_grad]
         self._exact: list[Tensor] = []
 
     @torch.no_grad()
     def begin(self) -> None:
-        if self.rounds:
-            self._exact = [p.detach().clone() for p in self.parameters]
-            for p in self.parameters:
-                p.copy_(rounded(p))
+        """Replace the weights by rounded ones, if train.qat is set."""
+        if self.rounds_weights:
+            self._exact = [weight.detach().clone() for weight in self.parameters]
+            for weight in self.parameters:
+                weight.copy_(rounded(weight))
 
     @torch.no_grad()
     def end(self) -> None:
-        for p, exact in zip(self.parameters, self._exact, strict=self.rounds):
-            p.copy_(exact)
+        """Restore the exact weights, and zero the gradients of pruned ones."""
+        for weight, exact in zip(self.parameters, self._exact, strict=self.rounds_weights):
+            weight.copy_(exact)
         self._exact = []
-        for p, mask in self.masks:
-            if p.grad is not None:
-                p.grad.mul_(mask)
+
+        for weight, mask in self.masks:
+            if weight.grad is not None:
+                weight.grad.mul_(mask)

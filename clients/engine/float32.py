@@ -20,8 +20,8 @@ def exact_convolutions() -> None:
 @contextmanager
 def caller_keeps_tf32() -> Generator[None]:
     """Restore the caller's own setting after the block."""
-    before = torch.backends.cudnn.allow_tf32
+    allowed_before = torch.backends.cudnn.allow_tf32
     try:
         yield
     finally:
-        torch.backends.cudnn.allow_tf32 = before
+        torch.backends.cudnn.allow_tf32 = allowed_before

@@ -6,7 +6,7 @@ import ctypes
 from contextlib import suppress
 
 M_MMAP_THRESHOLD = -3  # from glibc's malloc.h
-LARGE = 1 << 20  # bytes
+LARGE_BLOCK_BYTES = 1 << 20
 
 
 def return_large_blocks() -> None:
@@ -16,4 +16,4 @@ def return_large_blocks() -> None:
     gathers a sharded model block by block used 3.6 times the model's size, and uses 1.1 times with this.
     """
     with suppress(AttributeError, OSError, TypeError):  # other C libraries do not need it
-        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE)
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)

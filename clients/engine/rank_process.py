@@ -31,6 +31,7 @@ from .parallel.ranks import Ranks, out_of_memory
 from .session import Session
 
 TRACEBACK_CHARS = 3000  # the end, which has the relevant line; a message's limit is 4096
+_LOST_PEER = r"gloo|NCCL|[Cc]onnection (closed|reset|refused)|[Bb]roken pipe"  # in errors caused by another rank's end
 
 
 def main(
@@ -38,40 +39,53 @@ def main(
 ) -> None:
     """Run jobs until the connection closes or the agent dies; then this process ends.
 
-    Messages are JSON objects. In: {"job": Job} and {"cancel": id}. Out, with {"job": id}: {"begun"}, {"progress"}, and
-    finally {"done": Result} or {"cancelled": text}; or {"failed"} as the last message before the exit.
+    Messages are JSON objects. The agent sends {"job": Job} and {"cancel": id}. The rank answers with {"begun"}, any
+    number of {"progress"}, and finally {"done": Result} or {"cancelled": text}, each with {"job": id}. After any other
+    error, it sends {"failed"} and exits.
+
+    Args:
+        rank: This process's number among the `world` processes that train together.
+        reference: Names the task, which is created with the site's `options`.
+        connection: The pipe to the agent.
+        rendezvous: The file through which the ranks find each other.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of the terminal; the agent handles it
     faulthandler.enable()
     by_lines()
     to_stderr(logging.WARNING)
     logging.getLogger("murmur").setLevel(logging.INFO)
+
     inbox = _Inbox(connection)
     try:
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(max(1, processors() // world))
         ranks = Ranks.join(rank, world, rendezvous)
-        task, session = load_task(reference, options), Session(ranks, enforce=True)
-        shared: Mapping[str, Any] = {}
+        task = load_task(reference, options)
+        session = Session(ranks, enforce=True)
+        run_options: Mapping[str, Any] = {}  # the task's options from the recipe, in addition to the site's
+
         while True:
             job = inbox.jobs.get()
             inbox.send({"begun": True, "job": job.id})
-            if job.task_options != shared:
-                shared = job.task_options
-                task, session = load_task(reference, options, shared), Session(ranks, enforce=True)
+            if job.task_options != run_options:
+                run_options = job.task_options
+                task = load_task(reference, options, run_options)
+                session = Session(ranks, enforce=True)
+
             if job.kind == "create":
                 inbox.send({"done": _create(task, job, rank).to_json(), "job": job.id})
                 continue
+
             try:
                 result = run_job(
                     task,
                     job,
                     session=session,
-                    report=lambda p, job=job: inbox.send({"progress": p.to_json(), "job": job.id}),
+                    report=lambda progress, job=job: inbox.send({"progress": progress.to_json(), "job": job.id}),
                     stop=lambda job=job: inbox.cancelled == job.id,
                 )
-            except Cancelled as words:
-                inbox.send({"cancelled": words.detail, "job": job.id})
+            except Cancelled as cancellation:
+                inbox.send({"cancelled": cancellation.detail, "job": job.id})
             else:
                 inbox.send({"done": result.to_json(), "job": job.id})
     except BaseException as error:
@@ -84,8 +98,8 @@ def main(
 def _create(task: Task, job: Job, rank: int) -> Result:
     """Write the first model of a run; the other ranks have nothing to do."""
     if rank == 0:
-        public = getattr(task, "public_weights", False) is True
-        create_first_model(task, job.seed, job.update, random_only=job.random_only and not public)
+        weights_are_public = getattr(task, "public_weights", False) is True
+        create_first_model(task, job.seed, job.update, random_only=job.random_only and not weights_are_public)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
 
 
@@ -97,7 +111,7 @@ class _Inbox:
 
     def __init__(self, connection: Connection) -> None:
         self.jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
-        self.cancelled = ""
+        self.cancelled = ""  # the id of the job to stop
         self._connection = connection
         self._lock = threading.Lock()
         threading.Thread(target=self._read, name="inbox", daemon=True).start()
@@ -107,6 +121,7 @@ class _Inbox:
             self._connection.send_bytes(json.dumps(message).encode())
 
     def _read(self) -> None:
+        """Queue jobs and note cancellations, until the connection ends."""
         try:
             while True:
                 message = json.loads(self._connection.recv_bytes())
@@ -121,17 +136,28 @@ class _Inbox:
 
 
 def failure(error: BaseException, world: int) -> dict[str, Any]:
-    """The error for the agent: complete if it is Murmur's, otherwise its type and the end of its traceback.
+    """Describe an error for the agent: completely if it is Murmur's, otherwise by type and the end of its traceback.
 
-    public: the part for the coordinator. Only the agent can refuse an assignment; a refusal raised here is an ordinary
-    error.
+    Only the agent can refuse an assignment, so a PrivacyRefusal raised here is described as an ordinary error.
+
+    Returns:
+        The content of a "failed" message. "public" is the part that the coordinator may see. "echo" is true if this
+        rank only lost its connection to another one, whose own error is the cause.
     """
     public = public_text(error)
     if isinstance(error, MurmurError) and not isinstance(error, PrivacyRefusal):
         return {"problem": error.problem() | {"public": public, "cause": type(error.__cause__).__name__}}
-    text = traceback_text(error)
-    lost = r"gloo|NCCL|[Cc]onnection (closed|reset|refused)|[Bb]roken pipe"
-    echo = world > 1 and isinstance(error, (RuntimeError, dist.DistError)) and bool(re.search(lost, str(error)))
-    told = {"kind": type(error).__name__, "detail": text[-TRACEBACK_CHARS:], "echo": echo, "public": public}
-    told["headline"] = headline(error)[:TRACEBACK_CHARS]
-    return told | {"memory": True} if out_of_memory(error) else told
+
+    traceback = traceback_text(error)
+    may_be_communication_error = world > 1 and isinstance(error, (RuntimeError, dist.DistError))
+    lost_peer = may_be_communication_error and bool(re.search(_LOST_PEER, str(error)))
+    description: dict[str, Any] = {
+        "kind": type(error).__name__,
+        "detail": traceback[-TRACEBACK_CHARS:],
+        "echo": lost_peer,
+        "public": public,
+        "headline": headline(error)[:TRACEBACK_CHARS],
+    }
+    if out_of_memory(error):
+        description["memory"] = True
+    return description

@@ -11,9 +11,11 @@ from murmur.protocol.data_contract import refuse_data
 from ...contract import contract_of
 from ...task import Task
 from .sources import Stream
-from .summary import look, numbered
+from .summary import describe_rows, inspect_examples
 
-LIMIT = 2000  # examples per split that are checked if they are loaded one by one; tensors are checked completely
+MAX_CHECKED_EXAMPLES = (
+    2000  # examples per split that are checked if they are loaded one by one; tensors are checked completely
+)
 
 
 def check_contract(task: Task, split: str, dataset: Dataset[Any] | None) -> None:
@@ -21,7 +23,10 @@ def check_contract(task: Task, split: str, dataset: Dataset[Any] | None) -> None
     contract = contract_of(task)
     if contract is None or dataset is None:
         return
-    violations = look(dataset, LIMIT, contract).violations
+
+    violations = inspect_examples(dataset, MAX_CHECKED_EXAMPLES, contract).violations
     if isinstance(dataset, Stream):
         dataset.rewind()
-    refuse_data({f"{rule} ({split} data)": numbered(rows) if rows else "" for rule, rows in sorted(violations.items())})
+
+    rows_by_rule = sorted(violations.items())
+    refuse_data({f"{rule} ({split} data)": describe_rows(rows) if rows else "" for rule, rows in rows_by_rule})

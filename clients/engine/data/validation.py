@@ -12,16 +12,20 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task
-from .sources import read, sizes, spread
+from .sources import read, sizes, spread_rows
 
-COMPARED = 16  # examples of two splits of the same size
+COMPARED_EXAMPLES = 16  # examples of two splits of the same size
 REMEDY = "give it examples that no other split has, or remove the validation metrics from the recipe"
 
 
-def read_validation(task: Task, other: Callable[[str], Dataset[Any] | None]) -> Dataset[Any] | None:
-    """The task's data("validation"); None if the site has none. other: returns the data of another split.
+def read_validation(task: Task, read_split: Callable[[str], Dataset[Any] | None]) -> Dataset[Any] | None:
+    """Return the task's data("validation"), or None if the site has none.
 
-    Raises OperatorError for a task that knows only two splits: many return one of them for any other name.
+    Args:
+        read_split: Returns the data of another split.
+
+    Raises:
+        OperatorError: The task knows only two splits. Many such tasks return one of them for any other name.
     """
     try:
         dataset = read(task, "validation")
@@ -29,15 +33,24 @@ def read_validation(task: Task, other: Callable[[str], Dataset[Any] | None]) -> 
         if error.args != ("validation",):
             raise
         raise OperatorError(f'the task has no data("validation"): {REMEDY}').without_data() from None
+
+    if dataset is None:
+        return None
     for split in ("test", "train"):
-        if dataset is not None and (second := other(split)) is not None and _same(dataset, second):
+        other_dataset = read_split(split)
+        if other_dataset is not None and _look_identical(dataset, other_dataset):
             raise OperatorError(f'the task\'s data("validation") is its data("{split}"): {REMEDY}').without_data()
     return dataset
 
 
-def _same(one: Dataset[Any], other: Dataset[Any]) -> bool:
-    if sizes(one) != sizes(other) or not sum(sizes(one)):
+def _look_identical(first: Dataset[Any], second: Dataset[Any]) -> bool:
+    """Return whether two data sets are not empty, have the same size, and agree in a sample of their rows."""
+    if sizes(first) != sizes(second) or not sum(sizes(first)):
         return False
-    rows: list[int] = [int(row) for part in spread(one, COMPARED) for row in part]
-    first, second = (_pytree.tree_leaves([dataset[row] for row in rows]) for dataset in (one, other))
-    return one is other or (len(first) == len(second) and all(map(np.array_equal, first, second)))
+
+    rows: list[int] = [int(row) for part in spread_rows(first, COMPARED_EXAMPLES) for row in part]
+    first_values = _pytree.tree_leaves([first[row] for row in rows])
+    second_values = _pytree.tree_leaves([second[row] for row in rows])
+    if first is second:
+        return True
+    return len(first_values) == len(second_values) and all(map(np.array_equal, first_values, second_values))

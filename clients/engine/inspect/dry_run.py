@@ -16,47 +16,51 @@ from ...task import load_task
 class Sampled:
     """The task named by `reference` with at most `train` and `test` examples; otherwise unchanged.
 
-    memory: prefix of files to which each process on a GPU writes torch's peak memory during evaluation.
+    During evaluation, each process on a GPU writes torch's peak memory to the file `<memory>.<device number>`.
     """
 
     def __init__(self, reference: str, options: Mapping[str, Any], train: int, test: int, memory: str) -> None:
         self._task: Any = load_task(reference, options)
-        self._most = {"train": train, "test": test, "validation": test}
-        self._memory = memory
+        self._limits = {"train": train, "test": test, "validation": test}
+        self._memory_prefix = memory
         self.contract = None  # already checked
 
     def __getattr__(self, name: str) -> Any:
-        own = getattr(self._task, name)
+        """Forward to the task, and shorten its `examples` and `labels` to match the shortened data."""
+        attribute = getattr(self._task, name)
         if name == "examples":
-            return lambda split: min(own(split), self._most[split])
+            return lambda split: min(attribute(split), self._limits[split])
         if name == "labels":
-            return lambda split: _each(own(split), lambda labels: labels[: self._most[split]])
-        return own
+            return lambda split: _map_datasets(attribute(split), lambda labels: labels[: self._limits[split]])
+        return attribute
 
     def model(self) -> Any:
         module = self._task.model()
         if torch.cuda.is_available() and isinstance(module, nn.Module):
-            [*module.modules()][-1].register_forward_hook(self._note_memory)
+            last_layer = [*module.modules()][-1]
+            last_layer.register_forward_hook(self._write_peak_memory)
         return module
 
-    def _note_memory(self, *_: Any) -> None:
+    def _write_peak_memory(self, *_: Any) -> None:
         if not torch.is_grad_enabled():
             device = torch.cuda.current_device()
-            Path(f"{self._memory}.{device}").write_text(str(torch.cuda.max_memory_allocated(device)))
+            Path(f"{self._memory_prefix}.{device}").write_text(str(torch.cuda.max_memory_allocated(device)))
 
     def data(self, split: str) -> Any:
-        return _each(self._task.data(split), lambda whole: self._cut(whole, self._most[split]))
+        return _map_datasets(self._task.data(split), lambda dataset: self._shorten(dataset, self._limits[split]))
 
     @staticmethod
-    def _cut(whole: Any, most: int) -> Any:
-        if whole is None or isinstance(whole, IterableDataset) or not hasattr(whole, "__len__"):
-            return whole  # the engine reports errors
-        rows: Any = whole
-        if len(rows) <= most:
+    def _shorten(dataset: Any, limit: int) -> Any:
+        """Return the first `limit` examples of a data set that has a length."""
+        if dataset is None or isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+            return dataset  # the engine reports errors
+
+        rows: Any = dataset
+        if len(rows) <= limit:
             return rows
         if type(rows) is TensorDataset:
-            return TensorDataset(*(t[:most] for t in rows.tensors))
-        return rows[:most] if isinstance(rows, list) else First(rows, range(most))
+            return TensorDataset(*(tensor[:limit] for tensor in rows.tensors))
+        return rows[:limit] if isinstance(rows, list) else First(rows, range(limit))
 
 
 class First(Subset[Any]):
@@ -68,6 +72,10 @@ class First(Subset[Any]):
         return getattr(self.dataset, name)
 
 
-def _each(given: Any, change: Callable[[Any], Any]) -> Any:
+def _map_datasets(datasets: Any, change: Callable[[Any], Any]) -> Any:
     """Apply a function to one data set, or to each in a dict."""
-    return {name: change(one) for name, one in given.items()} if isinstance(given, Mapping) else change(given)
+    return (
+        {name: change(dataset) for name, dataset in datasets.items()}
+        if isinstance(datasets, Mapping)
+        else change(datasets)
+    )

@@ -36,7 +36,7 @@ _BY_ELEMENT = {
     F.soft_margin_loss,
     F.poisson_nll_loss,
 }
-_USUAL = {"weight": None, "ignore_index": -100, "label_smoothing": 0.0}  # options of cross_entropy
+_DEFAULT_OPTIONS = {"weight": None, "ignore_index": -100, "label_smoothing": 0.0}  # options of cross_entropy
 
 
 class _StandIn:
@@ -46,7 +46,8 @@ class _StandIn:
         self.name = name
         self.views = views
 
-    def _seen(self, method: str, *args: Any, **options: Any) -> _StandIn:
+    def _record_view(self, method: str, *args: Any, **options: Any) -> _StandIn:
+        """Return a placeholder that has also recorded this call of a tensor method."""
         if any(isinstance(value, _StandIn) for value in (*args, *options.values())):
             raise TypeError("one stand-in depends on the other")
         return _StandIn(self.name, (*self.views, (method, args, options)))
@@ -54,22 +55,24 @@ class _StandIn:
     def __getattr__(self, name: str) -> Any:
         if name not in _VIEWS:
             raise AttributeError(name)
-        return partial(self._seen, name)
+        return partial(self._record_view, name)
 
     def __getitem__(self, index: Any) -> _StandIn:
         if not isinstance(index, tuple) or index[0] != slice(None):
             raise TypeError("this may choose between examples")
-        return self._seen("__getitem__", index)
+        return self._record_view("__getitem__", index)
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Intercept a torch function that is called with a placeholder, and return a `KnownLoss` if it is a loss."""
         if func is torch.sigmoid:
             return args[0].sigmoid()
         if func not in _BY_CLASS | _BY_ELEMENT:
             return NotImplemented
-        given = inspect.signature(func).bind(*args, **(kwargs or {}))
-        given.apply_defaults()
-        (_, output), (_, target), *options = given.arguments.items()
+
+        call = inspect.signature(func).bind(*args, **(kwargs or {}))
+        call.apply_defaults()
+        (_, output), (_, target), *options = call.arguments.items()
         if not (isinstance(output, cls) and isinstance(target, cls) and (output.name, target.name) == _NAMES):
             return NotImplemented
         return KnownLoss(func, output.views, target.views, dict(options))
@@ -85,8 +88,8 @@ class KnownLoss:
         self, function: Any, output: tuple[View, ...], target: tuple[View, ...], options: dict[str, Any]
     ) -> None:
         self.function = function
-        self._output = output
-        self._target = target
+        self._output_views = output
+        self._target_views = target
         self.reduction = options.pop("reduction")
         self.options = {name: value for name, value in options.items() if name not in ("size_average", "reduce")}
         self._weights: Tensor | None = None
@@ -94,76 +97,95 @@ class KnownLoss:
     @property
     def is_cross_entropy(self) -> bool:
         """Whether it is cross entropy without options, on unmodified output and target."""
-        return self.function is F.cross_entropy and self.options == _USUAL and not (self._output or self._target)
+        return (
+            self.function is F.cross_entropy
+            and self.options == _DEFAULT_OPTIONS
+            and not (self._output_views or self._target_views)
+        )
 
     def arguments(self, output: Any, target: Any) -> tuple[Tensor, Tensor]:
-        """Output and target as torch's loss gets them."""
-        return _viewed(output, self._output), _viewed(target, self._target)
+        """Return output and target as torch's loss gets them, after the criterion's reshaping."""
+        return _apply_views(output, self._output_views), _apply_views(target, self._target_views)
 
     def total(self, output: Any, target: Any) -> Tensor:
-        """The sum over the batch."""
+        """Return the sum of the loss over the batch."""
         output, target = self.arguments(output, target)
-        options = {n: v.to(output.device) if isinstance(v, Tensor) else v for n, v in self.options.items()}
+        options = {
+            name: value.to(output.device) if isinstance(value, Tensor) else value
+            for name, value in self.options.items()
+        }
         return self.function(output, target, **options, reduction="sum")
 
     def count(self, target: Any) -> float:
-        """The denominator of torch's mean: elements, labels that are not ignored, or their class weights."""
-        target = _viewed(target, self._target)
+        """Return the denominator of torch's mean: elements, labels that are not ignored, or their class weights."""
+        target = _apply_views(target, self._target_views)
         if self.function in _BY_ELEMENT:
             return target.numel()
         if target.is_floating_point():  # probabilities for each class, (N, C, …)
             return target.numel() / target.shape[min(1, target.ndim - 1)]
+
         target = target.long()  # torch also takes bytes
-        counts = target != self.options["ignore_index"]
+        is_counted = target != self.options["ignore_index"]
         if self.options["weight"] is None:
-            return int(counts.sum())
+            return int(is_counted.sum())
+
         if self._weights is None or self._weights.device != target.device:
             weight = self.options["weight"].detach().double()
-            # the last one is for ignored labels
+            # An extra weight of zero at the end stands for ignored labels.
             self._weights = torch.cat([weight, weight.new_zeros(1)]).to(target.device)
-        return float(self._weights[target.where(counts, -1)].sum())
+        weight_indices = target.where(is_counted, -1)
+        return float(self._weights[weight_indices].sum())
 
     def same_options(self, other: KnownLoss) -> bool:
-        """Whether both have the same class weights and other options."""
-        return self.function is other.function and all(_same(v, other.options[n]) for n, v in self.options.items())
+        """Return whether both are the same loss with the same class weights and other options."""
+        return self.function is other.function and all(
+            _are_equal(value, other.options[name]) for name, value in self.options.items()
+        )
 
 
-def _viewed(value: Any, views: tuple[View, ...]) -> Any:
+def _apply_views(value: Any, views: tuple[View, ...]) -> Any:
     for name, args, options in views:
         value = getattr(value, name)(*args, **options)
     return value
 
 
-def _same(one: Any, other: Any) -> bool:
-    if isinstance(one, Tensor) and isinstance(other, Tensor):
-        return torch.equal(one, other)
-    return one is other or (not isinstance(one, Tensor) and not isinstance(other, Tensor) and one == other)
+def _are_equal(first: Any, second: Any) -> bool:
+    if isinstance(first, Tensor) and isinstance(second, Tensor):
+        return torch.equal(first, second)
+    if isinstance(first, Tensor) or isinstance(second, Tensor):
+        return False
+    return first is second or first == second
 
 
 def known(criterion: Criterion) -> KnownLoss | None:
-    """The single torch loss that a criterion calls; None for any other criterion."""
+    """Return the single torch loss that a criterion calls, or None for any other criterion."""
     try:
-        found = criterion(_StandIn("output"), _StandIn("target"))
+        loss = criterion(_StandIn("output"), _StandIn("target"))
     except Exception:  # the criterion used the placeholders in another way
         return None
-    if not isinstance(found, KnownLoss) or (found.function in _BY_ELEMENT and found.options.get("weight") is not None):
+
+    if not isinstance(loss, KnownLoss):
+        return None
+    if loss.function in _BY_ELEMENT and loss.options.get("weight") is not None:
         return None  # the weight's shape may depend on the batch
-    return found
+    return loss
 
 
 def criterion_of(task: Any) -> Criterion | None:
-    """The task's criterion; None if it has none, or has a `loss`, which takes precedence.
+    """Return the task's criterion, or None if it has none, or has a `loss`, which takes precedence.
 
-    Raises OperatorError if it can't be the mean of a batch.
+    Raises:
+        OperatorError: The criterion can't be the mean of a batch, or has parameters that train.
     """
     if optional(task, "loss") is not None:
         return None
-    criterion: Any = _unbound(task)
+    criterion: Any = _read_criterion(task)
     if criterion is None:
         return None
+
     if not callable(criterion):
         raise OperatorError(f"the task's criterion is a {type(criterion).__name__}: give a function or a loss module")
-    if isinstance(criterion, nn.Module) and any(p.requires_grad for p in criterion.parameters()):
+    if isinstance(criterion, nn.Module) and any(parameter.requires_grad for parameter in criterion.parameters()):
         raise OperatorError(
             "the task's criterion has parameters that train: create it in model(), so that they are sent as well"
         )
@@ -172,11 +194,16 @@ def criterion_of(task: Any) -> Criterion | None:
     return criterion
 
 
-def _unbound(task: Any) -> Any:
-    """`task.criterion`; a function of (output, target) in the class is not treated as a method."""
+def _read_criterion(task: Any) -> Any:
+    """Return `task.criterion`. A function of (output, target) in the class is not treated as a method."""
     criterion = member(task, "criterion")
     if not inspect.ismethod(criterion):
         return criterion
+
     function: Any = criterion.__func__
-    required = [p for p in inspect.signature(function).parameters.values() if p.default is p.empty]
+    required = [
+        parameter
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.default is parameter.empty
+    ]
     return function if len(required) == 2 else criterion

@@ -27,32 +27,41 @@ class Teacher:
     """
 
     def __init__(self, session: Session, settings: Distill) -> None:
-        """Must be created while the session's model has the round's version."""
+        """Copy the session's model, which must have the round's version."""
         self.settings = settings
-        self.own = optional(session.task, "distill")
+        self.task_distill = optional(session.task, "distill")
         self.module = copy.deepcopy(session.module).eval().requires_grad_(requires_grad=False)
 
     def loss(self, inputs: Any, output: Any) -> Tensor:
-        """The term that is added to the task's loss, also a sum over the batch."""
+        """Return the term that is added to the task's loss, also a sum over the batch."""
         with torch.no_grad():
-            answer = self.module(inputs)
-        return self.settings.weight * (
-            self.own(output, answer) if self.own else divergence(output, answer, self.settings.temperature)
-        )
+            teacher_output = self.module(inputs)
+
+        if self.task_distill:
+            term = self.task_distill(output, teacher_output)
+        else:
+            term = divergence(output, teacher_output, self.settings.temperature)
+        return self.settings.weight * term
 
 
-def divergence(output_BC: Any, answer_BC: Any, temperature: float) -> Tensor:
-    """The sum over examples of T^2 * KL(teacher | student), both softened by T; T^2 keeps the gradients' magnitude.
+def divergence(output_BC: Any, teacher_output_BC: Any, temperature: float) -> Tensor:
+    """Return the sum over examples of T^2 * KL(teacher | student), both softened by the temperature T.
 
-    Raises OperatorError unless the outputs are logits of examples by classes.
+    The factor T^2 keeps the gradients' magnitude.
+
     Source: Hinton et al. 2015, "Distilling the Knowledge in a Neural Network", section 2, arXiv:1503.02531.
+
+    Raises:
+        OperatorError: The outputs are not logits of examples by classes.
     """
-    for given in (output_BC, answer_BC):
-        if not isinstance(given, Tensor) or given.ndim != 2 or not given.is_floating_point():
-            what = f"a tensor of shape {list(given.shape)}" if isinstance(given, Tensor) else type(given).__name__
+    for logits in (output_BC, teacher_output_BC):
+        if not isinstance(logits, Tensor) or logits.ndim != 2 or not logits.is_floating_point():
+            kind = f"a tensor of shape {list(logits.shape)}" if isinstance(logits, Tensor) else type(logits).__name__
             raise OperatorError(
-                f"train.distill compares logits of shape (examples, classes), and the model gives {what}: write "
+                f"train.distill compares logits of shape (examples, classes), and the model gives {kind}: write "
                 "distill(output, teacher_output) in the task, a sum over the batch"
             )
-    student, teacher = (functional.log_softmax(x.float() / temperature, 1) for x in (output_BC, answer_BC))
+
+    student = functional.log_softmax(output_BC.float() / temperature, 1)
+    teacher = functional.log_softmax(teacher_output_BC.float() / temperature, 1)
     return functional.kl_div(student, teacher, reduction="sum", log_target=True) * temperature**2

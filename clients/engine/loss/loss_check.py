@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ..data.batches import move
-from ..data.sources import spread
+from ..data.sources import spread_rows
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..parallel.mesh import Mesh
@@ -24,33 +24,39 @@ from .objective import Objective
 
 log = logging.getLogger(__name__)
 
-PROBE = 8  # number of examples for the test
-Cut = Callable[[Tensor], tuple[Any, Any]]  # selects rows of output and target, possibly repeated
+PROBE_EXAMPLES = 8  # number of examples for the test
+RowSelector = Callable[[Tensor], tuple[Any, Any]]  # selects rows of output and target, possibly repeated
 
 
 def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh) -> None:
-    """Determine whether the task's objective needs whole batches; adds warnings about possible errors to `advice`.
+    """Try the task's loss on a few examples of each data set. All ranks call it.
 
-    Raises OperatorError for a `loss` that is a mean, and for one that compares each output with every target.
+    If the objective is `undecided`, this sets `whole`: whether it needs whole batches. Warnings about possible errors
+    are logged and stored in the objective's `advice`.
+
+    Raises:
+        OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
     """
     objective = task.objective
     adds_up = True
     model.train(False)
-    for rows in spread(dataset, PROBE):
+    for rows in spread_rows(dataset, PROBE_EXAMPLES):
         with torch.no_grad():
             inputs, target = next(task.batches(dataset, iter([rows])))
             outputs = model.outputs([inputs] * mesh.size("pipeline"), "fp32")
             if outputs is None:  # they are on another rank
                 continue
+
             target = move(target, mesh.ranks.device)
-            cut = _cut(outputs[0], target, len(rows))
+            select_rows = _row_selector(outputs[0], target, len(rows))
             _refuse_broadcast(objective, outputs[0], target)
             if objective.criterion is None:
-                _refuse_mean(objective, cut, len(rows))
-                _look_at_count(objective, target, len(rows))
-            adds_up = adds_up and _adds_up(objective, cut, len(rows))
+                _refuse_mean(objective, select_rows, len(rows))
+                _warn_about_count(objective, target, len(rows))
+            adds_up = adds_up and _adds_up(objective, select_rows, len(rows))
+
     if objective.undecided:
-        objective.whole = mesh.ranks.least(float(adds_up)) == 0
+        objective.whole = mesh.ranks.least(float(adds_up)) == 0  # on any rank, it does not add up
     elif objective.criterion is None and not adds_up:
         objective.advice = (
             "the loss of a batch is not the sum of the losses of its parts, so micro-batches and processes change the "
@@ -60,27 +66,34 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
         log.warning(objective.advice)
 
 
-def _cut(output: Any, target: Any, size: int) -> Cut | None:
-    """A function that selects rows of output and target; None unless they have one row per example."""
+def _row_selector(output: Any, target: Any, size: int) -> RowSelector | None:
+    """Return a function that selects rows of output and target, or None unless they have one row per example."""
+
+    def has_row_per_example(tensor: Tensor) -> bool:
+        return tensor.ndim > 0 and len(tensor) == size
+
     targets = [leaf for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor)]
     outputs = [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
-    if not targets or any(not t.ndim or len(t) != size for t in targets):
+    if not targets or not all(map(has_row_per_example, targets)):
         return None
-    if not any(t.ndim and len(t) == size for t in outputs):
+    if not any(map(has_row_per_example, outputs)):
         return None
 
-    def of(rows: Tensor) -> tuple[Any, Any]:
+    def select_rows(rows: Tensor) -> tuple[Any, Any]:
         # Some tensors do not belong to examples, such as weights in a model's output.
-        return _pytree.tree_map_only(Tensor, lambda t: t[rows] if t.ndim and len(t) == size else t, (output, target))
+        return _pytree.tree_map_only(
+            Tensor, lambda tensor: tensor[rows] if has_row_per_example(tensor) else tensor, (output, target)
+        )
 
-    return of
+    return select_rows
 
 
-def _value(objective: Objective, cut: Cut, rows: Tensor) -> float:
+def _probe_loss(objective: Objective, select_rows: RowSelector, rows: Tensor) -> float:
+    """Return the loss of these rows, or NaN if the task's loss fails for them."""
     if objective.on_probe:
         objective.on_probe()
     try:
-        return float(objective.loss(*cut(rows)))
+        return float(objective.loss(*select_rows(rows)))
     except OperatorError:
         raise
     except Exception:  # it does not support a part of a batch
@@ -95,21 +108,28 @@ def _refuse_broadcast(objective: Objective, output: Any, target: Any) -> None:
     if not (isinstance(output, Tensor) and isinstance(target, Tensor) and output.ndim and target.ndim):
         return
     size = min(len(target), 4)
-    if size < 2 or len(output) != len(target) or (objective.criterion is not None and not _grows(output, target)):
+    if size < 2 or len(output) != len(target):
         return
-    outputs, targets = _distinct(output, target, size)
+    if objective.criterion is not None and not _broadcast_grows(output, target):
+        return
+    outputs, targets = _distinct_rows(output, target, size)
 
-    def value(first: slice, second: slice) -> float:
-        return _value(objective, lambda _: (outputs[first], targets[second]), torch.arange(0))
+    def loss_of(output_rows: slice, target_rows: slice) -> float:
+        return _probe_loss(objective, lambda _: (outputs[output_rows], targets[target_rows]), torch.arange(0))
 
-    whole = value(slice(size), slice(size))
+    # A correct loss of a batch is the sum over matching pairs; a broadcast one is the sum over all pairs.
+    batch_loss = loss_of(slice(size), slice(size))
     rows = [slice(i, i + 1) for i in range(size)]
-    pairs = [[value(i, j) for j in rows] for i in rows]
-    every = sum(map(sum, pairs))
-    own = sum(pairs[i][i] for i in range(size))
+    pair_losses: list[list[float]] = []
+    for output_row in rows:
+        pair_losses.append([loss_of(output_row, target_row) for target_row in rows])
+    all_pairs = sum(map(sum, pair_losses))
+    matching_pairs = sum(pair_losses[i][i] for i in range(size))
     if objective.criterion is not None and objective.known is None:
-        every /= size  # a mean over all pairs, times the number of examples; torch's own losses are summed
-    if math.isclose(whole, every, rel_tol=1e-3) and not math.isclose(every, own, rel_tol=1e-2):
+        all_pairs /= size  # a mean over all pairs, times the number of examples; torch's own losses are summed
+
+    is_sum_of_all_pairs = math.isclose(batch_loss, all_pairs, rel_tol=1e-3)
+    if is_sum_of_all_pairs and not math.isclose(all_pairs, matching_pairs, rel_tol=1e-2):
         raise OperatorError(
             f"the loss compares each output with every target, as it does for the shapes [8, 1] and [8]. The model's "
             f"output is {[*output.shape]}, the target {[*target.shape]}: give both the same shape, for example with "
@@ -117,47 +137,57 @@ def _refuse_broadcast(objective: Objective, output: Any, target: Any) -> None:
         )
 
 
-def _distinct(output: Tensor, target: Tensor, size: int) -> tuple[Tensor, Tensor]:
-    """Rows with different outputs and targets; a new model's are similar, and all rows may have one class."""
-    order = target.reshape(len(target), -1)[:, 0].argsort()
-    rows = order[torch.linspace(0, len(order) - 1, size, device=order.device).long()]
+def _distinct_rows(output: Tensor, target: Tensor, size: int) -> tuple[Tensor, Tensor]:
+    """Pick `size` rows, and alter them so that their outputs and their targets differ from each other.
+
+    A new model's outputs are similar, and all rows may have one class. Values in [0, 1] stay in that range.
+    """
+    by_target = target.reshape(len(target), -1)[:, 0].argsort()
+    rows = by_target[torch.linspace(0, len(by_target) - 1, size, device=by_target.device).long()]
     output = output[rows]
     target = target[rows].clone()
+
     if bool((target == target[0]).all()) and _within_unit(target):
         target[1::2] = 1 - target[1::2]
+
     if output.is_floating_point():
-        steps = torch.linspace(0.2, 1, size, device=output.device, dtype=output.dtype)
-        steps = steps.view(-1, *[1] * (output.ndim - 1))
-        output = output * steps if _within_unit(output) else output + steps
+        ramp = torch.linspace(0.2, 1, size, device=output.device, dtype=output.dtype)
+        ramp = ramp.view(-1, *[1] * (output.ndim - 1))
+        output = output * ramp if _within_unit(output) else output + ramp
     return output, target
 
 
 def _within_unit(values: Tensor) -> bool:
-    """Whether these values could be probabilities, or classes 0 and 1."""
+    """Return whether these values could be probabilities, or classes 0 and 1."""
     return values.dtype != torch.bool and bool(((values >= 0) & (values <= 1)).all())
 
 
-def _grows(output: Tensor, target: Tensor) -> bool:
-    """Whether an operation on both creates more elements than either has."""
+def _broadcast_grows(output: Tensor, target: Tensor) -> bool:
+    """Return whether an operation on both creates more elements than either has."""
     try:
-        together = torch.broadcast_shapes(output.shape, target.shape)
+        shape = torch.broadcast_shapes(output.shape, target.shape)
     except RuntimeError:
         return False
-    return math.prod(together) > max(output.numel(), target.numel())
+    return math.prod(shape) > max(output.numel(), target.numel())
 
 
-def _refuse_mean(objective: Objective, cut: Cut | None, size: int) -> None:
+def _refuse_mean(objective: Objective, select_rows: RowSelector | None, size: int) -> None:
     """Raise OperatorError for a loss that does not grow with the batch.
 
     Repeating the examples twice and four times doubles a sum each time, plus a constant. A mean stays the same, or
     grows by a constant each time if it compares examples with each other.
     """
-    if cut is None:
+    if select_rows is None:
         return
-    once, twice, often = (_value(objective, cut, torch.arange(size).repeat(times)) for times in (1, 2, 4))
-    if not all(map(math.isfinite, (once, twice, often))) or abs(once) < 1e-9:
+
+    once, twice, four_times = (
+        _probe_loss(objective, select_rows, torch.arange(size).repeat(times)) for times in (1, 2, 4)
+    )
+    if not all(map(math.isfinite, (once, twice, four_times))) or abs(once) < 1e-9:
         return
-    if abs(often - twice) <= 1.5 * abs(twice - once) + 1e-4 * abs(once):
+
+    grows_like_a_mean = abs(four_times - twice) <= 1.5 * abs(twice - once) + 1e-4 * abs(once)
+    if grows_like_a_mean:
         raise OperatorError(
             f"the task's loss looks like a mean: {once:.4g} for {size} examples, {twice:.4g} for the same examples "
             "twice. Call it `criterion` instead of `loss` and leave it as it is, or make it the sum over the batch: "
@@ -165,26 +195,30 @@ def _refuse_mean(objective: Objective, cut: Cut | None, size: int) -> None:
         )
 
 
-def _look_at_count(objective: Objective, target: Any, size: int) -> None:
+def _warn_about_count(objective: Objective, target: Any, size: int) -> None:
     """Warn about a sum over pixels, tokens or weights that is divided by the number of examples."""
-    call = known(objective.total) if objective.counts_examples() else None
-    if call is None or call.reduction != "sum" or not isinstance(target, Tensor):
+    torch_loss = known(objective.total) if objective.counts_examples() else None
+    if torch_loss is None or torch_loss.reduction != "sum" or not isinstance(target, Tensor):
         return
-    if (count := call.count(target)) > size:
+    if (count := torch_loss.count(target)) > size:
         objective.advice = (
             f"the loss sums over {count:g} values for {size} examples, which makes steps as many times longer: use the "
             "mean as `criterion` instead of `loss`, or add count(target)"
         )
 
 
-def _adds_up(objective: Objective, cut: Cut | None, size: int) -> bool:
-    """Whether the loss is the sum over any two parts of the examples; True if they can't be divided."""
-    if cut is None or size < 2:
+def _adds_up(objective: Objective, select_rows: RowSelector | None, size: int) -> bool:
+    """Return whether the loss is the sum over two parts of the examples, cut at several places; True without a cut."""
+    if select_rows is None or size < 2:
         return True
-    whole = _value(objective, cut, torch.arange(size))
-    for at in sorted({size // 2, max(1, size // 4), size - size // 3}):
-        parts = [_value(objective, cut, part) for part in torch.arange(size).split([at, size - at])]
-        scale = max(map(abs, (whole, *parts)))
-        if math.isfinite(scale) and abs(sum(parts) - whole) > 1e-3 * scale:
+
+    batch_loss = _probe_loss(objective, select_rows, torch.arange(size))
+    for first_size in sorted({size // 2, max(1, size // 4), size - size // 3}):
+        part_losses = [
+            _probe_loss(objective, select_rows, part)
+            for part in torch.arange(size).split([first_size, size - first_size])
+        ]
+        scale = max(map(abs, (batch_loss, *part_losses)))
+        if math.isfinite(scale) and abs(sum(part_losses) - batch_loss) > 1e-3 * scale:
             return False
     return True

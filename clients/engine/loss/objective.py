@@ -18,20 +18,23 @@ from .criterion import KnownLoss, criterion_of, known
 
 
 class Objective:
-    """A task's `criterion`, or its `loss` and `count`, as a divisible sum.
+    """A task's `criterion`, or its `loss` and `count`, as a sum that can be computed from parts of a batch.
 
-    whole: the loss depends on all examples of a batch together, so the outputs of all micro-batches are needed at once.
-    undecided: this can only be determined with examples; `check_loss` sets both.
-    known: the torch loss that the criterion uses. advice: warnings for the user, if any.
+    Attributes:
+        whole: Whether the loss depends on all examples of a batch together, so that the outputs of all micro-batches
+            are needed at once.
+        undecided: Whether `whole` can only be determined with examples, which `check_loss` does.
+        known: The torch loss that the criterion uses, if its sum and denominator replace the criterion.
+        advice: A warning for the user, or "".
     """
 
     def __init__(self, task: Task) -> None:
-        """Raises OperatorError for a criterion that can't be the mean of a batch."""
+        """Analyze the task's loss. Raises OperatorError for a criterion that can't be the mean of a batch."""
         self.task = task
         self.criterion = criterion_of(task)
         self._count = optional(task, "count")
-        call = known(self.criterion) if self.criterion is not None and self._count is None else None
-        self.known: KnownLoss | None = call if call is not None and call.reduction == "mean" else None
+        torch_loss = known(self.criterion) if self.criterion is not None and self._count is None else None
+        self.known: KnownLoss | None = torch_loss if torch_loss is not None and torch_loss.reduction == "mean" else None
         self.undecided = self.criterion is not None and self._count is not None
         self.whole = self.criterion is not None and self.known is None and not self.undecided
         self.advice = ""
@@ -52,7 +55,11 @@ class Objective:
         return partial(F.cross_entropy, reduction="sum") if self.known.is_cross_entropy else self.known.total
 
     def loss(self, output: Any, target: Any) -> Tensor:
-        """The sum over the batch, a scalar; raises OperatorError if the task returns anything else."""
+        """Return the sum over the batch, a scalar. Errors from two common mistakes get a note with the remedy.
+
+        Raises:
+            OperatorError: The task returns anything but a scalar tensor.
+        """
         try:
             loss: Any = self.total(output, target)
         except (AttributeError, TypeError) as error:
@@ -69,27 +76,32 @@ class Objective:
                     "output, use nn.BCEWithLogitsLoss() as the criterion, with float targets of the output's shape"
                 )
             raise
+
         if not isinstance(loss, Tensor) or loss.ndim:
-            raise OperatorError(f"the task's loss gave {_described(loss)}; it must be the sum over the batch, a scalar")
+            raise OperatorError(
+                f"the task's loss gave {_describe_value(loss)}; it must be the sum over the batch, a scalar"
+            )
         return loss
 
     def _mean_times_count(self, output: Any, target: Any) -> Tensor:
+        """Return the sum over the batch for a criterion that only gives the mean."""
         assert self.criterion is not None
         count = self.count(target, examples_of(target))
         tensors = [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
         if not count:  # the mean over zero examples would be 0 / 0, and so would its gradient
-            return torch.stack([t.sum() * 0 for t in tensors if t.is_floating_point()]).sum()
+            return torch.stack([tensor.sum() * 0 for tensor in tensors if tensor.is_floating_point()]).sum()
+
         if isinstance(self.criterion, nn.Module) and tensors:
             self.criterion.to(tensors[0].device)  # class weights are on the device where they were created
         mean: Any = self.criterion(output, target)
         if not isinstance(mean, Tensor) or mean.ndim:
             raise OperatorError(
-                f"the task's criterion gave {_described(mean)}; it must be the mean of the batch, a scalar"
+                f"the task's criterion gave {_describe_value(mean)}; it must be the mean of the batch, a scalar"
             )
         return mean * count
 
     def count(self, target: Any, examples: int) -> float:
-        """The denominator for these targets: the task's own count, torch's, or the number of rows or examples."""
+        """Return the denominator for these targets: the task's count, torch's, or the number of rows or examples."""
         if self._count is not None:
             return float(self._count(target))
         if self.known is not None:
@@ -97,23 +109,40 @@ class Objective:
         return examples if self.criterion is None else examples_of(target)  # an example may have several rows
 
     def counts_examples(self, target: Tensor | None = None) -> bool:
-        """Whether the denominator is the number of examples in each batch. target: what batches are rows of."""
-        if self._count is not None or self.known is None:
-            return self._count is None and (self.criterion is None or target is not None)
+        """Return whether the denominator is certain to be the number of examples in each batch.
+
+        Args:
+            target: The targets of the whole data set, if batches are rows of this tensor.
+        """
+        if self._count is not None:
+            return False
+        if self.known is None:
+            return self.criterion is None or target is not None
         if not self.known.is_cross_entropy or target is None:
             return False
+        # Cross entropy counts class numbers, except for negative ones, which it may ignore.
         return target.ndim == 1 and not target.is_floating_point() and not bool((target < 0).any())
 
     def same_options(self, other: Objective) -> bool:
-        """Whether class weights and other options are the same, if both use losses of torch."""
-        mine, theirs = (o.known or (known(o.total) if o.criterion is None else None) for o in (self, other))
+        """Return whether class weights and other options are the same; True unless both use losses of torch."""
+        mine = self._torch_loss()
+        theirs = other._torch_loss()
         return mine is None or theirs is None or mine.same_options(theirs)
+
+    def _torch_loss(self) -> KnownLoss | None:
+        """Return the torch loss that the task's `criterion` or `loss` calls, if it is known."""
+        if self.known is not None:
+            return self.known
+        return known(self.total) if self.criterion is None else None
 
 
 def examples_of(target: Any) -> int:
-    """The number of examples in a batch, derived from its target; 1 if that is impossible."""
-    return next((len(leaf) for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor) and leaf.ndim), 1) or 1
+    """Return the number of examples in a batch, derived from its target; 1 if that is impossible."""
+    for leaf in _pytree.tree_leaves(target):
+        if isinstance(leaf, Tensor) and leaf.ndim:
+            return len(leaf) or 1
+    return 1
 
 
-def _described(value: object) -> str:
+def _describe_value(value: object) -> str:
     return f"a tensor of shape {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"

@@ -16,7 +16,7 @@ from murmur.protocol.errors import OperatorError
 
 from ...job import Job
 from ..data.batches import copied, move
-from ..data.sources import Stream, spread
+from ..data.sources import Stream, spread_rows
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..model.side_effects import UnsentTensors
@@ -31,7 +31,7 @@ from . import whole_batch
 log = logging.getLogger(__name__)
 
 EXAMPLES = 4  # at most; their gradients must fit into memory together
-NEAR = 0.01  # relative difference that rounding, also in TF32, does not reach
+TOLERANCE = 0.01  # relative difference that rounding, also in TF32, does not reach
 INDIVISIBLE = (
     "a batch gives other gradients in parts than as a whole, so micro-batches and processes would change the model. "
     "The output for an example depends on the others or on padding, or the batch is not its first dimension: change "
@@ -40,70 +40,94 @@ INDIVISIBLE = (
 
 
 def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks: Ranks, piece: int) -> None:
-    """Make the task's objective call the criterion itself if torch's own sum gives another step.
+    """Compare the engine's loss and gradients for a few examples with those of a plain script that calls the criterion.
 
-    piece: examples of a part, if micro-batches or ranks divide batches; else 0. Raises OperatorError if a divided
-    batch gives another step. The model is in evaluation mode, so that dropout and BatchNorm make no difference; nothing
-    is compared for other randomness, or if a script could not take the step.
+    If torch's own sum gives another step, the task's objective is made to call the criterion itself. The model is in
+    evaluation mode, so that dropout and BatchNorm make no difference; nothing is compared for other randomness, or if
+    a script could not take the step.
+
+    Args:
+        piece: The number of examples in a part, if micro-batches or ranks divide batches; else 0.
+
+    Raises:
+        OperatorError: A divided batch gives another step, or training changes the criterion's own state.
     """
     objective = task.objective
     module = model.module
     device = ranks.device
     if objective.criterion is None or isinstance(dataset, Stream):
         return
+
     criterion = objective.criterion
-    rows = spread(dataset, min(EXAMPLES, max(2, piece or 2)))[0]
+    rows = spread_rows(dataset, min(EXAMPLES, max(2, piece or 2)))[0]
 
     def batches(parts: int) -> list[Any]:
         return [move(batch, device) for batch in task.batches(dataset, iter(rows.chunk(parts)))]
 
-    def script() -> Tensor:
+    def script_step() -> Tensor:
         [(inputs, target)] = batches(1)
-        loss = (criterion.to(device) if isinstance(criterion, nn.Module) else criterion)(module(inputs), target)
+        criterion_on_device = criterion.to(device) if isinstance(criterion, nn.Module) else criterion
+        loss = criterion_on_device(module(inputs), target)
         loss.backward()
         return loss
 
-    def engine(parts: int) -> Tensor:
+    def engine_step(parts: int) -> Tensor:
+        """Compute the gradients as the engine does, with the examples divided into this many micro-batches."""
         pieces = [Piece(inputs, target, 1.0, counted=1) for inputs, target in batches(parts)]
         count = sum(objective.count(piece.target, len(rows)) for piece in pieces) or 1
         if objective.whole and parts > 1:
-            alone = Ranks.alone(str(device))
-            total = objective.loss
-            mean: Callable[[Any, Any], Tensor] = lambda *pair: total(*pair) / count  # noqa: E731
             return whole_batch.backward(
-                pieces, module, module, (), mean, Tensor.backward, lambda _: nullcontext(), alone
+                pieces,
+                model=module,
+                unwrapped=module,
+                buffers=(),
+                loss=lambda output, target: objective.loss(output, target) / count,
+                differentiate=Tensor.backward,
+                exchange=lambda _: nullcontext(),
+                ranks=Ranks.alone(str(device)),
             )
-        loss = torch.stack([objective.loss(module(piece.inputs), piece.target) for piece in pieces]).sum() / count
+
+        losses = [objective.loss(module(piece.inputs), piece.target) for piece in pieces]
+        loss = torch.stack(losses).sum() / count
         loss.backward()
         return loss
 
+    # Take the script's step, which must not change the criterion.
     model.train(False)
-    holder = criterion if isinstance(criterion, nn.Module) else nn.Module()
-    state = UnsentTensors(holder, TensorRoles(travels=(), buffers=frozenset()))
+    criterion_module = criterion if isinstance(criterion, nn.Module) else nn.Module()
+    criterion_state = UnsentTensors(criterion_module, TensorRoles(travels=(), buffers=frozenset()))
     try:
-        expected = _outcome(model, script, device, 0)
+        expected = _step_fingerprint(model, script_step, device, seed=0)
     except Exception as error:  # training reports it if it matters
         log.debug("the step is not compared with a script's", extra={"why": str(error)})
         return
-    if changed := state.changed():
+    if changed := criterion_state.changed():
         raise OperatorError(
             f"training changes {changed[0]!r} of the task's criterion, which would be lost: keep it in the model, and "
             "return it with the output"
         )
     if not expected.isfinite().all():
         return
-    if objective.known is not None and _differ(expected, _outcome(model, lambda: engine(1), device, 0)):
-        objective.call_criterion()
-    norms = (m for m in module.modules() if isinstance(m, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
+
+    # Compare it with torch's own sum over the undivided batch.
+    if objective.known is not None:
+        undivided = _step_fingerprint(model, lambda: engine_step(1), device, seed=0)
+        if _steps_differ(expected, undivided):
+            objective.call_criterion()
+
+    # Compare it with a divided batch. BatchNorm without running statistics uses the batch's, also in evaluation.
+    norms = (layer for layer in module.modules() if isinstance(layer, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
     if not piece or len(rows) < 2 or any(norm.running_mean is None for norm in norms):
         return
-    if not torch.allclose(expected, _outcome(model, script, device, 1), rtol=1e-4):
+    with_other_seed = _step_fingerprint(model, script_step, device, seed=1)
+    if not torch.allclose(expected, with_other_seed, rtol=1e-4):
         return  # the step is random
+
     try:
-        in_parts = _outcome(model, lambda: engine(2), device, 0)
+        in_parts = _step_fingerprint(model, lambda: engine_step(2), device, seed=0)
     except (RuntimeError, ValueError) as error:
         raise OperatorError(INDIVISIBLE) from error
-    if _differ(expected, in_parts):
+    if _steps_differ(expected, in_parts):
         raise OperatorError(INDIVISIBLE)
 
 
@@ -113,38 +137,57 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
     Integer counters and torch's own layers are not compared: they follow the micro-batches, as in a script that
     accumulates gradients.
     """
-    if isinstance(dataset, Stream) or len(rows := spread(dataset, 2)[0]) < 2:
+    if isinstance(dataset, Stream):
         return
-    own = [m for m in model.module.modules() if not type(m).__module__.startswith("torch.") and not _is_norm(m)]
-    buffers = {id(b) for m in own for b in m.buffers(recurse=False) if b.is_floating_point()}
-    sent = {*model.roles.travels, *model.roles.local}
-    names = [n for n, t in model.changing.items() if n in sent and (t.requires_grad or id(t) in buffers)]
+    rows = spread_rows(dataset, 2)[0]
+    if len(rows) < 2:
+        return
+
+    custom_layers = [layer for layer in model.module.modules() if _is_custom(layer)]
+    custom_buffer_ids = {
+        id(buffer) for layer in custom_layers for buffer in layer.buffers(recurse=False) if buffer.is_floating_point()
+    }
+    persistent_names = {*model.roles.travels, *model.roles.local}
+    compared_names = [
+        name
+        for name, tensor in model.changing.items()
+        if name in persistent_names and (tensor.requires_grad or id(tensor) in custom_buffer_ids)
+    ]
 
     def changes(parts: int, seed: int) -> dict[str, Tensor]:
+        """Return how forward passes over the rows, in this many parts, change the tensors; then undo the changes."""
         with model.restoring(), torch.no_grad():
-            with seeded(0, device):
-                for p in (t for t in model.changing.values() if t.requires_grad):
-                    p.add_(torch.rand_like(p), alpha=0.01)  # an EMA copy only moves if it differs from the weights
-            before = {name: t.clone() for name, t in model.changing.items() if name in names}
+            with seeded(0, device):  # an EMA copy only moves if it differs from the weights, so perturb them
+                for tensor in model.changing.values():
+                    if tensor.requires_grad:
+                        tensor.add_(torch.rand_like(tensor), alpha=0.01)
+
+            before = {name: tensor.clone() for name, tensor in model.changing.items() if name in compared_names}
             with seeded(seed, device):
                 for inputs, _ in task.batches(dataset, iter(rows.chunk(parts))):
                     model.module(move(inputs, device))
             after = model.changing
-            return {name: after[name] * 1.0 - t * 1.0 for name, t in before.items() if not t.equal(after[name])}
+            # Multiplying by 1.0 converts to floating point.
+            return {name: after[name] * 1.0 - old * 1.0 for name, old in before.items() if not old.equal(after[name])}
 
+    # Only the task's own layers are in training mode.
     model.train()
-    for module in {*model.module.modules()}.difference(own):
-        module.training = False
+    for layer in {*model.module.modules()}.difference(custom_layers):
+        layer.training = False
+
     try:
-        expected = changes(1, 0) if own else {}
+        expected = changes(parts=1, seed=0) if custom_layers else {}
         if not expected:
             return
-        again, in_parts = changes(1, 1), changes(2, 0)
+        with_other_seed = changes(parts=1, seed=1)
+        in_parts = changes(parts=2, seed=0)
     except Exception as error:  # training reports it if it matters
         log.debug("the state is not compared with a script's", extra={"why": str(error)})
         return
+
     for name, change in expected.items():
-        if change.equal(again.get(name, 0 * change)) and _far(change, in_parts.get(name, 0 * change)):
+        is_deterministic = change.equal(with_other_seed.get(name, 0 * change))
+        if is_deterministic and _are_far_apart(change, in_parts.get(name, 0 * change)):
             raise OperatorError(
                 f"the model changes {name!r} in each forward pass, so micro-batches would give it another value than "
                 "whole batches: train with train.micro_batch = 0 and without parallel.pipeline, and lower "
@@ -155,13 +198,16 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
 def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh, job: Job) -> None:
     """Raise OperatorError if a split model has other outputs than the whole one, or training would lose a change.
 
-    All ranks call it. whole: a copy with the job's weights.
+    All ranks call it. Outputs that depend on the seed are not compared.
+
+    Args:
+        whole: A complete copy of the model with the job's weights, which it has again afterwards.
     """
     if isinstance(dataset, Stream):
         return
-    inputs, _ = next(task.batches(dataset, iter(spread(dataset, EXAMPLES)[:1])))
+    inputs, _ = next(task.batches(dataset, iter(spread_rows(dataset, EXAMPLES)[:1])))
 
-    def output(model: Model, seed: int) -> list[Tensor]:
+    def output_tensors(model: Model, seed: int) -> list[Tensor]:
         stages = mesh.size("pipeline") if model is split else 1
         with seeded(seed, mesh.ranks.device), torch.no_grad():
             outputs = model.outputs(copied([inputs] * stages), "fp32") or [None]
@@ -170,38 +216,60 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
     split.train(False)
     whole.train(False)
     with whole.restoring():
-        outputs = zip(output(whole, 0), output(whole, 1), output(split, 0), strict=False)
-    differs = any(a.equal(again) and a.shape == b.shape and _far(a, b) for a, again, b in outputs)
-    if not mesh.ranks.least(float(not differs)):
+        outputs = zip(output_tensors(whole, 0), output_tensors(whole, 1), output_tensors(split, 0), strict=False)
+    differs = any(
+        expected.equal(with_other_seed) and expected.shape == actual.shape and _are_far_apart(expected, actual)
+        for expected, with_other_seed, actual in outputs
+    )
+    same_on_all_ranks = mesh.ranks.least(float(not differs))
+    if not same_on_all_ranks:
         raise OperatorError(
             "the model gives other outputs when it is split than as a whole: make the task's stages(model, n) or "
             "tensor_plan(model) do all that forward() does, or use parallel.shard"
         )
-    whole.only_computes(inputs)
-    whole.trained(job)
+
+    whole.only_computes(inputs)  # runs forward passes in both modes
+    whole.trained(job)  # raises if they have changed or created a tensor that is not sent
     whole.load(job)
+
+
+def _is_custom(module: nn.Module) -> bool:
+    """Return whether a layer is neither one of torch's own nor derived from its normalization layers."""
+    return not type(module).__module__.startswith("torch.") and not _is_norm(module)
 
 
 def _is_norm(module: nn.Module) -> bool:
     return isinstance(module, nn.modules.batchnorm._NormBase)  # pyright: ignore[reportPrivateUsage]: all its kinds
 
 
-def _outcome(model: WholeModel, step: Callable[[], Tensor], device: torch.device, seed: int) -> Tensor:
-    """The loss, and the norm and a projection of each gradient, because copies could exceed the memory."""
+def _step_fingerprint(model: WholeModel, step: Callable[[], Tensor], device: torch.device, seed: int) -> Tensor:
+    """Run a step, undo its effects, and return its loss followed by two numbers for each parameter's gradient.
+
+    These are its norm and a projection, because copies of the gradients could exceed the memory.
+    """
     with model.restoring():
         model.module.zero_grad()
         with seeded(seed, device), torch.enable_grad():
             numbers = [step().detach().double().view(1)]
-        for p in model.parameters:
-            gradient = (torch.zeros(1, device=device) if p.grad is None else p.grad.to_dense()).flatten()
-            gradient = (torch.view_as_real(gradient).flatten() if gradient.is_complex() else gradient).float()
-            numbers.append(torch.stack([gradient.norm(), gradient[::3].sum() / max(len(gradient), 1) ** 0.5]).double())
+
+        for parameter in model.parameters:
+            gradient = torch.zeros(1, device=device) if parameter.grad is None else parameter.grad.to_dense()
+            gradient = gradient.flatten()
+            if gradient.is_complex():
+                gradient = torch.view_as_real(gradient).flatten()
+            gradient = gradient.float()
+
+            norm = gradient.norm()
+            projection = gradient[::3].sum() / max(len(gradient), 1) ** 0.5
+            numbers.append(torch.stack([norm, projection]).double())
         return torch.cat(numbers).cpu()
 
 
-def _differ(expected: Tensor, actual: Tensor) -> bool:
-    return _far(expected[:1], actual[:1]) or _far(expected[1:], actual[1:])  # the loss, and the gradients
+def _steps_differ(expected: Tensor, actual: Tensor) -> bool:
+    """Return whether two fingerprints of steps differ in their loss, the first number, or in their gradients."""
+    return _are_far_apart(expected[:1], actual[:1]) or _are_far_apart(expected[1:], actual[1:])
 
 
-def _far(expected: Tensor, actual: Tensor) -> bool:
-    return bool((expected - actual).norm() > NEAR * expected.norm() + 1e-6)
+def _are_far_apart(expected: Tensor, actual: Tensor) -> bool:
+    """Return whether two tensors differ by more than rounding explains."""
+    return bool((expected - actual).norm() > TOLERANCE * expected.norm() + 1e-6)

@@ -20,30 +20,49 @@ class TaskWeights(nn.Module):
     """
 
     def __init__(self, tasks: Sequence[str], *, regression: Sequence[str] = ()) -> None:
+        """Start with a log variance of 0 for each task.
+
+        Args:
+            tasks: The names of the tasks.
+            regression: Those of them that are regressions, whose losses get the factor 0.5.
+
+        Raises:
+            OperatorError: A name in `regression` is not in `tasks`.
+        """
         super().__init__()
         if unknown := set(regression) - set(tasks):
             raise OperatorError(f"TaskWeights: {sorted(unknown)[0]!r} is listed as a regression, but is not a task")
         self.tasks = tuple(tasks)
-        self._factors = {t: 0.5 if t in regression else 1.0 for t in tasks}
+        self._factors = {task: 0.5 if task in regression else 1.0 for task in tasks}
         self.log_variance = nn.Parameter(torch.zeros(len(self.tasks)))
 
     def forward(self) -> dict[str, tuple[float, Tensor]]:
-        """By task: the factor of its loss, and s."""
-        return {task: (self._factors[task], s) for task, s in zip(self.tasks, self.log_variance, strict=True)}
+        """Return, by task, the constant factor of its loss and its learned log variance."""
+        return {
+            task: (self._factors[task], log_variance)
+            for task, log_variance in zip(self.tasks, self.log_variance, strict=True)
+        }
 
     @staticmethod
     def total(
         weights: Mapping[str, tuple[float, Tensor]], losses: Mapping[str, Tensor], counts: Mapping[str, int]
     ) -> Tensor:
-        """The total loss of a batch, a scalar. losses: each task's sum over `counts` examples.
+        """Return the total loss of a batch, a scalar.
 
-        Tasks that are not in `losses` have no example in this batch and add nothing.
+        Args:
+            weights: The result of calling the module.
+            losses: Each task's loss, summed over its examples. Tasks that are missing have no example in this batch
+                and add nothing.
+            counts: The number of examples of each task.
+
+        Raises:
+            OperatorError: `losses` has a task that `weights` lacks.
         """
-        parts = [
-            factor * (-s).exp() * losses[task] + 0.5 * s * counts[task]
-            for task, (factor, s) in weights.items()
+        terms = [
+            factor * (-log_variance).exp() * losses[task] + 0.5 * log_variance * counts[task]
+            for task, (factor, log_variance) in weights.items()
             if task in losses
         ]
-        if len(parts) != len(losses):
+        if len(terms) != len(losses):
             raise OperatorError(f"TaskWeights: losses of {sorted(losses)}, and weights of {sorted(weights)}")
-        return torch.stack(parts).sum()
+        return torch.stack(terms).sum()

@@ -32,115 +32,153 @@ Pair = tuple[Any, Any]  # output and target
 def backward(
     batch: Sequence[Piece],
     model: Callable[[Any], Any],
-    plain: Callable[[Any], Any],
+    unwrapped: Callable[[Any], Any],
     buffers: Iterable[Tensor],
     loss: Callable[[Any, Any], Tensor],
     differentiate: Callable[[Tensor], None],
     exchange: Callable[[bool], AbstractContextManager[None]],
     ranks: Ranks,
 ) -> Tensor:
-    """Add the gradients of the whole batch's loss to the model's; returns the loss, 0 on a rank without examples.
+    """Add the gradients of the whole batch's loss to the model's.
 
-    plain: the model without gradient exchange. differentiate: runs the backward pass from the loss. exchange: context
-    for the passes of a piece; True for the last one. ranks: that share the batch.
+    The loss is computed from detached outputs of all pieces and ranks. The gradients of those outputs are then passed
+    back through the model, piece by piece. With several pieces, their outputs are computed twice, first without
+    gradients, so that only one piece's activations are in memory.
+
+    Args:
+        batch: This rank's micro-batches.
+        model: The model, which exchanges gradients between ranks.
+        unwrapped: The same model without gradient exchange.
+        buffers: The model's buffers, which the extra forward passes must not change.
+        loss: Computes the loss from the whole batch's output and target.
+        differentiate: Runs the backward pass from the loss.
+        exchange: Returns the context for the passes of a piece. Its argument is True for the last piece.
+        ranks: The ranks that share the batch.
+
+    Returns:
+        The loss, or 0 on a rank without examples.
     """
     device = ranks.device
-    several = len(batch) > 1
+    has_several_pieces = len(batch) > 1
     inputs = [move(piece.inputs, device) for piece in batch]
-    seed = int(torch.randint(1 << 62, ())) if several else 0
+    seed = int(torch.randint(1 << 62, ())) if has_several_pieces else 0
 
-    def output(number: int, module: Callable[[Any], Any]) -> Any:
-        if not several:
+    def forward(number: int, module: Callable[[Any], Any]) -> Any:
+        if not has_several_pieces:
             return module(inputs[number])
         with seeded(derive_seed(seed, number), device):  # the same dropout in both passes
             return module(copied(inputs[number]))
 
-    first: list[Any] = []
-    if several:
-        saved = [(buffer, buffer.clone()) for buffer in buffers]
+    outputs: list[Any] = []
+    if has_several_pieces:
+        saved_buffers = [(buffer, buffer.clone()) for buffer in buffers]
         with torch.no_grad():
-            first = [output(number, plain) for number in range(len(batch))]
-            for buffer, value in saved:
+            outputs = [forward(number, unwrapped) for number in range(len(batch))]
+            for buffer, value in saved_buffers:
                 buffer.copy_(value)
+
     with exchange(True):
-        if not several:
-            first = [output(0, model)]
-        leaves = [_pytree.tree_map_only(Tensor, _leaf, value) for value in first]
-        counted = [number for number, piece in enumerate(batch) if piece.counted]
-        own = [(leaves[number], move(batch[number].target, device)) for number in counted]
-        whole = over_ranks(own, ranks)
-        found = torch.zeros((), device=device)
-        if whole is not None:
-            found = loss(*whole)
-            differentiate(found)
-        if not several:
-            _through(first[0], leaves[0])
-    for number, leaf in enumerate(leaves if several else ()):
-        with exchange(number == len(batch) - 1):
-            _through(output(number, model), leaf)
-    return found.detach()
+        if not has_several_pieces:
+            outputs = [forward(0, model)]
+        detached = [_pytree.tree_map_only(Tensor, _detach_as_leaf, value) for value in outputs]
+        rank_pairs = [
+            (detached[number], move(piece.target, device)) for number, piece in enumerate(batch) if piece.counted
+        ]
+        whole_pair = gather_batch(rank_pairs, ranks)
+
+        batch_loss = torch.zeros((), device=device)
+        if whole_pair is not None:
+            batch_loss = loss(*whole_pair)
+            differentiate(batch_loss)
+        if not has_several_pieces:
+            _backward_piece(outputs[0], detached[0])
+
+    if has_several_pieces:
+        for number, detached_output in enumerate(detached):
+            with exchange(number == len(batch) - 1):
+                _backward_piece(forward(number, model), detached_output)
+    return batch_loss.detach()
 
 
-def _leaf(value: Tensor) -> Tensor:
-    return value.detach().requires_grad_(value.is_floating_point())
+def _detach_as_leaf(tensor: Tensor) -> Tensor:
+    return tensor.detach().requires_grad_(tensor.is_floating_point())
 
 
-def _through(output: Any, leaf: Any) -> None:
-    """The backward pass of one piece, from the gradients of its output."""
-    pairs = zip(_pytree.tree_leaves(output), _pytree.tree_leaves(leaf), strict=True)
-    live = [(o, x) for o, x in pairs if isinstance(o, Tensor) and o.requires_grad]
-    gradients = [x.grad if x.grad is not None else torch.zeros_like(x) for _, x in live]
-    torch.autograd.backward([o for o, _ in live], gradients)
+def _backward_piece(output: Any, detached_output: Any) -> None:
+    """Run the backward pass of one piece, from the gradients that the loss left in the detached copy of its output."""
+    pairs = zip(_pytree.tree_leaves(output), _pytree.tree_leaves(detached_output), strict=True)
+    differentiable = [(tensor, leaf) for tensor, leaf in pairs if isinstance(tensor, Tensor) and tensor.requires_grad]
+    gradients = [leaf.grad if leaf.grad is not None else torch.zeros_like(leaf) for _, leaf in differentiable]
+    torch.autograd.backward([tensor for tensor, _ in differentiable], gradients)
 
 
-def over_ranks(own: Sequence[Pair], ranks: Ranks) -> Pair | None:
-    """Output and target of a batch distributed over several ranks, in the original order; None without an own piece."""
+def gather_batch(rank_pairs: Sequence[Pair], ranks: Ranks) -> Pair | None:
+    """Return output and target of a batch that is distributed over ranks, in the original order. All ranks call it.
+
+    `rank_pairs` are this rank's pieces. One of several ranks gets None if it has no pieces.
+    """
     if ranks.world == 1:
-        return joined(own)
-    leaves, kind = _pytree.tree_flatten(joined(own)) if own else ([], None)
-    found = gather(leaves, ranks)
-    if kind is None:
+        return joined(rank_pairs)
+
+    leaves, structure = _pytree.tree_flatten(joined(rank_pairs)) if rank_pairs else ([], None)
+    leaves_by_rank = gather(leaves, ranks)
+    if structure is None:
         return None
-    found[ranks.rank] = leaves  # only these get gradients
-    found = [values for values in found if values]
-    parts = [_pytree.tree_unflatten(values, kind) for values in found]
+
+    leaves_by_rank[ranks.rank] = leaves  # only these get gradients
+    parts = [_pytree.tree_unflatten(rank_leaves, structure) for rank_leaves in leaves_by_rank if rank_leaves]
     # Rank r has every n-th example from r on.
-    places = [torch.arange(_size(target)) * len(parts) + number for number, (_, target) in enumerate(parts)]
-    return joined(parts, torch.cat(places).argsort())
+    positions = [torch.arange(_row_count(target)) * len(parts) + rank for rank, (_, target) in enumerate(parts)]
+    return joined(parts, torch.cat(positions).argsort())
 
 
-def _size(value: Any) -> int:
+def _row_count(value: Any) -> int:
     return next((len(leaf) for leaf in _pytree.tree_leaves(value) if isinstance(leaf, Tensor) and leaf.ndim), 1)
 
 
 def joined(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
-    """Combine outputs and targets of several pieces to one batch, optionally reordering its rows.
+    """Combine outputs and targets of several pieces to one batch.
 
-    Raises OperatorError for incompatible pieces.
+    Args:
+        parts: Pairs of the same structure, which may have nested dicts and tuples.
+        order: A permutation, applied to the rows of each joined tensor that has as many.
+
+    Raises:
+        OperatorError: The pieces can't be joined.
     """
-    flat = [_pytree.tree_flatten(part) for part in parts]
-    found: list[Any] = []
-    for leaves in zip(*(leaves for leaves, _ in flat), strict=True):
-        first = leaves[0]
-        if isinstance(first, Tensor) and not first.ndim:
-            if len(leaves) > 1:
-                raise OperatorError(
-                    "the model returns a scalar, such as its own loss, and the batch is divided into parts: add "
-                    "count(target) to the task, the number of examples or tokens that the loss is a mean over"
-                )
-        elif isinstance(first, Tensor):
-            try:
-                first = torch.cat(leaves) if len(leaves) > 1 else first
-            except RuntimeError as error:
-                raise OperatorError(
-                    "the task's criterion or scores need all examples together, and their outputs or targets differ "
-                    f"in shape ({error}): pad them to one shape"
-                ) from None
-            first = first if order is None or len(order) != len(first) else first[order.to(first.device)]
-        elif any(leaf != first for leaf in leaves):
+    flattened = [_pytree.tree_flatten(part) for part in parts]
+    leaves_by_part = [leaves for leaves, _ in flattened]
+    joined_leaves = [_join_leaves(leaves, order) for leaves in zip(*leaves_by_part, strict=True)]
+    _, structure = flattened[0]
+    return _pytree.tree_unflatten(joined_leaves, structure)
+
+
+def _join_leaves(leaves: tuple[Any, ...], order: Tensor | None) -> Any:
+    """Join the values that the pieces have at one place: tensors are concatenated, and other values must be equal."""
+    first = leaves[0]
+    if not isinstance(first, Tensor):
+        if any(leaf != first for leaf in leaves):
             raise OperatorError(
                 f"the task's criterion or scores need all examples together, and these differ in kind ({first!r}): "
                 "join the data sets with torch.utils.data.ConcatDataset"
             )
-        found.append(first)
-    return _pytree.tree_unflatten(found, flat[0][1])
+        return first
+
+    if not first.ndim:
+        if len(leaves) > 1:
+            raise OperatorError(
+                "the model returns a scalar, such as its own loss, and the batch is divided into parts: add "
+                "count(target) to the task, the number of examples or tokens that the loss is a mean over"
+            )
+        return first
+
+    try:
+        rows = torch.cat(leaves) if len(leaves) > 1 else first
+    except RuntimeError as error:
+        raise OperatorError(
+            "the task's criterion or scores need all examples together, and their outputs or targets differ "
+            f"in shape ({error}): pad them to one shape"
+        ) from None
+    if order is None or len(order) != len(rows):
+        return rows
+    return rows[order.to(rows.device)]

@@ -20,27 +20,31 @@ class Graphs:
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
-        self._own = module._compiled_call_impl  # pyright: ignore[reportPrivateUsage]: where the task has compiled it
+        self._task_form = module._compiled_call_impl  # pyright: ignore[reportPrivateUsage]: where the task has compiled it
         self._forms: dict[str, Any] = {}  # None: compilation failed
 
     def off(self) -> None:
+        """Deactivate the compiled form. What the task has compiled itself stays compiled."""
         self._use(None)
 
-    def on(self, asked: bool | str, ranks: Ranks, rehearse: Callable[[], None]) -> None:
+    def on(self, setting: bool | str, ranks: Ranks, rehearse: Callable[[], None]) -> None:
         """Activate a compiled form. If compiling fails on any rank, all continue without it, and the reason is logged.
 
-        asked: the value of train.compile. rehearse: one forward and backward pass as in training, without exchange.
+        Args:
+            setting: The value of train.compile: the name of a backend, True for the default one, or False.
+            rehearse: Runs one forward and backward pass as in training, without exchange.
         """
-        backend = "inductor" if asked is True else asked
+        backend = "inductor" if setting is True else setting
         if not backend:
             return
         if backend not in self._forms:
-            self._forms[backend] = self._compiled(backend, ranks, rehearse)
+            self._forms[backend] = self._compile(backend, ranks, rehearse)
         self._use(self._forms[backend])
 
-    def _compiled(self, backend: str, ranks: Ranks, rehearse: Callable[[], None]) -> Any:
-        began = monotonic()
-        why = ""
+    def _compile(self, backend: str, ranks: Ranks, rehearse: Callable[[], None]) -> Any:
+        """Compile the model and try it with `rehearse`. Return the compiled call, or None if any rank failed."""
+        started = monotonic()
+        failure = ""
         module = self.module
 
         def call(*args: Any, **options: Any) -> Any:
@@ -54,13 +58,15 @@ class Graphs:
             rehearse()
         except Exception as error:  # an error in the model occurs again without the compiler, and is reported then
             cause = getattr(error, "inner_exception", error)  # the error in the compiler's backend
-            why = f"{type(cause).__name__}: {cause}".partition("\n")[0]
-        if not ranks.least(float(not why)):
-            said = {"backend": backend, "why": why or "another process could not"}
-            log.warning("the model could not be compiled and trains as it is", extra=said)
+            failure = f"{type(cause).__name__}: {cause}".partition("\n")[0]
+
+        compiled_on_all_ranks = ranks.least(float(not failure))
+        if not compiled_on_all_ranks:
+            fields = {"backend": backend, "why": failure or "another process could not"}
+            log.warning("the model could not be compiled and trains as it is", extra=fields)
             return None
-        log.info("model compiled", extra={"backend": backend, "took_s": round(monotonic() - began, 2)})
+        log.info("model compiled", extra={"backend": backend, "took_s": round(monotonic() - started, 2)})
         return form
 
     def _use(self, form: Any) -> None:
-        self.module._compiled_call_impl = form or self._own  # pyright: ignore[reportPrivateUsage]: nor is there another way back
+        self.module._compiled_call_impl = form or self._task_form  # pyright: ignore[reportPrivateUsage]: nor is there another way back

@@ -19,14 +19,16 @@ if TYPE_CHECKING:  # these take a second to import, and are only needed for para
 
 
 class Model(Protocol):
-    """A task's model on this rank. If it is split, methods are collectives.
+    """A task's model on this rank. If it is split, methods are collectives: all ranks must call them.
 
-    module: the whole model, or the first module on this rank.
-    held: this rank's tensors by name.
-    parameters: the trained ones; raises OperatorError if there are none. shared: the same by name, without those that
-    stay at the site.
-    local: the tensors that stay at the site for its next round.
-    statistics: floating-point buffers that change in training, such as BatchNorm's, and therefore differ between ranks.
+    Attributes:
+        module: The whole model, or the first module on this rank.
+        held: This rank's tensors by name.
+        parameters: The trained parameters. Raises OperatorError if there are none.
+        shared: The same by name, without those that stay at the site.
+        local: The tensors that stay at the site for its next round.
+        statistics: Floating-point buffers that change in training, such as BatchNorm's, and therefore differ between
+            ranks.
     """
 
     @property
@@ -49,7 +51,9 @@ class Model(Protocol):
     def load(self, job: Job) -> None:
         """Load the round's version and the site's local parts, and reset everything else.
 
-        Raises like `read_model` and `read_local`.
+        Raises:
+            BadUpdate: The version is not a canonical model file.
+            OperatorError: The version or the local parts belong to another model.
         """
         ...
 
@@ -58,15 +62,15 @@ class Model(Protocol):
         ...
 
     def outputs(self, inputs: list[Any], precision: Precision) -> list[Any] | None:
-        """The model's output for each input; None on a rank without the last layers."""
+        """Return the model's output for each input, or None on a rank without the last layers."""
         ...
 
     def exchange(self, wrapped: nn.Module, now: bool) -> AbstractContextManager[None]:
-        """Context for a forward and backward pass. now: it is the last of its step, so gradients are summed."""
+        """Return the context for a forward and backward pass. With `now`, the last of a step, gradients are summed."""
         ...
 
     def trained(self, job: Job) -> Mapping[str, Tensor]:
-        """The model's tensors; read each once, in the order of the job's update.
+        """Return the model's tensors. Read each once, in the order of the job's update.
 
         Those of a split model are sent to rank 0 when they are read.
         """

@@ -29,19 +29,20 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
     """
     stored = read_own(path, LOCAL)
     tensors = named_tensors(module)
-    wanted = {name: (tensors[name].dtype, tensors[name].shape) for name in parts.local}
-    if not stored or not wanted:
+    expected = {name: (tensors[name].dtype, tensors[name].shape) for name in parts.local}
+    if not stored or not expected:
         return
-    if {name: (t.dtype, t.shape) for name, t in stored.items()} != wanted:
+
+    if {name: (tensor.dtype, tensor.shape) for name, tensor in stored.items()} != expected:
         raise OperatorError(
             "the site's stored parts of the model do not match the task: use the model and `local` that the run "
-            f"started with (stored: {', '.join(stored)}; the task's: {', '.join(wanted)})"
+            f"started with (stored: {', '.join(stored)}; the task's: {', '.join(expected)})"
         )
     assign(module, stored)
 
 
 def read_own(path: Path, prefix: str) -> dict[str, Tensor]:
-    """The tensors of a client's local state (`clients/local_state.py`) with this prefix, without it; memory-mapped."""
+    """Memory-map the tensors of a client's local state whose names have this prefix, and remove it from the names."""
     try:
         stored = map_tensors(path, read_layout(path))
     except (BadUpdate, OSError) as error:
@@ -54,21 +55,29 @@ def write_own(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
 
     Raises OperatorError for values that are not finite, because they would break the next round.
     """
+    # Start from what this job has already written, or else from the state that it began with.
     source = job.own_after if job.own_after.exists() else job.own
-    others = read_own(source, "") if source is not None else {}
-    whole = {name: t for name, t in others.items() if not name.startswith(prefix)}
+    stored = read_own(source, "") if source is not None else {}
+    state = {name: stored_tensor for name, stored_tensor in stored.items() if not name.startswith(prefix)}
+
     for name, tensor in tensors.items():
         if tensor.is_floating_point() and not tensor.isfinite().all():
             raise OperatorError(Why.LOCAL_PART_DIVERGED(name=name))
-        whole[prefix + name] = tensor
-    write_tensors(whole, job.own_after)
+        state[prefix + name] = tensor
+    write_tensors(state, job.own_after)
 
 
 def load_model(task: Task, version: Path | str, own: Path | str | None = None) -> nn.Module:
-    """Load a version into the task's model, in evaluation mode.
+    """Load a version into the task's model, and return the model in evaluation mode.
 
-    own: the site's local parts, a file from its agent's folder own/; by default, those created by `model()`. Raises
-    BadUpdate for an invalid file and OperatorError for a version of another model.
+    Args:
+        task: The task that builds the model.
+        version: The file of a version.
+        own: The site's local parts, a file from its agent's folder own/. By default, those created by `model()`.
+
+    Raises:
+        BadUpdate: The version's file is invalid.
+        OperatorError: The version belongs to another model.
     """
     module = built(task)
     parts = parts_of(module, local_of(task))

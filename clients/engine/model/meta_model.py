@@ -16,32 +16,36 @@ from ..state import built
 
 
 def unfilled(task: Task) -> nn.Module:
-    """The task's model with parameters on the meta device, and buffers like those of `built`.
+    """Build the task's model with its parameters on the meta device, and with its normal buffers.
 
-    Initial values are not drawn then, so random buffers that are not sent would differ. Models with such buffers, and
-    those that read their weights in the constructor, are created normally.
+    Initial values are not drawn then, so random buffers that are not sent would differ from those of a normal model.
+    Models with such buffers, and those that read their weights in the constructor, are created normally and then
+    emptied.
     """
     try:
-        with _weightless():
-            model, other = (built(task, seed=name) for name in ("model", "another"))
+        with _parameters_on_meta():
+            model = built(task, seed="model")
+            other = built(task, seed="another")
     except (NotImplementedError, RuntimeError, OperatorError):  # the last one is raised for a base that must be mapped
-        return _emptied(built(task))
+        return _drop_weights(built(task))
+
     state = model.state_dict(keep_vars=True)
-    own = [(name, buffer) for name, buffer in model.named_buffers() if name not in state]
-    drawn = any(not torch.equal(buffer, other.get_buffer(name)) for name, buffer in own)
-    return _emptied(built(task)) if drawn else model
+    unsent_buffers = [(name, buffer) for name, buffer in model.named_buffers() if name not in state]
+    has_random_buffers = any(not torch.equal(buffer, other.get_buffer(name)) for name, buffer in unsent_buffers)
+    return _drop_weights(built(task)) if has_random_buffers else model
 
 
 @contextmanager
-def _weightless() -> Generator[None]:
+def _parameters_on_meta() -> Generator[None]:
+    """Move every parameter that any module registers inside the block to the meta device."""
     register = nn.Module.register_parameter
-    seen = WeakIdKeyDictionary()
+    replacements = WeakIdKeyDictionary()
 
     def on_meta(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
         if param is not None and not param.is_meta:
-            if param not in seen:  # keep tied weights tied
-                seen[param] = nn.Parameter(param.to("meta"), requires_grad=param.requires_grad)
-            param = seen[param]
+            if param not in replacements:  # keep tied weights tied
+                replacements[param] = nn.Parameter(param.to("meta"), requires_grad=param.requires_grad)
+            param = replacements[param]
         register(self, name, param)
 
     nn.Module.register_parameter = on_meta
@@ -51,11 +55,15 @@ def _weightless() -> Generator[None]:
         nn.Module.register_parameter = register
 
 
-def _emptied(module: nn.Module) -> nn.Module:
-    seen: dict[int, tuple[Tensor, nn.Parameter]] = {}
+def _drop_weights(module: nn.Module) -> nn.Module:
+    """Replace the module's parameters by ones on the meta device, keeping tied ones tied, and return the module."""
+    # The original is stored as well, so that no other parameter gets its id.
+    replacements: dict[int, tuple[Tensor, nn.Parameter]] = {}
     for part in module.modules():
-        for name, p in part.named_parameters(recurse=False, remove_duplicate=False):
-            if id(p) not in seen:
-                seen[id(p)] = p, nn.Parameter(p.to("meta"), requires_grad=p.requires_grad)
-            setattr(part, name, seen[id(p)][1])
+        for name, original in part.named_parameters(recurse=False, remove_duplicate=False):
+            if id(original) not in replacements:
+                on_meta = nn.Parameter(original.to("meta"), requires_grad=original.requires_grad)
+                replacements[id(original)] = original, on_meta
+            _, replacement = replacements[id(original)]
+            setattr(part, name, replacement)
     return module

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
@@ -20,32 +20,37 @@ from .tensor_roles import TensorRoles, extra_state, set_extra_state
 
 SMALL = 20_000_000  # parameters up to which checks may keep a second copy of a model
 DEPTH = 4  # levels of containers and objects below a module's attribute that are compared
-_OF_TORCH = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
+_TORCH_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 _HOOKS = frozenset({"_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"})
-_UNTOUCHED = _OF_TORCH - {"_parameters", "_buffers", "_modules", "_non_persistent_buffers_set"}
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+_NOT_RESTORED = _TORCH_ATTRIBUTES - {"_parameters", "_buffers", "_modules", "_non_persistent_buffers_set"}
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}  # by size in bytes
 
 
 class UnsentTensors:
     """The parameters and buffers whose changes reach neither the coordinator nor the site's local state."""
 
     def __init__(self, module: nn.Module, roles: TensorRoles) -> None:
-        """Records their current values."""
+        """Record their current values."""
         self._module = module
+        exempt = {*roles.travels, *roles.local}
+        if roles.frozen:  # an embedding with max_norm changes its weight even if it is frozen
+            exempt |= {f"{path}.weight".lstrip(".") for path, part in module.named_modules() if renormalizes(part)}
+
         self._names = list[str]()
-        moved = {*roles.travels, *roles.local}
-        for path, part in module.named_modules() if roles.frozen else ():
-            if renormalizes(part):
-                moved.add(f"{path}.weight".lstrip("."))
         for name, tensor in self._tensors().items():
-            if name not in moved or (tensor.dtype == torch.bool and name not in roles.local):
+            is_unsent_boolean = tensor.dtype == torch.bool and name not in roles.local  # updates have no booleans
+            if name not in exempt or is_unsent_boolean:
                 self._names.append(name)
         self._recorded = self._checksums()
 
     def changed(self) -> list[str]:
-        """The names of those that have changed. A buffer with a new shape is taken for a cache."""
-        pairs = ((name, now, self._recorded[name]) for name, now in self._checksums().items())
-        return [name for name, now, before in pairs if now[0] == before[0] and now[1] != before[1]]
+        """Return the names of those that have changed. A buffer with a new shape is taken for a cache."""
+        names: list[str] = []
+        for name, (shape, checksum) in self._checksums().items():
+            recorded_shape, recorded_checksum = self._recorded[name]
+            if shape == recorded_shape and checksum != recorded_checksum:
+                names.append(name)
+        return names
 
     def check(self) -> None:
         """Raise OperatorError, with the remedy, if one has changed."""
@@ -60,6 +65,7 @@ class UnsentTensors:
         return {name: (tensors[name].shape, _checksum(tensors[name])) for name in self._names if name in tensors}
 
     def _remedy(self, name: str) -> str:
+        """Explain why a change of this tensor is lost, and what the task's author can do."""
         tensor = self._tensors()[name]
         if isinstance(tensor, nn.Parameter):
             return (
@@ -74,7 +80,7 @@ class UnsentTensors:
 
 
 def renormalizes(module: nn.Module) -> bool:
-    """Whether it shortens rows of its weight whenever they are used."""
+    """Return whether it is an embedding that shortens rows of its weight whenever they are used."""
     return isinstance(module, nn.Embedding | nn.EmbeddingBag) and bool(module.max_norm)
 
 
@@ -82,90 +88,166 @@ def renormalizes(module: nn.Module) -> bool:
 def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]:
     """Undo what the block does to buffers, trainable parameters, extra state and attributes of the model's modules.
 
-    Of a large model, only the parameters that are known to change are copied. evaluation: also don't copy its largest
-    buffers, and raise OperatorError if a tensor without a copy has changed. `UnsentTensors` watches frozen parameters.
+    Of a large model, only the parameters that are known to change are copied. Frozen parameters are left to
+    `UnsentTensors`.
+
+    Args:
+        evaluation: Also don't copy the largest buffers of a large model, and check the tensors without a copy.
+
+    Raises:
+        OperatorError: With `evaluation`, a tensor without a copy has changed.
     """
+    # Save each module's attributes, and the contents of those that are containers, such as its dict of buffers.
     parts = [*module.modules()]
-    values = [value for part in parts for name, value in vars(part).items() if name not in _UNTOUCHED]
-    containers = [*map(vars, parts), *(value for value in values if isinstance(value, dict | list | set))]
-    contents: list[tuple[Any, Any]] = [(c, [*c.items()] if isinstance(c, dict) else [*c]) for c in containers]
-    extra = {name: tensor.clone() for name, tensor in extra_state(module).items()}
-    members = chain(values, *(c.values() if isinstance(c, dict) else c for c in containers[len(parts) :]))
-    tensors = {id(t): t for t in members if isinstance(t, Tensor) and t.layout == torch.strided and not t.is_meta}
-    known = {id(part.weight) for part in parts if renormalizes(part)}
-    size = 0
-    copies = list[tuple[Tensor, Tensor]]()
-    checksums = list[tuple[Tensor, int]]()
-    for tensor in sorted(tensors.values(), key=Tensor.numel):
-        if tensor.requires_grad != (trained := isinstance(tensor, nn.Parameter)):  # frozen, or computed from weights
-            continue
-        size += tensor.numel()
-        if size <= SMALL or id(tensor) in known or not (trained or evaluation):
-            copies.append((tensor, tensor.detach().clone()))
-        elif evaluation:
-            checksums.append((tensor, _checksum(tensor)))
+    values = [value for part in parts for name, value in vars(part).items() if name not in _NOT_RESTORED]
+    containers: list[Any] = [value for value in values if isinstance(value, dict | list | set)]
+    saved_contents = [(container, _contents(container)) for container in (*map(vars, parts), *containers)]
+    saved_extra_state = {name: tensor.clone() for name, tensor in extra_state(module).items()}
+
+    # Save the values of the tensors among them, which the block may change in place.
+    members = (container.values() if isinstance(container, dict) else container for container in containers)
+    renormalized_ids = {id(part.weight) for part in parts if renormalizes(part)}
+    copies, checksums = _save_tensors(chain(values, *members), renormalized_ids, evaluation=evaluation)
+
     try:
         yield
     finally:
-        for container, items in contents:
-            if container or items:
-                container.clear()
-                (container.extend if isinstance(container, list) else container.update)(items)
+        for container, contents in saved_contents:
+            _refill(container, contents)
         for tensor, copy in copies:
             if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
                 tensor.data = copy
             elif not tensor.equal(copy):
                 tensor.data.copy_(copy)
-        set_extra_state(module, extra)
-    for tensor in (tensor for tensor, checksum in checksums if _checksum(tensor) != checksum):
-        name = next((n for n, t in (*module.named_parameters(), *module.named_buffers()) if t is tensor), "a tensor")
-        raise OperatorError(
-            f"evaluation changed {name!r}, so test data would affect training, and the model is too large to restore: "
-            "change it only if `self.training`"
-        )
+        set_extra_state(module, saved_extra_state)
+
+    for tensor, checksum in checksums:
+        if _checksum(tensor) != checksum:
+            named_tensors = (*module.named_parameters(), *module.named_buffers())
+            name = next((name for name, candidate in named_tensors if candidate is tensor), "a tensor")
+            raise OperatorError(
+                f"evaluation changed {name!r}, so test data would affect training, and the model is too large to "
+                "restore: change it only if `self.training`"
+            )
+
+
+def _contents(container: Any) -> list[Any]:
+    """Return the items of a dict, or the members of a list or set, for `_refill`."""
+    return [*container.items()] if isinstance(container, dict) else [*container]
+
+
+def _refill(container: Any, contents: list[Any]) -> None:
+    """Give a dict, list or set its saved contents again, in place."""
+    if not (container or contents):
+        return
+    container.clear()
+    if isinstance(container, list):
+        container.extend(contents)
+    else:
+        container.update(contents)
+
+
+def _save_tensors(
+    values: Iterable[Any], always_copied_ids: set[int], *, evaluation: bool
+) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[Tensor, int]]]:
+    """Copy the buffers and trainable parameters among these values, the smallest first, up to SMALL elements in all.
+
+    Beyond that limit, an evaluation gets checksums instead of copies. Anything else still gets copies of buffers, and
+    nothing for parameters.
+
+    Returns:
+        The pairs (tensor, copy), and the pairs (tensor, checksum).
+    """
+    tensors_by_id = {
+        id(value): value
+        for value in values
+        if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_meta
+    }
+    elements = 0
+    copies = list[tuple[Tensor, Tensor]]()
+    checksums = list[tuple[Tensor, int]]()
+    for tensor in sorted(tensors_by_id.values(), key=Tensor.numel):
+        is_parameter = isinstance(tensor, nn.Parameter)
+        if tensor.requires_grad != is_parameter:  # frozen, or computed from weights
+            continue
+
+        elements += tensor.numel()
+        if elements <= SMALL or id(tensor) in always_copied_ids or not (is_parameter or evaluation):
+            copies.append((tensor, tensor.detach().clone()))
+        elif evaluation:
+            checksums.append((tensor, _checksum(tensor)))
+    return copies, checksums
 
 
 def _checksum(tensor: Tensor) -> int:
-    """A number that changes with the tensor's bits. Torch's version counter would miss writes to `.data`."""
-    flat = (tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()).contiguous().view(-1)
+    """Return a number that changes with the tensor's bits. Torch's version counter would miss writes to `.data`."""
+    dense = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()
+    flat = dense.contiguous().view(-1)
     if not isinstance(tensor, nn.Parameter):  # masks and counters often keep their sum
         return hash(flat.view(torch.uint8).cpu().numpy().tobytes()) if len(flat) else 0
+
     words = flat.view(_INTEGERS[min(flat.element_size(), 4)])
     return int(words.sum(dtype=words.dtype))  # wraps around; a wider sum would copy a large frozen base
 
 
 def attributes(module: nn.Module, *, unsent: bool = False) -> list[Any]:
-    """A comparable summary of the plain attributes of a model's modules, such as options and caches.
+    """Return a comparable summary of the plain attributes of a model's modules, such as options and caches.
 
-    unsent: also of hooks, frozen parameters and buffers outside of the state dict. Raises NotImplementedError for
-    tensors without values.
+    Args:
+        unsent: Also summarize hooks, frozen parameters and buffers outside of the state dict.
+
+    Raises:
+        NotImplementedError: A tensor has no values.
     """
     summary: list[Any] = []
     for path, part in module.named_modules():
-        values = {name: value for name, value in vars(part).items() if name not in _OF_TORCH}
+        values = {name: value for name, value in vars(part).items() if name not in _TORCH_ATTRIBUTES}
         if isinstance(part, nn.RNNBase):  # references to its parameters
             values = {name: value for name, value in values.items() if not name.startswith("_flat_weight")}
         if unsent:
-            values |= {name: [*hooks.values()] for name, hooks in vars(part).items() if name in _HOOKS and hooks}
-            values |= {n: b for n, b in part.named_buffers(recurse=False) if n in part._non_persistent_buffers_set}  # pyright: ignore[reportPrivateUsage]: no public accessor
-            values |= {n: p for n, p in part.named_parameters(recurse=False) if not p.requires_grad}
-            values |= {n: hooks for n, p in part.named_parameters(recurse=False) if (hooks := _gradient_hooks(p))}
-        summary.append((path, type(part).__qualname__, _summary(values, DEPTH)))
+            values |= _unsent_members(part)
+        summary.append((path, type(part).__qualname__, _summarize(values, DEPTH)))
     return summary
 
 
+def _unsent_members(part: nn.Module) -> dict[str, Any]:
+    """Return one module's own hooks, non-persistent buffers, frozen parameters and gradient hooks, by name."""
+    members: dict[str, Any] = {
+        name: [*hooks.values()] for name, hooks in vars(part).items() if name in _HOOKS and hooks
+    }
+    for name, buffer in part.named_buffers(recurse=False):
+        if name in part._non_persistent_buffers_set:  # pyright: ignore[reportPrivateUsage]: no public accessor
+            members[name] = buffer
+    for name, parameter in part.named_parameters(recurse=False):
+        if not parameter.requires_grad:
+            members[name] = parameter
+    for name, parameter in part.named_parameters(recurse=False):
+        if hooks := _gradient_hooks(parameter):
+            members[name] = hooks
+    return members
+
+
 def has_hooks(module: nn.Module) -> bool:
-    """Whether a module or a parameter has a hook, besides the one that `built` adds to pass arguments."""
+    """Return whether a module or a parameter has a hook, besides the one that Murmur adds to pass arguments."""
     hooks = (hook for part in module.modules() for name in _HOOKS for hook in getattr(part, name).values())
-    own = (hook for hook in hooks if not (isinstance(hook, partial) and hook.func.__module__.startswith("murmur.")))
-    return any(own) or any(map(_gradient_hooks, module.parameters()))
+    task_hooks = (hook for hook in hooks if not _is_murmur_hook(hook))
+    return any(task_hooks) or any(map(_gradient_hooks, module.parameters()))
+
+
+def _is_murmur_hook(hook: Any) -> bool:
+    return isinstance(hook, partial) and hook.func.__module__.startswith("murmur.")
 
 
 def _gradient_hooks(parameter: Any) -> list[Any]:
     return [*(parameter._backward_hooks or {}).values(), *(parameter._post_accumulate_grad_hooks or {}).values()]
 
 
-def _summary(value: Any, depth: int) -> Any:
+def _summarize(value: Any, depth: int) -> Any:
+    """Reduce any value to plain data that can be compared with ==, following at most `depth` levels of nesting.
+
+    Tensors and arrays become checksums, except for tensors with gradients, which are ignored. A function is
+    represented by its name and the values that it has captured; a module or a class only by its type.
+    """
     if isinstance(value, Tensor):
         return None if value.requires_grad else (value.shape, _checksum(value.detach()))
     if isinstance(value, np.ndarray | np.generic):
@@ -174,13 +256,14 @@ def _summary(value: Any, depth: int) -> Any:
         return repr(value)
     if depth < 0 or isinstance(value, nn.Module | type) or inspect.ismodule(value):
         return type(value).__name__
+
     if isinstance(value, Mapping):
-        return [(str(key), _summary(item, depth - 1)) for key, item in value.items()]
+        return [(str(key), _summarize(member, depth - 1)) for key, member in value.items()]
     if isinstance(value, tuple | list):
-        return [_summary(item, depth - 1) for item in value]
+        return [_summarize(member, depth - 1) for member in value]
     if isinstance(value, partial):
-        return _summary((value.func, value.args, value.keywords), depth)
+        return _summarize((value.func, value.args, value.keywords), depth)
     if inspect.isfunction(value):
-        bound = [*(cell.cell_contents for cell in value.__closure__ or ()), *(value.__defaults__ or ())]
-        return value.__qualname__, _summary(bound, depth - 1)
-    return type(value).__name__, _summary(getattr(value, "__dict__", None), depth - 1)
+        captured = [*(cell.cell_contents for cell in value.__closure__ or ()), *(value.__defaults__ or ())]
+        return value.__qualname__, _summarize(captured, depth - 1)
+    return type(value).__name__, _summarize(getattr(value, "__dict__", None), depth - 1)

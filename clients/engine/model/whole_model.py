@@ -20,7 +20,7 @@ from murmur.protocol.tensors import read_layout
 from ...job import Job
 from ...task import Task
 from ..data.batches import copied, move
-from ..data.sources import samples
+from ..data.sources import first_rows
 from ..loaded_task import LoadedTask
 from ..parallel.gradient_exchange import hook
 from ..parallel.ranks import Ranks
@@ -38,34 +38,48 @@ log = logging.getLogger(__name__)
 
 
 class WholeModel:
-    """The module on this rank's device; see `Model`.
+    """The complete module on this rank's device. `Model` documents the members that it shares with a split model.
 
-    roles: which tensors are sent in this job, frozen, or stay at the site.
-    unsent: the tensors that training must not change; set by `load`.
-    independent_for: the task for which DP-SGD has verified that examples do not influence each other.
+    Attributes:
+        roles: Which tensors are sent in this job, frozen, or stay at the site.
+        unsent: The tensors that training must not change; set by `load`.
+        independent_for: The task for which DP-SGD has verified that examples do not influence each other.
     """
 
     placement = pipeline = None
 
     def __init__(self, task: Task, plan: Parallel, ranks: Ranks) -> None:
+        """Build the task's model, and record its initial state, so that each job can start from it."""
         self._ranks = ranks
         self.module = built(task, ranks.device).to(ranks.device)
-        for block in blocks(task, self.module) if plan.activation_checkpoint else ():
-            keep_inputs_only(block)
+        if plan.activation_checkpoint:
+            for block in blocks(task, self.module):
+                keep_inputs_only(block)
         self._graphs = Graphs(self.module)
-        self._built = self.roles = parts_of(self.module, local_of(task))
+        self._initial_roles = parts_of(self.module, local_of(task))
+        self.roles = self._initial_roles
+
+        # Initial local tensors and buffers that are not sent, which every job starts with.
         travels = set(self.roles.travels)
         local = set(self.roles.local)
-        # Initial local tensors and buffers that are not sent, which every job starts with.
-        self._first = {n: b.clone() for n, b in self.module.named_buffers() if n not in travels}
-        self._first |= {n: p.detach().clone() for n, p in self.module.named_parameters() if n in local}
-        self._first |= {n: t.clone() for n, t in extra_state(self.module).items() if n in local}
-        self._wrapped: tuple[str, nn.Module] | None = None  # for this gradient exchange
+        self._initial_tensors = {
+            name: buffer.clone() for name, buffer in self.module.named_buffers() if name not in travels
+        }
+        for name, parameter in self.module.named_parameters():
+            if name in local:
+                self._initial_tensors[name] = parameter.detach().clone()
+        self._initial_tensors |= {
+            name: tensor.clone() for name, tensor in extra_state(self.module).items() if name in local
+        }
+
+        self._wrapped: tuple[str, nn.Module] | None = None  # a value of parallel.reduce, and the DDP module for it
         self._needs_company: bool | None = None
         self.independent_for: Task | None = None
-        self._attributes = attributes(self.module)
-        self._names = {*self.module.state_dict()}
-        self._shapes = {name: b.shape for name, b in self.module.named_buffers()}
+
+        # For noticing what training adds to the model.
+        self._initial_attributes = attributes(self.module)
+        self._initial_names = {*self.module.state_dict()}
+        self._initial_shapes = {name: buffer.shape for name, buffer in self.module.named_buffers()}
 
     @property
     def held(self) -> nn.Module:
@@ -73,12 +87,16 @@ class WholeModel:
 
     @property
     def parameters(self) -> list[nn.Parameter]:
-        return not_empty([p for p in self.module.parameters() if p.requires_grad])
+        return not_empty([parameter for parameter in self.module.parameters() if parameter.requires_grad])
 
     @property
     def shared(self) -> dict[str, nn.Parameter]:
         local = set(self.roles.local)
-        return {n: p for n, p in self.module.named_parameters() if p.requires_grad and n not in local}
+        return {
+            name: parameter
+            for name, parameter in self.module.named_parameters()
+            if parameter.requires_grad and name not in local
+        }
 
     @property
     def local(self) -> dict[str, Tensor]:
@@ -87,17 +105,23 @@ class WholeModel:
 
     @property
     def statistics(self) -> list[Tensor]:
-        moved = {*self.roles.travels, *self.roles.local}
-        return [b for n, b in self.module.named_buffers() if n in moved and b.is_floating_point()]
+        persistent_names = {*self.roles.travels, *self.roles.local}
+        return [
+            buffer
+            for name, buffer in self.module.named_buffers()
+            if name in persistent_names and buffer.is_floating_point()
+        ]
 
     def load(self, job: Job) -> None:
+        """Reset the tensors that are not sent, then load the round's version and the site's local parts."""
         self._graphs.off()
         with torch.no_grad():
             for name, tensor in (*self.module.named_buffers(), *self.module.named_parameters()):
-                if name in self._first and tensor.shape == self._first[name].shape:
-                    tensor.copy_(self._first[name])
-        set_extra_state(self.module, self._first)
-        self.roles = self._built.fitting(read_layout(job.model))
+                if name in self._initial_tensors and tensor.shape == self._initial_tensors[name].shape:
+                    tensor.copy_(self._initial_tensors[name])
+        set_extra_state(self.module, self._initial_tensors)
+
+        self.roles = self._initial_roles.fitting(read_layout(job.model))
         read_model(self.module, job.model, self.roles)
         if job.own is not None and self.roles.local:
             read_local(self.module, job.own, self.roles)
@@ -107,23 +131,28 @@ class WholeModel:
     def remembers(self) -> bool:
         """Whether it has stored something that `load` does not reset, such as a cache of a site's data."""
         buffers = dict(self.module.named_buffers())
-        resized = any(name not in self._shapes or b.shape != self._shapes[name] for name, b in buffers.items())
-        return resized or attributes(self.module) != self._attributes
+        resized = any(
+            name not in self._initial_shapes or buffer.shape != self._initial_shapes[name]
+            for name, buffer in buffers.items()
+        )
+        return resized or attributes(self.module) != self._initial_attributes
 
     def trained(self, job: Job) -> Mapping[str, Tensor]:
+        """Return the model's tensors. Raises OperatorError if training changed or created one that would be lost."""
         self.unsent.check()
         tensors = named_tensors(self.module)
-        if new := [name for name in tensors if name not in self._names]:
+        if created := [name for name in tensors if name not in self._initial_names]:
             raise OperatorError(
-                f"training created {new[0]!r}, which would be lost: create it with its shape in model(), or use a "
+                f"training created {created[0]!r}, which would be lost: create it with its shape in model(), or use a "
                 "plain attribute if it is only a cache"
             )
         return tensors
 
     def train(self, mode: bool = True) -> None:
         self.module.train(mode)
-        for module in still(self.module, self.roles) if mode else ():
-            module.training = False
+        if mode:
+            for module in still(self.module, self.roles):
+                module.training = False
 
     def outputs(self, inputs: list[Any], precision: Precision) -> list[Any]:
         with autocast(precision, self._ranks.device):
@@ -133,13 +162,14 @@ class WholeModel:
         return nullcontext() if now else wrapped.no_sync()  # pyright: ignore[reportCallIssue]: only DDP is ever told to wait
 
     def needs_company(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
-        """Whether a batch of one example is impossible, because BatchNorm would have no variance."""
+        """Return whether a batch of one example is impossible, because BatchNorm would have no variance."""
         if self._needs_company is None:
-            norms = (m for m in self.module.modules() if isinstance(m, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
-            self._needs_company = any(norms) and not self._trains_one(task, dataset)
+            norms = (layer for layer in self.module.modules() if isinstance(layer, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
+            self._needs_company = any(norms) and not self._can_train_one_example(task, dataset)
         return self._needs_company
 
-    def _trains_one(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
+    def _can_train_one_example(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
+        """Return whether BatchNorm accepts a forward pass with only the first example in training mode."""
         inputs, _ = next(task.batches(dataset, iter([torch.zeros(1, dtype=torch.int64)]), 0))
         with seeded(0, self._ranks.device), self._rehearsal(), torch.no_grad():
             try:
@@ -149,9 +179,9 @@ class WholeModel:
         return True
 
     def ready(self, task: LoadedTask, dataset: Dataset[Any], job: Job, *, wrap: bool) -> nn.Module:
-        """The module to train, compiled if the job says so; the model's tensors do not change.
+        """Return the module to train, compiled if the job says so. The model's tensors do not change.
 
-        wrap: its ranks sum gradients in the backward pass.
+        With `wrap` and several ranks, it is a DDP module, which sums the ranks' gradients in the backward pass.
         """
         module = self.module
         reduce = job.parallel.reduce
@@ -159,63 +189,75 @@ class WholeModel:
             if self._wrapped is None or self._wrapped[0] != reduce:
                 self._wrapped = None  # released before the new one, which would need memory for the same gradients
                 self._wrapped = reduce, self._wrap(task, dataset, reduce)
-            module = self._wrapped[1]
+            _, module = self._wrapped
+
         if job.dp.mode != "local":
-            rehearse = lambda: self._rehearse(module, task, dataset, job)  # noqa: E731
-            self._graphs.on(job.train.compile, self._ranks, rehearse)
+            self._graphs.on(job.train.compile, self._ranks, lambda: self._rehearse(module, task, dataset, job))
         elif job.train.compile:
             log.warning("the model trains as it is", extra={"why": "DP-SGD needs gradients by example"})
         return module
 
     def _wrap(self, task: LoadedTask, dataset: Dataset[Any], reduce: str) -> nn.Module:
-        """DDP, with support for unused parameters only if needed, because searching for them costs time."""
+        """Wrap the model in DDP, which exchanges gradients as `reduce`, the value of parallel.reduce, says.
+
+        A trial step shows whether some parameters get no gradient. DDP only searches for unused parameters if so,
+        because that costs time.
+        """
         unused = 0
         device = self._ranks.device
-        for inputs, target in task.batches(dataset, iter(samples(dataset, 4)), 0):
+        for inputs, target in task.batches(dataset, iter(first_rows(dataset, 4)), 0):
             with self._rehearsal():
                 task.objective.loss(self.module(move(inputs, device)), move(target, device)).backward()
-                unused += sum(p.grad is None for p in self.parameters)
+                unused += sum(parameter.grad is None for parameter in self.parameters)
+
         # Every rank keeps its own statistics, which are averaged at the end. The option was renamed in torch 2.13.
-        renamed = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-        own_buffers: Any = {"forward_sync_buffers" if renamed else "broadcast_buffers": False}
+        has_new_name = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
+        buffer_option: Any = {"forward_sync_buffers" if has_new_name else "broadcast_buffers": False}
         wrapped = DistributedDataParallel(
             self.module,
             device_ids=[device.index] if device.type == "cuda" else None,
-            **own_buffers,
+            **buffer_option,
             gradient_as_bucket_view=True,
             init_sync=not self.roles.frozen,  # all ranks have read the same files; writing would unmap a mapped base
             find_unused_parameters=self._ranks.sum([unused])[0] > 0,
         )
-        if (narrowed := hook(reduce)) is not None:
-            wrapped.register_comm_hook(None, lambda _, bucket: narrowed(bucket))
+
+        if (exchange_bucket := hook(reduce)) is not None:
+            wrapped.register_comm_hook(None, lambda _, bucket: exchange_bucket(bucket))
         return wrapped
 
     def _rehearse(self, module: nn.Module, task: LoadedTask, dataset: Dataset[Any], job: Job) -> None:
-        """One forward and backward pass of the usual size, without exchange or side effects."""
+        """Run one forward and backward pass of the usual size, without exchange or side effects."""
         device = self._ranks.device
-        share = -(-job.train.batch_size // self._ranks.world)
-        size = min(share, job.train.piece, len(dataset))  # pyright: ignore[reportArgumentType]: data() has checked it
+        examples_per_rank = -(-job.train.batch_size // self._ranks.world)
+        size = min(examples_per_rank, job.train.piece, len(dataset))  # pyright: ignore[reportArgumentType]: data() has checked it
         inputs, target = next(task.batches(dataset, iter([torch.arange(size)]), 0))
-        quiet = module.no_sync() if isinstance(module, DistributedDataParallel) else nullcontext()
-        with self._rehearsal(), quiet:
+
+        no_exchange = module.no_sync() if isinstance(module, DistributedDataParallel) else nullcontext()
+        with self._rehearsal(), no_exchange:
             with autocast(resolve_precision(job.train.precision, device), device):
                 loss = task.objective.loss(module(move(inputs, device)), move(target, device))
             loss.backward()
 
     def only_computes(self, inputs: Any) -> bool:
-        """Whether forward passes in both modes change nothing in the model, and return a tensor with rows."""
+        """Return whether forward passes in both modes change nothing in the model, and return a tensor with rows.
+
+        Trainable parameters are restored afterwards; other changes remain.
+        """
         with seeded(0, self._ranks.device), torch.no_grad():
-            saved = [(p, p.clone()) for p in self.parameters]
-            for p, _ in saved:  # an EMA copy only moves if it differs from the weights
-                p.add_(torch.rand_like(p), alpha=0.01)
-            everything = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
+            saved = [(parameter, parameter.clone()) for parameter in self.parameters]
+            for parameter, _ in saved:  # an EMA copy only moves if it differs from the weights
+                parameter.add_(torch.rand_like(parameter), alpha=0.01)
+            all_tensors = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
+
             self.train(False)
             self.module(move(copied(inputs), self._ranks.device))
             self.train()
             output = self.module(move(copied(inputs), self._ranks.device))
-            changed = everything.changed() or self.remembers or any(map(renormalizes, self.module.modules()))
-            for p, value in saved:
-                p.copy_(value)
+            changed = all_tensors.changed() or self.remembers or any(map(renormalizes, self.module.modules()))
+
+            for parameter, value in saved:
+                parameter.copy_(value)
         return isinstance(output, Tensor) and output.ndim > 0 and not changed
 
     @contextmanager
@@ -228,9 +270,11 @@ class WholeModel:
     @property
     def changing(self) -> dict[str, Tensor]:
         """What a forward pass may change: buffers, and trainable parameters (as an EMA copy) if they are few."""
-        trainable = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
-        few = sum(p.numel() for p in trainable.values()) <= SMALL
-        return {**dict(self.module.named_buffers()), **(trainable if few else {})}
+        trainable = {name: parameter for name, parameter in self.module.named_parameters() if parameter.requires_grad}
+        tensors: dict[str, Tensor] = dict(self.module.named_buffers())
+        if sum(parameter.numel() for parameter in trainable.values()) <= SMALL:
+            tensors |= trainable
+        return tensors
 
     @contextmanager
     def restoring(self) -> Generator[None]:
