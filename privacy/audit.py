@@ -7,6 +7,8 @@ often prove a larger epsilon.
 Source: Steinke, Nasr and Jagielski 2023, "Privacy Auditing with One (1) Training Run", arXiv:2305.08846.
 
     M = canaries
+
+Scalars have the paper's names: m canaries, r guesses, v correct guesses, and the error probability beta.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 
-FEWEST_GUESSES = 8  # fewer prove almost nothing: eight right ones prove an epsilon of 0.8 at 95 %
+MIN_GUESSES = 8  # fewer prove almost nothing: eight right ones prove an epsilon of 0.8 at 95 %
 _PRECISION = 1e-6  # of epsilon
 
 
@@ -43,46 +45,65 @@ class EpsilonBound:
 def audit(
     scores_M: Array, included_M: Array, *, delta: float, confidence: float = 0.95, guesses: Sequence[int] = ()
 ) -> EpsilonBound:
-    """The best lower bound on epsilon that the scores prove.
+    """Return the best lower bound on epsilon that the canaries' scores prove.
 
-    scores_M: (M,) floats, higher if the canary more likely took part; computed without knowledge of the coins.
-    included_M: (M,) bool, the coins.
-    guesses: how many canaries to guess; the others are ignored. By default, several fractions of M are tried. Each is
-    tested with its share of 1 - confidence (the union bound), so selecting the best one is valid.
+    Args:
+        scores_M: Floats, higher if the canary more likely took part. They must be computed without the coins.
+        included_M: The coins, as booleans: whether each canary took part.
+        delta: The delta for which epsilon is bounded.
+        confidence: The probability with which the bound holds.
+        guesses: The numbers of canaries to guess; the other canaries are ignored. By default, several fractions of M
+            are tried. Each number is tested with its share of 1 - confidence (the union bound), so selecting the best
+            one is valid.
+
+    Raises:
+        ValueError: There is not exactly one finite score per canary.
     """
     if scores_M.shape != included_M.shape or scores_M.ndim != 1 or not np.isfinite(scores_M).all():
         raise ValueError(f"expected one finite score per canary, got {scores_M.shape} and {included_M.shape}")
+
     m = len(scores_M)
-    numbers = sorted({*guesses} or _eighths(m), reverse=True)
-    beta = (1.0 - confidence) / len(numbers)
-    found: list[EpsilonBound] = []
-    for r in numbers:
-        correct = count_correct(scores_M, included_M, r)
-        epsilon = lower_bound(m, r, correct, delta=delta, beta=beta)
-        facts = {"canaries": m, "guesses": r, "correct": correct, "tries": len(numbers)}
-        found.append(EpsilonBound(epsilon=epsilon, delta=delta, confidence=confidence, **facts))
-    return max(found, key=lambda f: (f.epsilon, f.guesses))
+    guess_counts = sorted({*guesses} or _default_guess_counts(m), reverse=True)
+    beta = (1.0 - confidence) / len(guess_counts)
+
+    bounds: list[EpsilonBound] = []
+    for guess_count in guess_counts:
+        correct = count_correct(scores_M, included_M, guess_count)
+        bound = EpsilonBound(
+            epsilon=lower_bound(m, guess_count, correct, delta=delta, beta=beta),
+            delta=delta,
+            confidence=confidence,
+            canaries=m,
+            guesses=guess_count,
+            correct=correct,
+            tries=len(guess_counts),
+        )
+        bounds.append(bound)
+    return max(bounds, key=lambda bound: (bound.epsilon, bound.guesses))
 
 
 def count_correct(scores_M: Array, included_M: Array, guesses: int) -> int:
-    """Number of right guesses if the highest scores are guessed as included and the lowest as not, half each."""
+    """Count the right guesses if the highest scores are guessed as included and the lowest as excluded, half each."""
     if not 1 <= guesses <= len(scores_M):
         raise ValueError(f"{guesses} guesses of {len(scores_M)} canaries")
     order = np.argsort(scores_M, kind="stable")
-    low = order[: guesses // 2]
-    high = order[len(order) - (guesses - guesses // 2) :]
-    return int(np.count_nonzero(included_M[high]) + np.count_nonzero(~included_M[low]))
+    guessed_out = order[: guesses // 2]
+    guessed_in = order[len(order) - (guesses - guesses // 2) :]
+    return int(np.count_nonzero(included_M[guessed_in]) + np.count_nonzero(~included_M[guessed_out]))
 
 
 def lower_bound(m: int, guesses: int, correct: int, *, delta: float, beta: float) -> float:
-    """The largest epsilon that this many right guesses refute with error probability beta; 0 if they refute none.
+    """Return the largest epsilon that `correct` right guesses refute, or 0 if they refute none.
 
-    With delta = 0 and all r guesses right it is ln(q / (1 - q)) for q = beta^(1/r).
+    An epsilon is refuted if its `p_value` for `guesses` guesses of m canaries is below the error probability beta.
+    With delta = 0 and all r guesses right, the result is ln(q / (1 - q)) for q = beta^(1/r).
     """
     if not (0 < beta < 1 and 0 <= delta < 1):
         raise ValueError(f"beta = {beta}, delta = {delta}: both must be between 0 and 1")
     if p_value(m, guesses, correct, epsilon=0.0, delta=delta) >= beta:
         return 0.0
+
+    # The p-value grows with epsilon. Double until `high` is not refuted, then bisect; `low` is always refuted.
     low = 0.0
     high = 1.0
     while p_value(m, guesses, correct, epsilon=high, delta=delta) < beta:
@@ -98,29 +119,40 @@ def lower_bound(m: int, guesses: int, correct: int, *, delta: float, beta: float
 
 
 def p_value(m: int, guesses: int, correct: int, *, epsilon: float, delta: float) -> float:
-    """Upper bound on the probability of v or more right among r guesses of m coins in an (epsilon, delta)-DP run.
+    """Bound the probability of v or more right among r guesses of m coins, if the run is (epsilon, delta)-DP.
 
-    Source: corollary 5.4 of the paper. With W ~ Binomial(r, e^epsilon / (1 + e^epsilon)) it is
-    P[W >= v] + delta m alpha, where alpha = max over i = 1 .. m of (2 / i) P[v > W >= v - i].
+    With W ~ Binomial(r, e^epsilon / (1 + e^epsilon)), the bound is P[W >= v] + delta m alpha, where
+    alpha = max over i = 1 .. m of (2 / i) P[v > W >= v - i].
+
+    Source: Steinke, Nasr and Jagielski 2023, corollary 5.4.
     """
     r = guesses
     v = correct
     if not 0 <= v <= r <= m:
         raise ValueError(f"{v} right of {r} guesses of {m} canaries")
-    pmf = _binomial(r, epsilon)
-    below = np.cumsum(pmf[:v][::-1])  # P[v > W >= v - i] for i = 1 .. v; it does not grow for larger i
-    alpha = 2.0 * float((below / np.arange(1, v + 1)).max()) if v else 0.0
+
+    pmf = _binomial_pmf(r, epsilon)
+    alpha = 0.0
+    if v:
+        mass_below = np.cumsum(pmf[:v][::-1])  # P[v > W >= v - i] for i = 1 .. v; it does not grow for larger i
+        alpha = 2.0 * float((mass_below / np.arange(1, v + 1)).max())
     return min(1.0, math.fsum(pmf[v:]) + delta * m * alpha)
 
 
-def _binomial(r: int, epsilon: float) -> Array:
-    """(r + 1,) probabilities of 0 .. r right guesses, each right with e^epsilon / (1 + e^epsilon)."""
+def _binomial_pmf(r: int, epsilon: float) -> Array:
+    """Return the probabilities of 0 .. r right guesses, (r + 1,), if each is right with e^epsilon / (1 + e^epsilon)."""
     k = np.arange(r + 1)
-    factorials = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, r + 1)))])
-    right = -math.log1p(math.exp(-epsilon))
-    return np.exp(factorials[r] - factorials[k] - factorials[r - k] + k * right + (r - k) * (right - epsilon))
+    log_factorials = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, r + 1)))])
+    log_choose = log_factorials[r] - log_factorials[k] - log_factorials[r - k]
+    log_right = -math.log1p(math.exp(-epsilon))
+    log_wrong = log_right - epsilon
+    return np.exp(log_choose + k * log_right + (r - k) * log_wrong)
 
 
-def _eighths(m: int) -> set[int]:
-    """7/8, 4/8, 2/8 and 1/8 of m, without those that are too few. Guessing all m would include unclear cases."""
-    return {m * i // 8 for i in (7, 4, 2, 1) if m * i // 8 >= FEWEST_GUESSES} or {m}
+def _default_guess_counts(m: int) -> set[int]:
+    """Return 7/8, 4/8, 2/8 and 1/8 of m, without counts below MIN_GUESSES; just m if none is left.
+
+    Guessing all m canaries would include the unclear cases.
+    """
+    counts = [m * eighths // 8 for eighths in (7, 4, 2, 1)]
+    return {count for count in counts if count >= MIN_GUESSES} or {m}

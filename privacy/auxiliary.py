@@ -6,6 +6,17 @@ the integer tensors of the model. One client's numbers could reveal a lot about 
 A long block continues with the clipped values of each tensor, the statistics of normalization layers, and the high
 words of statistics and metrics. A high word is 0 if the low one suffices, so it then reveals nothing.
 
+The parts of a block, in order, with their numbers of words:
+
+    clients, weight, clipped values     3
+    (sum, count) of each metric         2 per metric; the low words in a long block
+    integer tensors                     I
+    capped                              1; this part and those below are only in a long block
+    clipped values of each tensor       T
+    low words of the statistics         S
+    high words of the statistics        S
+    high words of the metrics           2 per metric
+
     A = elements of the block, I = elements of all integer tensors, T = floating-point tensors, S = statistics
 """
 
@@ -14,6 +25,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 
@@ -23,14 +35,22 @@ from .masks import AUX, Array
 
 METRIC_SCALE = 1 << 20  # fixed point of metric sums and counts: six decimal places
 STATISTIC_SCALE = 1 << 40  # fixed point of statistics, whose variances may be tiny
-_HEAD = 3  # clients, weight, clipped
+_HEAD = 3  # words at the start of a block: clients, weight, clipped
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Totals:
-    """The block's sums over the clients of a round; `metrics` holds (sum, count), `integers` is (I,) int64.
+    """The block's sums over the clients of a round.
 
-    Only of a long block: clipped_T, (T,) int64; statistics, (S,) float64; capped, clients whose weight was capped.
+    Attributes:
+        clients: The number of clients in the sum.
+        weight: The sum of their weights.
+        clipped: The number of values that they clipped.
+        metrics: The (sum, count) of each metric, by name.
+        integers: The summed integer tensors, (I,) int64.
+        clipped_T: The number of clipped values in each tensor, int64. Only in a long block.
+        statistics: The summed statistics, (S,) float64. Only in a long block.
+        capped: The number of clients whose weight was capped. Only in a long block.
     """
 
     clients: int
@@ -43,13 +63,28 @@ class Totals:
     capped: int = 0
 
 
+class _LongParts(NamedTuple):
+    """Views of the parts that only a long block has. They are empty for a short block."""
+
+    capped_1: Array
+    clipped_T: Array
+    statistics_low_S: Array
+    statistics_high_S: Array
+    metrics_high: Array
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Block:
-    """The layout of the block: its metrics, the number of integer elements, and the maximum number of clients.
+    """The layout of an auxiliary block.
 
-    clients: the largest cohort whose sum can't wrap; one client's numbers are bounded by 2^63 / clients. A smaller
-    number allows larger metrics: 67 million each for the default, 9e11 for ten clients.
-    long: metrics have a second word, which allows 1e21 and more; T = tensors and S = statistics follow.
+    Attributes:
+        metrics: The names of the metrics, in order.
+        integers: I, the number of integer elements.
+        clients: The largest cohort whose sum can't wrap; one client's numbers are bounded by 2^63 / clients. A smaller
+            number allows larger metrics: 67 million each for the default, 9e11 for ten clients.
+        long: Whether this is a long block. Its metrics have a second word, which allows 1e21 and more.
+        tensors: T, the number of tensors whose clipped values a long block counts.
+        statistics: S, the number of statistics in a long block.
     """
 
     metrics: tuple[str, ...] = ()
@@ -62,14 +97,25 @@ class Block:
     @property
     def size(self) -> int:
         """A, the elements of the block."""
-        return self._short + (1 + self.tensors + 2 * self.statistics + 2 * len(self.metrics) if self.long else 0)
+        if not self.long:
+            return self._short_size
+        return self._short_size + 1 + self.tensors + 2 * self.statistics + 2 * len(self.metrics)
 
     @property
-    def _short(self) -> int:
+    def _short_size(self) -> int:
         return _HEAD + 2 * len(self.metrics) + self.integers
 
     @property
-    def _base(self) -> float:
+    def _integer_span(self) -> slice:
+        return slice(self._short_size - self.integers, self._short_size)
+
+    @property
+    def _word_limit(self) -> int:
+        """The largest magnitude of one client's word with which the cohort's sum still fits into an int64."""
+        return ((1 << 63) - 1) // self.clients
+
+    @property
+    def _high_unit(self) -> float:
         """The value of a high word's 1: a power of two, so that numbers are split exactly."""
         return 2.0 ** (63 - self.clients.bit_length())
 
@@ -84,77 +130,115 @@ class Block:
         statistics: Array | None = None,
         capped: bool = False,
     ) -> Array:
-        """One client's block, (A,) uint64 in two's complement.
+        """Return one client's block, (A,) uint64 in two's complement.
 
-        metrics: (sum, count) by name. Missing metrics count as (0, 0); those that the block does not contain are not
-        sent.
-        integers: (I,) int64, each tensor's weight * delta in the layout's order.
-        clipped_T, statistics, capped: for a long block, as in `Totals`; statistics are weight * delta.
-        Raises BadUpdate, naming the cause, for a number that is not finite or so large that the sum could wrap.
+        Args:
+            weight: The weight of the client's update.
+            clipped: The number of values that the client clipped.
+            metrics: The (sum, count) of each metric, by name. Missing metrics count as (0, 0); those that the block
+                does not contain are not sent.
+            integers: Each integer tensor's weight * delta in the layout's order, (I,) int64.
+            clipped_T: The number of clipped values in each tensor. Only for a long block.
+            statistics: The weight * delta of the statistics, (S,). Only for a long block.
+            capped: Whether the client's weight was capped. Only for a long block.
+
+        Raises:
+            BadUpdate: A number is not finite, or so large that the sum could wrap. The message names it.
         """
-        limit = ((1 << 63) - 1) // self.clients
         block = np.zeros(self.size, np.int64)
         block[:_HEAD] = (
             1,
-            _bounded(weight, limit, "the weight"),
-            _bounded(clipped, limit, "the count of clipped values"),
+            _check_range(weight, self._word_limit, "the weight"),
+            _check_range(clipped, self._word_limit, "the count of clipped values"),
         )
+        self._write_metrics(block, metrics)
+        self._write_integers(block, integers)
+        if self.long:
+            parts = self._long_parts(block)
+            parts.capped_1[:] = capped
+            parts.clipped_T[:] = 0 if clipped_T is None else clipped_T
+            self._write_statistics(parts, statistics)
+        return block.view(AUX)
+
+    def decode(self, sum_A: Array) -> Totals:
+        """Return the totals in an unmasked sum of blocks, (A,) uint64.
+
+        This reverses `encode`: it joins high and low words and removes the fixed-point scales. The caller checks that
+        `Totals.clients` is the expected number.
+        """
+        if sum_A.shape != (self.size,) or sum_A.dtype != AUX:
+            raise ValueError(f"expected ({self.size},) uint64, got {sum_A.shape} {sum_A.dtype}")
+        block = sum_A.view(np.int64)
+        parts = self._long_parts(block)
+
+        scaled_metrics = block[_HEAD : self._integer_span.start]
+        if self.long:
+            scaled_metrics = scaled_metrics + parts.metrics_high * self._high_unit
+        pairs = scaled_metrics.reshape(-1, 2) / METRIC_SCALE
+        metrics = {name: (float(total), float(count)) for name, (total, count) in zip(self.metrics, pairs, strict=True)}
+
+        clients, weight, clipped = block[:_HEAD]
+        return Totals(
+            clients=int(clients),
+            weight=int(weight),
+            clipped=int(clipped),
+            metrics=metrics,
+            integers=block[self._integer_span].copy(),
+            clipped_T=parts.clipped_T.copy(),
+            statistics=(parts.statistics_low_S + parts.statistics_high_S * self._high_unit) / STATISTIC_SCALE,
+            capped=int(parts.capped_1.sum()),
+        )
+
+    def _write_metrics(self, block: Array, metrics: Mapping[str, tuple[float, float]]) -> None:
+        """Write each metric's sum and count in fixed point: as one word, or in a long block as a low and a high one."""
+        limit = self._word_limit
+        first_high_word = self.size - 2 * len(self.metrics)
         for i, name in enumerate(self.metrics):
-            for j, (value, what) in enumerate(zip(metrics.get(name, (0.0, 0.0)), ("sum", "count"), strict=True)):
+            pair = metrics.get(name, (0.0, 0.0))
+            for j, (value, component) in enumerate(zip(pair, ("sum", "count"), strict=True)):
+                label = f"the {component} of the metric {name!r}"
                 if not math.isfinite(value):
-                    raise BadUpdate(f"the {what} of the metric {name!r} is {value}", metric=name)
+                    raise BadUpdate(f"{label} is {value}", metric=name)
+
+                offset = 2 * i + j
                 low = round(value * METRIC_SCALE)
-                about = f"the {what} of the metric {name!r}"
                 if self.long:
-                    high = round(low / self._base)
-                    low -= high * int(self._base)
-                    block[self.size - 2 * (len(self.metrics) - i) + j] = _bounded(high, limit, about)
-                block[_HEAD + 2 * i + j] = _bounded(low, limit, about)
+                    high = round(low / self._high_unit)
+                    low -= high * int(self._high_unit)
+                    block[first_high_word + offset] = _check_range(high, limit, label)
+                block[_HEAD + offset] = _check_range(low, limit, label)
+
+    def _write_integers(self, block: Array, integers: Array | None) -> None:
+        """Write the elements of the model's integer tensors; raise BadUpdate for one with which the sum could wrap."""
         if integers is None:
             integers = np.zeros(0, np.int64)
         if integers.shape != (self.integers,) or integers.dtype != np.int64:
             raise ValueError(f"expected ({self.integers},) int64, got {integers.shape} {integers.dtype}")
-        if self.integers:
-            beyond = (integers > limit) | (integers < -limit)
-            if beyond.any():
-                at = int(np.argmax(beyond))
-                raise BadUpdate(f"integer element {at} of the update is too large: at most {limit} fits", element=at)
-            block[self._short - self.integers : self._short] = integers
-        if self.long:
-            capped_1, counts_T, low_S, high_S, _ = self._long_parts(block)
-            capped_1[:], counts_T[:] = capped, 0 if clipped_T is None else clipped_T
-            scaled_S = np.zeros(self.statistics) if statistics is None else statistics * STATISTIC_SCALE
-            if not (np.abs(scaled_S) < limit // 2 * self._base).all():
-                raise BadUpdate("a buffer of the model is too large to be summed: scale the inputs")
-            high_S[:] = np.rint(scaled_S / self._base)
-            low_S[:] = np.rint(scaled_S - high_S * self._base)
-        return block.view(AUX)
+        if not self.integers:
+            return
 
-    def decode(self, sum_A: Array) -> Totals:
-        """The totals in an unmasked sum of blocks, (A,) uint64. The caller checks `clients`."""
-        if sum_A.shape != (self.size,) or sum_A.dtype != AUX:
-            raise ValueError(f"expected ({self.size},) uint64, got {sum_A.shape} {sum_A.dtype}")
-        block = sum_A.view(np.int64)
-        capped_1, clipped_T, low_S, high_S, high = self._long_parts(block)
-        low = block[_HEAD : self._short - self.integers]
-        pairs = (low + high * self._base if self.long else low).reshape(-1, 2) / METRIC_SCALE
-        return Totals(
-            clients=int(block[0]),
-            weight=int(block[1]),
-            clipped=int(block[2]),
-            metrics={name: (float(s), float(c)) for name, (s, c) in zip(self.metrics, pairs, strict=True)},
-            integers=block[self._short - self.integers : self._short].copy(),
-            clipped_T=clipped_T.copy(),
-            statistics=(low_S + high_S * self._base) / STATISTIC_SCALE,
-            capped=int(capped_1.sum()),
-        )
+        limit = self._word_limit
+        too_large = (integers > limit) | (integers < -limit)
+        if too_large.any():
+            index = int(np.argmax(too_large))
+            raise BadUpdate(f"integer element {index} of the update is too large: at most {limit} fits", element=index)
+        block[self._integer_span] = integers
 
-    def _long_parts(self, block: Array) -> list[Array]:
-        """Views of capped, clipped_T, low and high words of statistics, and high words of metrics; empty if short."""
-        return np.split(block[self._short :], np.cumsum([1, self.tensors, self.statistics, self.statistics]))
+    def _write_statistics(self, parts: _LongParts, statistics: Array | None) -> None:
+        """Write each statistic in fixed point, as high * `_high_unit` + low."""
+        scaled_S = np.zeros(self.statistics) if statistics is None else statistics * STATISTIC_SCALE
+        if not (np.abs(scaled_S) < self._word_limit // 2 * self._high_unit).all():
+            raise BadUpdate("a buffer of the model is too large to be summed: scale the inputs")
+        parts.statistics_high_S[:] = np.rint(scaled_S / self._high_unit)
+        parts.statistics_low_S[:] = np.rint(scaled_S - parts.statistics_high_S * self._high_unit)
+
+    def _long_parts(self, block: Array) -> _LongParts:
+        ends = np.cumsum([1, self.tensors, self.statistics, self.statistics])
+        return _LongParts(*np.split(block[self._short_size :], ends))
 
 
-def _bounded(value: int, limit: int, what: str) -> int:
+def _check_range(value: int, limit: int, label: str) -> int:
+    """Return the value; raise BadUpdate if its magnitude exceeds the limit."""
     if not -limit <= value <= limit:
-        raise BadUpdate(f"{what} is too large to be summed: {value} of at most {limit}")
+        raise BadUpdate(f"{label} is too large to be summed: {value} of at most {limit}")
     return value

@@ -24,14 +24,19 @@ from .masks import CHUNK, Array, Keystream
 RING_BITS = 32
 WIDE_BITS = 48  # while the clients' weights are unknown: 16 more bits make up for the default max_weight of 2^16
 EXACT_BITS = 20  # with this many bits per value, the error of rounding to nearest is negligible for training
-_NOISE = np.dtype("<u2")
-_ONE = 1 << 16  # scale of the random numbers for rounding
+_NOISE = np.dtype("<u2")  # type of the random numbers for rounding
+_NOISE_RANGE = 1 << 16  # they are below this
 
 
 class Bounds(TypedDict):
     """Numeric bounds that all clients of a round share, as keyword arguments of the functions below.
 
-    n: clients in the cohort. total_weight: upper bound of the sum of their weights; 0 if only max_weight bounds each.
+    Attributes:
+        clip_value: The largest magnitude of a value in an update.
+        max_weight: The largest weight of an update.
+        n: K, the number of clients in the cohort.
+        ring_bits: R, the bits of the ring.
+        total_weight: An upper bound of the sum of the weights; 0 if only max_weight bounds each.
     """
 
     clip_value: float
@@ -42,51 +47,66 @@ class Bounds(TypedDict):
 
 
 def value_bits(n_clients: int, ring_bits: int = RING_BITS) -> int:
-    """B, the bits of one value: B = R - ceil(log2(K + 1)), so that the sum of K values fits into R bits."""
+    """Return the bits of one value, B = R - ceil(log2(K + 1)), so that the sum of K values fits into R bits."""
     return ring_room(n_clients, ring_bits)
 
 
 def scale(clip_value: float, max_weight: int, n: int, ring_bits: int = RING_BITS, total_weight: int = 0) -> float:
-    """Ring units for a weighted delta of 1.
+    """Return the number of ring units that stand for a weighted delta of 1.
 
     Without a bound on the weights' sum, the largest weighted delta, clip_value * max_weight, becomes 2^(B-1) - 1. With
-    one, clip_value * total_weight becomes 2^(R-1) - 1 - K: the largest sum plus half a unit of rounding per client.
-    The rounding error of one client's weighted delta is at most half a unit, `0.5 / scale`, so the bounds should be
-    close to the actual values.
+    one, clip_value * total_weight becomes 2^(R-1) - 1 - K, which leaves space for each client's rounding. Rounding to
+    nearest changes one client's weighted delta by at most half a unit, `0.5 / scale`, so the bounds should be close to
+    the actual values.
     """
     if total_weight:
-        return ((1 << (ring_bits - 1)) - 1 - n) / (clip_value * total_weight)
-    return ((1 << (value_bits(n, ring_bits) - 1)) - 1) / (clip_value * max_weight)
+        largest_sum = (1 << (ring_bits - 1)) - 1 - n
+        return largest_sum / (clip_value * total_weight)
+    largest_value = (1 << (value_bits(n, ring_bits) - 1)) - 1
+    return largest_value / (clip_value * max_weight)
 
 
 def weight_bound(total: int, summed: Collection[str], cohort: Collection[str], max_weight: int) -> int:
-    """A bound on the sum of a cohort's weights, derived from an earlier sum; 0 if max_weight is as good.
+    """Derive a bound on the sum of a cohort's weights from an earlier sum; return 0 if max_weight is as good.
 
-    total: weight of the updates of the clients `summed`. If the cohort is a subset of these, the bound is a quarter
-    higher, because their weights hardly change; otherwise four times as high. It is a power of two, because clients
-    receive it and the exact number would reveal the total weight of the others.
+    The earlier total is scaled up if the cohort is larger. If all its clients were in the earlier sum, the bound is a
+    quarter higher, because their weights hardly change; otherwise it is four times as high. It is rounded up to a power
+    of two, because clients receive it and the exact number would reveal the total weight of the others.
+
+    Args:
+        total: The total weight of the earlier sum; 0 if there is none.
+        summed: The clients in the earlier sum.
+        cohort: The clients of the next round.
+        max_weight: The largest weight of one client.
     """
     if not total or max_weight == 1:
         return 0
-    quarters = 5 if set(cohort) <= set(summed) else 16
-    expected = -(-total * max(len(cohort), len(summed)) * quarters // (4 * len(summed)))
-    bound = 1 << (expected - 1).bit_length()
-    return bound if bound < max_weight << len(cohort).bit_length() else 0
+
+    margin_quarters = 5 if set(cohort) <= set(summed) else 16
+    clients = max(len(cohort), len(summed))
+    expected = -(-total * clients * margin_quarters // (4 * len(summed)))  # division that rounds up
+    bound = 1 << (expected - 1).bit_length()  # the next power of two
+
+    implied_by_max_weight = max_weight << len(cohort).bit_length()
+    return bound if bound < implied_by_max_weight else 0
 
 
 class Encoder(Protocol):
-    """Converts pieces of one update to ring words: `Quantizer` or `dp.ring.DpQuantizer`."""
+    """A converter of pieces of one update to ring words: `Quantizer` or `dp.ring.DpQuantizer`."""
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None: ...
 
 
 class Quantizer:
-    """Converts pieces of one update to ring words. It reuses its buffers, so each thread needs its own.
+    """A converter of pieces of one update to ring words. It reuses its buffers, so each thread needs its own.
 
-    rounding: 32 bytes, a key used only for this purpose. Values with fewer than 20 bits are rounded up or down at
-    random, so that their expectation is exact; rounding to nearest would always lose values below half a unit.
-    Raises BadUpdate for a weight outside 0 .. max_weight and, in `quantize`, for a value that is not finite, naming its
-    position in the whole update.
+    Values with fewer than 20 bits are rounded up or down at random, so that their expectation is exact; rounding to
+    nearest would always lose values below half a unit. `rounding` is the key for that: 32 bytes that are used for
+    nothing else. `weight` multiplies the update, and the other arguments are the round's `Bounds`.
+
+    Raises:
+        BadUpdate: The weight is outside 0 .. max_weight. Or, in `quantize`, a value is not finite; the error names its
+            position in the whole update.
     """
 
     def __init__(
@@ -100,62 +120,74 @@ class Quantizer:
         total_weight: int = 0,
         rounding: bytes = b"",
     ) -> None:
+        """Compute the factor from values to ring units and the clipping bound, and allocate buffers for one chunk."""
         if not 0 <= weight <= max_weight:
             raise BadUpdate(f"the update's weight is {weight}, and must be from 0 to {max_weight}", weight=weight)
         self._factor = weight * scale(clip_value, max_weight, n, ring_bits, total_weight)
-        # An update that alone exceeds the sum's bound must not wrap; the server detects it in the total weight.
-        self._clip = clip_value * min(1.0, total_weight / weight) if total_weight and weight else clip_value
+
+        self._clip = clip_value
+        if total_weight and weight:
+            # An update that alone exceeds the sum's bound must not wrap; the server detects it in the total weight.
+            self._clip = clip_value * min(1.0, total_weight / weight)
+
         self._work = np.empty(CHUNK, np.float64)
         self._noise: Keystream | None = None
         if needs_rounding(n, ring_bits):
             self._noise = Keystream(rounding)
-            self._random = np.empty(CHUNK, _NOISE)
-            self._drawn = np.empty(CHUNK, np.float64)
+            self._random_words = np.empty(CHUNK, _NOISE)
+            self._uniform = np.empty(CHUNK, np.float64)
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None:
         """Write the words of a piece, (m,) float32 or float64, into `out`, (m,) of `ring_dtype`.
 
-        position: of the first value in the whole update.
+        `position` is the index of the piece's first value in the whole update.
         """
         for first in range(0, len(values), CHUNK):
-            self._piece(values[first : first + CHUNK], out[first : first + CHUNK], position + first)
+            self._quantize_chunk(values[first : first + CHUNK], out[first : first + CHUNK], position + first)
 
-    def _piece(self, values: Array, out: Array, position: int) -> None:
-        _count_clipped(values, self._clip, position)
+    def _quantize_chunk(self, values: Array, out: Array, position: int) -> None:
+        """Clip, scale and round at most CHUNK values, which start at `position` in the update, into `out`."""
+        _count_clipped(values, self._clip, position)  # only to refuse values that are not finite
+
         # In float64, the error of bound and product is far below half a unit, so nothing exceeds 2^(B-1) - 1. In
         # float32, the bound itself could exceed clip_value by several units.
         work = self._work[: len(values)]
         work[...] = values
         np.clip(work, -self._clip, self._clip, out=work)
         np.multiply(work, self._factor, out=work)
+
         if self._noise is None:
             np.rint(work, out=work)
         else:
-            drawn = self._drawn[: len(values)]
-            random = self._random[: len(values)]
+            # Stochastic rounding: floor(x + uniform). The random numbers depend on the position, not on the pieces.
+            uniform = self._uniform[: len(values)]
+            random_words = self._random_words[: len(values)]
             self._noise.seek(position * _NOISE.itemsize)
-            self._noise.into(random.view(np.uint8).data)
-            np.add(random, 0.5, out=drawn)
-            np.multiply(drawn, 1 / _ONE, out=drawn)  # in (0, 1), with the mean 1/2
-            np.add(work, drawn, out=work)
+            self._noise.into(random_words.view(np.uint8).data)
+            np.add(random_words, 0.5, out=uniform)
+            np.multiply(uniform, 1 / _NOISE_RANGE, out=uniform)  # in (0, 1), with the mean 1/2
+            np.add(work, uniform, out=work)
             np.floor(work, out=work)
-        out.view(f"<i{out.itemsize}")[...] = work
+
+        out.view(f"<i{out.itemsize}")[...] = work  # written as signed integers, which gives two's complement
 
 
 def needs_rounding(n: int, ring_bits: int) -> bool:
-    """Whether values have so few bits that they are rounded at random."""
+    """Return whether values have so few bits that they are rounded at random instead of to the nearest unit."""
     return value_bits(n, ring_bits) < EXACT_BITS
 
 
 def chunks(values_D: Iterable[Array], dim: int) -> Iterator[tuple[int, Array]]:
-    """An update of D = dim elements in vectors of CHUNK elements with their positions, for pieces of any size.
+    """Regroup the pieces of an update of `dim` elements into chunks, and yield each as (position, vector).
 
-    Vectors within one piece are views. Raises BadUpdate if the pieces do not have D elements in total; what was yielded
-    before is then useless.
+    The pieces may have any size. Every chunk but the last has CHUNK elements. A chunk within one piece is a view of it.
+
+    Raises:
+        BadUpdate: The pieces do not have `dim` elements in total. What was yielded before is then useless.
     """
-    parts: list[Array] = []
-    position = 0
-    filled = 0
+    parts: list[Array] = []  # of the chunk that is being filled
+    position = 0  # of that chunk in the update
+    filled = 0  # elements in `parts`
     for values in values_D:
         if position + filled + len(values) > dim:
             raise BadUpdate(f"the update has more than the {dim} elements of its layout")
@@ -165,91 +197,109 @@ def chunks(values_D: Iterable[Array], dim: int) -> Iterator[tuple[int, Array]]:
             filled = filled + len(part)
             values = values[len(part) :]
             if filled == CHUNK:
-                yield position, _joined(parts)
+                yield position, _concatenate(parts)
                 position = position + CHUNK
                 filled = 0
                 parts = []
+
     if position + filled < dim:
         raise BadUpdate(f"the update has {position + filled} elements, its layout has {dim}")
     if filled:
-        yield position, _joined(parts)
+        yield position, _concatenate(parts)
 
 
-def _joined(parts: Sequence[Array]) -> Array:
+def _concatenate(parts: Sequence[Array]) -> Array:
     return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
 
 def quantize(values_D: Array, *, weight: int, rounding: bytes = b"", **bounds: Unpack[Bounds]) -> Array:
-    """One whole update as ring words: (D,) float32 or float64 to (D,) of `ring_dtype`; see `Quantizer`."""
+    """Convert a whole update, (D,) float32 or float64, to ring words, (D,) of `ring_dtype`; see `Quantizer`."""
     words_D = np.empty(len(values_D), ring_dtype(bounds.get("ring_bits", RING_BITS)))
     Quantizer(weight=weight, rounding=rounding, **bounds).quantize(values_D, words_D)
     return words_D
 
 
 def count_clipped(values: Array, clip_value: float, *, start: int = 0) -> int:
-    """Number of values that exceed clip_value; raises BadUpdate for one that is not finite.
+    """Count the values whose magnitude exceeds clip_value; raise BadUpdate for one that is not finite.
 
-    start: position of the first value in the whole update, for the message and the fact `element`.
+    `start` is the position of the first value in the whole update, for the error's message and its fact `element`.
     """
-    pieces = range(0, len(values), CHUNK)
-    return sum(_count_clipped(values[i : i + CHUNK], clip_value, start + i) for i in pieces)
+    offsets = range(0, len(values), CHUNK)
+    return sum(_count_clipped(values[i : i + CHUNK], clip_value, start + i) for i in offsets)
 
 
 def decode(
     sum_D: Array, *, clip_value: float, max_weight: int, n: int, ring_bits: int = RING_BITS, total_weight: int = 0
 ) -> Array:
-    """The sum of the weighted deltas, (D,) float64, from the unmasked sum of the ring words, (D,).
+    """Convert the unmasked sum of the ring words, (D,), to the sum of the weighted deltas, (D,) float64.
 
-    n: clients in the cohort, not in the sum. Bits above the ring's are ignored.
+    The keyword arguments are the round's `Bounds`, so `n` counts the clients in the cohort, not those in the sum. Bits
+    above the ring's are ignored.
     """
-    unused = 8 * sum_D.itemsize - ring_bits  # shifting left and back moves the sign to the ring's top bit
-    signed = (sum_D << sum_D.dtype.type(unused) if unused else sum_D).view(f"<i{sum_D.itemsize}")
-    return signed * (1.0 / (scale(clip_value, max_weight, n, ring_bits, total_weight) * (1 << unused)))
+    unused_bits = 8 * sum_D.itemsize - ring_bits
+    if unused_bits:
+        # Move the ring's sign bit to the top of the word. The division below undoes the shift.
+        sum_D = sum_D << sum_D.dtype.type(unused_bits)
+    signed_D = sum_D.view(f"<i{sum_D.itemsize}")
+    units = scale(clip_value, max_weight, n, ring_bits, total_weight) * (1 << unused_bits)
+    return signed_D * (1.0 / units)
 
 
 def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0, **bounds: Unpack[Bounds]) -> Array:
-    """The weighted mean, (D,) of `dtype`, from the unmasked sum; computed in float64, piece by piece.
+    """Convert an unmasked sum of ring words to the weighted mean, (D,), computing in float64 chunk by chunk.
 
-    A float32 mean overwrites the sum to save memory.
+    Args:
+        sum_D: The unmasked sum.
+        weight: The sum of the weights, from the auxiliary block.
+        dtype: The type of the result. A float32 mean overwrites `sum_D` to save memory.
+        threads: The number of threads, 0 for one per processor.
+        **bounds: The bounds with which the updates were quantized.
 
-    weight: the sum of the weights, from the auxiliary block. Raises SumTooLarge if the sum may have wrapped, because
-    the weights add up to more than `total_weight`.
+    Raises:
+        SumTooLarge: The weights add up to more than `total_weight`, so the sum may have wrapped.
     """
-    limit = bounds.get("total_weight", 0)
-    if limit and weight > limit:
+    weight_limit = bounds.get("total_weight", 0)
+    if weight_limit and weight > weight_limit:
         raise SumTooLarge(
-            f"the weights add up to {weight}, {limit} were expected at most: the sum may have left the ring, and the "
-            "next attempt is made without that bound"
+            f"the weights add up to {weight}, {weight_limit} were expected at most: the sum may have left the ring, "
+            "and the next attempt is made without that bound"
         )
+
     mean_D = sum_D.view(dtype)[: len(sum_D)] if dtype == np.float32 else np.empty(len(sum_D), dtype)
+
     if len(sum_D) <= CHUNK or mean_D.itemsize < sum_D.itemsize:  # a narrower mean overwrites earlier pieces
         threads = 1
 
-    def work(first: int) -> None:
+    def convert_chunk(first: int) -> None:
         piece = decode(sum_D[first : first + CHUNK], **bounds)
         np.divide(piece, weight, out=piece)
         mean_D[first : first + CHUNK] = piece
 
-    for _ in in_order(lambda: work, range(0, len(sum_D), CHUNK), threads=threads):
+    for _ in in_order(lambda: convert_chunk, range(0, len(sum_D), CHUNK), threads=threads):
         pass
     return mean_D
 
 
 def rounding_error(mean_D: Array, *, weight: int, summed: int, **bounds: Unpack[Bounds]) -> float:
-    """Deviation of the mean's rounding error, relative to the root mean square of the mean; 0 for an update of zeros.
+    """Return the standard deviation of the mean's rounding error, relative to the mean's root mean square.
 
-    Each of the `summed` clients rounds to nearest or at random, with a variance of 1/12 or 1/6 units on average.
+    Each of the `summed` clients rounds to nearest or at random, with a variance of 1/12 or 1/6 squared units on
+    average. `weight` is the sum of their weights. The result is 0 for a mean of zeros.
     """
-    size = float(np.linalg.norm(mean_D)) / max(len(mean_D), 1) ** 0.5
+    root_mean_square = float(np.linalg.norm(mean_D)) / max(len(mean_D), 1) ** 0.5
     variance = 1 / 6 if needs_rounding(bounds["n"], bounds.get("ring_bits", RING_BITS)) else 1 / 12
-    return (summed * variance) ** 0.5 / (scale(**bounds) * weight * size) if size else 0.0
+    if not root_mean_square:
+        return 0.0
+    return (summed * variance) ** 0.5 / (scale(**bounds) * weight * root_mean_square)
 
 
 def _count_clipped(values: Array, clip_value: float, start: int) -> int:
+    """Count the values beyond clip_value in one chunk, after checking its type and that all values are finite."""
     if values.dtype not in (np.float32, np.float64) or values.ndim != 1:
         raise ValueError(f"an update is a vector of float32 or float64, not {values.ndim} dimensions of {values.dtype}")
     if not len(values):
         return 0
+
     largest: Any = max(-values.min(), values.max())  # NaN if any value is
     if not np.isfinite(largest):
         element = start + int(np.argmin(np.isfinite(values)))

@@ -14,12 +14,16 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 
 Near = Mapping[str, frozenset[str]]
+"""The graph of masks: the neighbours of each client."""
 
 
 def neighbours(session: bytes, clients: Iterable[str], degree: int) -> Near:
-    """The neighbours of each client; all other clients if `degree` is 0.
+    """Return the neighbours of each client.
 
-    clients: U1. degree: even; if it is n - 1 or more, the graph is complete.
+    Args:
+        session: The session's digest, which determines the order on the ring.
+        clients: U1.
+        degree: The number of neighbours, which is even. If it is 0, or n - 1 or more, the graph is complete.
     """
     return _neighbours(session, tuple(clients), degree)
 
@@ -29,19 +33,20 @@ def _neighbours(session: bytes, clients: tuple[str, ...], degree: int) -> Near:
     if not degree or degree >= len(clients) - 1:
         everyone = frozenset(clients)
         return {u: everyone - {u} for u in clients}
+
     ring = sorted(clients, key=lambda u: hashlib.sha256(session + u.encode()).digest())
     n = len(ring)
-    around = [*range(-(degree // 2), 0), *range(1, degree // 2 + 1)]
-    return {u: frozenset(ring[(i + j) % n] for j in around) for i, u in enumerate(ring)}
+    offsets = [*range(-(degree // 2), 0), *range(1, degree // 2 + 1)]
+    return {u: frozenset(ring[(i + offset) % n] for offset in offsets) for i, u in enumerate(ring)}
 
 
-def standing(near: Near, shared: Collection[str], summed: Collection[str]) -> list[str]:
-    """The clients of U2 that need a secret reconstructed: survivors, and dropped clients that masked with one."""
-    there = set(summed)
-    return [u for u in shared if u in there or not there.isdisjoint(near[u])]
+def standing(graph: Near, u2: Collection[str], u3: Collection[str]) -> list[str]:
+    """Return the clients of U2 that need a secret reconstructed: survivors, and their neighbours that dropped out."""
+    survivors = set(u3)
+    return [u for u in u2 if u in survivors or not survivors.isdisjoint(graph[u])]
 
 
-def short(near: Near, clients: Iterable[str], there: Iterable[str], threshold: int) -> list[str]:
-    """The clients of whose shares fewer than `threshold` are held by the clients in `there`."""
-    present = frozenset(there)
-    return [u for u in clients if len(near[u] & present) + (u in present) < threshold]
+def short(graph: Near, dealers: Iterable[str], holders: Iterable[str], threshold: int) -> list[str]:
+    """Return the dealers of whose shares fewer than `threshold` are held by `holders`. A dealer holds one itself."""
+    present = frozenset(holders)
+    return [u for u in dealers if len(graph[u] & present) + (u in present) < threshold]

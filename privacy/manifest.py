@@ -88,35 +88,36 @@ class Manifest(Message):
     @property
     def contributors(self) -> tuple[str, ...]:
         """Clients whose updates are in it, sorted."""
-        names = [name for s in self.sums for name in s.survivors] or [u.client for u in self.updates]
-        return tuple(sorted(names))
+        masked = [name for record in self.sums for name in record.survivors]
+        return tuple(sorted(masked or [update.client for update in self.updates]))
 
     def text(self) -> str:
-        """The manifest in canonical form: one line of ASCII, whose SHA-256 is in the next manifest."""
+        """Return the manifest in canonical form: one line of ASCII, whose SHA-256 is in the next manifest."""
         return canonical_json(self.model_dump(mode="json")).decode()
 
 
 def digest_of(text: str) -> str:
-    """The SHA-256 by which a manifest is named."""
+    """Return the SHA-256 by which a manifest is named."""
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def read(text: str) -> Manifest:
-    """Parse a manifest; raises BadRequest unless it is in canonical form.
+    """Parse a manifest; raise BadRequest unless it is valid JSON for `Manifest`, in canonical form.
 
-    Does not check its content: see `verification`.
+    Its signatures and hashes are not checked: see `verification`.
     """
-    value = parse_json(text.encode(), limit_bytes=LIMIT_BYTES)
+    fields = parse_json(text.encode(), limit_bytes=LIMIT_BYTES)
     try:
-        found = Manifest.model_validate(value)
-        if canonical_json(value).decode() != text:
+        manifest = Manifest.model_validate(fields)
+        if canonical_json(fields).decode() != text:
             raise BadRequest("it is not canonical JSON, which its hash requires")
     except RecursionError:
         raise BadRequest("it is nested too deep") from None
     except ValidationError as error:
-        first = error.errors()[0]
-        raise BadRequest(f"{'.'.join(map(str, first['loc']))}: {first['msg']}") from None
-    return found
+        first_error = error.errors()[0]
+        location = ".".join(map(str, first_error["loc"]))
+        raise BadRequest(f"{location}: {first_error['msg']}") from None
+    return manifest
 
 
 def masked_sum(
@@ -128,32 +129,39 @@ def masked_sum(
     agrees: Mapping[str, str],
     unmasked: tuple[Array, Array] | None,
 ) -> MaskedSum:
-    """The record of a masked sum, from the stored messages.
+    """Build the manifest's record of a masked sum from the stored messages. It includes no shares.
 
-    unmasked: its ring vector and auxiliary block; None if noise is added later, because a hash of the sum without noise
-    could confirm a guess.
+    Args:
+        context: The terms of the attempt.
+        adverts: Each client's signed public keys.
+        shares: Each dealer's "shares" message, of which only the digest of the commitments is recorded.
+        survivors: The message that lists the clients in the sum.
+        agrees: Each signer's signature on that list.
+        unmasked: The sum's ring vector and auxiliary block. None if noise is added later, because a hash of the sum
+            without noise could confirm a guess.
     """
     members = len(context.cohort)
-    told = bodies.load_survivors(survivors, members)
-    signed = {u: bodies.load(agrees[u], "agree", bodies.AGREE_KEYS, members=members) for u in sorted(agrees)}
+    survivor_list = bodies.load_survivors(survivors, members)
+    agreements = {u: bodies.load(agrees[u], "agree", bodies.AGREE_KEYS, members=members) for u in sorted(agrees)}
     roster = [bodies.load(adverts[u], "advert", bodies.Advert.KEYS, members=members) for u in sorted(adverts)]
     return MaskedSum(
         terms=json.loads(canonical_json(context.terms())),
         context=context.digest().hex(),
         adverts=tuple(roster),
-        session=told.session.hex(),
+        session=survivor_list.session.hex(),
         deals={u: bodies.load_shares(shares[u], members).deal.hex() for u in sorted(shares)},
-        shared=told.shared.hex(),
-        survivors=told.clients,
-        agrees={u: fields["signature"] for u, fields in signed.items()},
+        shared=survivor_list.shared.hex(),
+        survivors=survivor_list.clients,
+        agrees={u: fields["signature"] for u, fields in agreements.items()},
         sum_sha256=sum_digest(*unmasked, context.ring_bits) if unmasked else None,
     )
 
 
 def sum_digest(ring_sum: Array, aux_sum: Array, ring_bits: int = 32) -> str:
-    """SHA-256 of an unmasked sum: the (A,) auxiliary block as uint64, then the (D,) ring vector as `ring_dtype`.
+    """Return the SHA-256 of an unmasked sum: the (A,) auxiliary block as uint64, then the (D,) ring vector.
 
-    Both little-endian, in the order of an upload (`tensors.masked_layout`). Bits above the ring's are 0.
+    Both are little-endian, in the order of an upload (`tensors.masked_layout`). The ring's words have the type
+    `ring_dtype`, and their bits above the ring's are hashed as 0.
     """
     digest = SumDigest(aux_sum, ring_bits)
     digest.add(ring_sum)
@@ -168,9 +176,11 @@ class SumDigest:
         self._bits = ring_bits
 
     def add(self, ring_sum: Array) -> None:
+        """Hash the next piece of the ring vector."""
         words = ring_sum.astype(ring_dtype(self._bits), copy=False)
+        ring_mask = words.dtype.type((1 << self._bits) - 1)
         for first in range(0, len(words), CHUNK):
-            self._hash.update((words[first : first + CHUNK] & words.dtype.type((1 << self._bits) - 1)).data)
+            self._hash.update((words[first : first + CHUNK] & ring_mask).data)
 
     def hex(self) -> str:
         return self._hash.hexdigest()

@@ -35,10 +35,11 @@ class Keystream:
 
     def seek(self, start: int) -> None:
         """Continue from this byte of the keystream."""
-        blocks, inside = divmod(start, _BLOCK_BYTES)
-        self._cipher.reset_nonce(((self._counter + blocks) % (1 << 128)).to_bytes(_BLOCK_BYTES, "big"))
-        if inside:
-            self._cipher.update(_ZEROS[:inside])
+        blocks, bytes_into_block = divmod(start, _BLOCK_BYTES)
+        counter = (self._counter + blocks) % (1 << 128)
+        self._cipher.reset_nonce(counter.to_bytes(_BLOCK_BYTES, "big"))
+        if bytes_into_block:
+            self._cipher.update(_ZEROS[:bytes_into_block])
 
     def into(self, buffer: memoryview) -> None:
         """Overwrite a buffer of at most 256 KiB with the next bytes of the keystream; nothing is allocated."""
@@ -48,12 +49,15 @@ class Keystream:
 class Masks:
     """The sum of several masks, added or subtracted, as one stream for a vector in pieces.
 
-    keys: pairs (key of 32 bytes, True to add or False to subtract). start: the first element.
+    Args:
+        keys: For each mask, its key of 32 bytes, and True to add it or False to subtract it.
+        dtype: The type of the vector's words.
+        start: The element of the masks to start at.
     """
 
     def __init__(self, keys: Iterable[tuple[bytes, bool]], dtype: np.dtype[Any], *, start: int = 0) -> None:
         self._dtype = dtype
-        self._streams = [(Keystream(key), np.add if plus else np.subtract) for key, plus in keys]
+        self._streams = [(Keystream(key), np.add if is_added else np.subtract) for key, is_added in keys]
         self._buffer = bytearray(_PIECE_BYTES)
         self.seek(start)
 
@@ -66,32 +70,38 @@ class Masks:
         """Add the masks' next `len(values)` elements to a vector in place, modulo 2^32 or 2^64."""
         if values.dtype != self._dtype or values.ndim != 1:
             raise ValueError(f"masks of {self._dtype} can't be added to {values.ndim} dimensions of {values.dtype}")
+
+        # `mask_bytes` and `mask_words` are two views of one buffer, which each keystream overwrites in turn.
         step = _PIECE_BYTES // self._dtype.itemsize
-        view = memoryview(self._buffer)
-        mask = np.frombuffer(self._buffer, self._dtype)
+        buffer_bytes = memoryview(self._buffer)
+        buffer_words = np.frombuffer(self._buffer, self._dtype)
         for first in range(0, len(values), step):
             piece = values[first : first + step]
-            part = mask[: len(piece)]
-            raw = view[: piece.nbytes]
-            for stream, operation in self._streams:
-                stream.into(raw)
-                operation(piece, part, out=piece)
+            mask_words = buffer_words[: len(piece)]
+            mask_bytes = buffer_bytes[: piece.nbytes]
+            for stream, add_or_subtract in self._streams:
+                stream.into(mask_bytes)
+                add_or_subtract(piece, mask_words, out=piece)
 
 
 def apply(keys: Sequence[tuple[bytes, bool]], values: Array, *, start: int = 0, threads: int = 0) -> None:
-    """Add a sum of masks, from their element `start` on, to a vector in place. threads: 0 for one per processor.
+    """Add a sum of masks to a vector in place, in chunks that several threads process.
 
-    The result does not depend on the number of threads.
+    Args:
+        keys: For each mask, its key of 32 bytes, and True to add it or False to subtract it.
+        values: A vector of unsigned words.
+        start: The element of the masks that belongs to `values[0]`.
+        threads: The number of threads, 0 for one per processor. It does not affect the result.
     """
 
-    def worker() -> Callable[[int], None]:
+    def make_worker() -> Callable[[int], None]:
         masks = Masks(keys, values.dtype)
 
-        def work(first: int) -> None:
+        def mask_chunk(first: int) -> None:
             masks.seek(start + first)
             masks.apply(values[first : first + CHUNK])
 
-        return work
+        return mask_chunk
 
-    for _ in in_order(worker, range(0, len(values), CHUNK), threads=1 if len(values) <= CHUNK else threads):
+    for _ in in_order(make_worker, range(0, len(values), CHUNK), threads=1 if len(values) <= CHUNK else threads):
         pass

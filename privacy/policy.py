@@ -10,11 +10,14 @@ from .context import Context, refusal
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Policy:
-    """min_clients: minimum number of updates in a sum; min_threshold: minimum number of shares that unmask.
+    """The terms and peers that a client accepts.
 
-    min_degree: minimum number of neighbours, unless each client masks with all others.
-    colluders: how many holders of one client's secrets may collude with the coordinator, at any position.
-    trusted: identity keys by client id that may take part, and no others; None allows known and new keys.
+    Attributes:
+        min_clients: The minimum number of updates in a sum.
+        min_threshold: The minimum number of shares that reconstruct a secret.
+        min_degree: The minimum number of neighbours, unless each client masks with all others.
+        colluders: How many holders of one client's secrets may collude with the coordinator, at any position.
+        trusted: The identity keys of the only clients that may take part, by id. None allows known and new keys.
     """
 
     min_clients: int = 3
@@ -26,17 +29,22 @@ class Policy:
     def check(self, context: Context) -> None:
         """Raise PrivacyRefusal for terms that this policy does not allow."""
         t = context.threshold
-        shares = context.holders
+        holders = context.holders
         if context.min_clients < self.min_clients:
             detail = f"a sum of {context.min_clients} clients may be unmasked, the policy asks for {self.min_clients}"
             raise refusal("policy_min_clients", detail)
         if t < self.min_threshold:
             raise refusal("policy_threshold", f"{t} shares unmask, the policy asks for {self.min_threshold}")
-        if shares < len(context.cohort) and context.degree < self.min_degree:
+
+        is_sparse_graph = holders < len(context.cohort)
+        if is_sparse_graph and context.degree < self.min_degree:
             detail = f"each client masks with {context.degree} others, the policy asks for {self.min_degree}"
             raise refusal("policy_degree", detail)
-        if 2 * t <= shares + self.colluders:
-            detail = f"{t} of {shares} shares unmask: with {self.colluders} liars among their holders that is too few"
+
+        # An honest holder reveals its share of only one of a client's two secrets, a colluder both. So the coordinator
+        # can collect holders + colluders shares, and needs 2t to unmask that client.
+        if 2 * t <= holders + self.colluders:
+            detail = f"{t} of {holders} shares unmask: with {self.colluders} liars among their holders that is too few"
             raise refusal("policy_colluders", detail)
 
     def check_peer(self, peer: str, key: bytes) -> None:

@@ -16,10 +16,13 @@ SHARE_BYTES = 32
 
 
 def split(secret: bytes, positions: Sequence[int], threshold: int, random: Callable[[int], bytes]) -> dict[int, bytes]:
-    """Shares of a secret of 31 bytes, 32 bytes for each position; any `threshold` of them reconstruct it.
+    """Split a secret into a share of 32 bytes for each position.
 
-    positions: different numbers in 1 .. PRIME - 1; the secret is at 0.
-    random: returns N cryptographically random bytes.
+    Args:
+        secret: 31 bytes.
+        positions: The shares' x coordinates: different numbers in 1 .. PRIME - 1. The secret is at 0.
+        threshold: The number of shares that reconstruct the secret.
+        random: A function that returns the given number of cryptographically random bytes.
     """
     if len(secret) != SECRET_BYTES:
         raise ValueError(f"a secret has {SECRET_BYTES} bytes, not {len(secret)}")
@@ -27,7 +30,9 @@ def split(secret: bytes, positions: Sequence[int], threshold: int, random: Calla
         raise ValueError(f"{threshold} of {len(positions)} shares is not a valid threshold")
     if len(set(positions)) != len(positions) or not all(0 < x < PRIME for x in positions):
         raise ValueError("positions must differ and lie in 1 .. PRIME - 1")
-    coefficients = [_uniform(random) for _ in range(threshold - 1)]
+
+    # Horner's rule for a random polynomial of degree threshold - 1, whose constant term is the secret.
+    coefficients = [_random_field_element(random) for _ in range(threshold - 1)]
     constant = int.from_bytes(secret, "big")
     shares: dict[int, bytes] = {}
     for x in positions:
@@ -49,11 +54,14 @@ def combine(shares: Mapping[int, bytes]) -> bytes | None:
     for x, weight in zip(xs, weights_at_zero(xs), strict=True):
         total += parse_share(shares[x]) * weight
     total %= PRIME
-    return total.to_bytes(SECRET_BYTES, "big") if total >> (8 * SECRET_BYTES) == 0 else None
+
+    if total >> (8 * SECRET_BYTES):
+        return None
+    return total.to_bytes(SECRET_BYTES, "big")
 
 
 def parse_share(share: bytes) -> int:
-    """A share as a number; raises ValueError when it is not 32 bytes below the prime."""
+    """Return a share as a number; raise ValueError unless it is 32 bytes with a value below the prime."""
     value = int.from_bytes(share, "big")
     if len(share) != SHARE_BYTES or value >= PRIME:
         raise ValueError("not a share: a share is 32 bytes with a value below 2^255 - 19")
@@ -62,39 +70,44 @@ def parse_share(share: bytes) -> int:
 
 @lru_cache(maxsize=64)
 def weights_at_zero(positions: tuple[int, ...]) -> tuple[int, ...]:
-    """Lagrange weights of these positions at 0, with a single inversion.
+    """Return the Lagrange weights that interpolate a polynomial at 0 from its values at these positions.
 
-    Cached, because all secrets of a round are reconstructed from the same holders, and computing the weights costs far
-    more than using them.
+    The weight of x is the product of other / (other - x) over all other positions. The result is cached, because all
+    secrets of a round are reconstructed from the same holders, and computing the weights costs far more than using
+    them.
     """
     numerators: list[int] = []
     denominators: list[int] = []
     for x in positions:
-        above = below = 1
+        numerator = denominator = 1
         for other in positions:
             if other != x:
-                above = above * other % PRIME
-                below = below * (other - x) % PRIME
-        numerators.append(above)
-        denominators.append(below)
-    return tuple(a * b % PRIME for a, b in zip(numerators, _inverses(denominators), strict=True))
+                numerator = numerator * other % PRIME
+                denominator = denominator * (other - x) % PRIME
+        numerators.append(numerator)
+        denominators.append(denominator)
+
+    inverses = _inverses(denominators)
+    return tuple(numerator * inverse % PRIME for numerator, inverse in zip(numerators, inverses, strict=True))
 
 
 def _inverses(values: list[int]) -> list[int]:
-    """Montgomery's trick: invert the product, then derive each inverse from it."""
+    """Invert all values modulo the prime with a single inversion, that of their product (Montgomery's trick)."""
     products = [1]
     for value in values:
         products.append(products[-1] * value % PRIME)
-    rest = pow(products[-1], -1, PRIME)
-    found: list[int] = []
-    for value, before in zip(reversed(values), reversed(products[:-1]), strict=True):
-        found.append(rest * before % PRIME)
-        rest = rest * value % PRIME
-    return found[::-1]
+
+    # Going backwards, `inverse_product` is the inverse of the product of the values up to and including `value`.
+    inverse_product = pow(products[-1], -1, PRIME)
+    inverses: list[int] = []
+    for value, product_before in zip(reversed(values), reversed(products[:-1]), strict=True):
+        inverses.append(inverse_product * product_before % PRIME)
+        inverse_product = inverse_product * value % PRIME
+    return inverses[::-1]
 
 
-def _uniform(random: Callable[[int], bytes]) -> int:
-    """A uniform number below the prime, by rejection: 19 in 2^255 draws are discarded."""
+def _random_field_element(random: Callable[[int], bytes]) -> int:
+    """Draw a uniform number below the prime, by rejection: 19 in 2^255 draws are discarded."""
     while True:
         value = int.from_bytes(random(SHARE_BYTES), "big") >> 1
         if value < PRIME:

@@ -20,6 +20,8 @@ class State(StrEnum):
 
 
 class Step(StrEnum):
+    """An event that advances a client's state, see `NEXT`."""
+
     ADVERTISE = "advertise"
     SHARE = "share"
     OPEN = "open"

@@ -1,4 +1,4 @@
-"""Verifies the manifests of runs offline: signatures, hash chain and consistency.
+"""Offline verification of the manifests of runs: signatures, hash chain and consistency.
 
 This proves who took part with which keys, that enough clients signed the same list of summed updates, under which
 terms, and that no round was changed later. It can't prove that the version was computed from the sum with the recorded
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
+from typing import NamedTuple
 
 from murmur.protocol.encoding import DIGEST, b64, canonical_json, fingerprint
 from murmur.protocol.errors import BadRequest, PrivacyRefusal
@@ -94,6 +95,8 @@ class Report:
 
 
 class _Broken(Exception):
+    """A failed check; `code` is a key of BROKEN."""
+
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(code)
         self.code = code
@@ -102,10 +105,18 @@ class _Broken(Exception):
 
 @dataclass
 class _Run:
-    """What the manifests of one run state."""
+    """The manifests of one run by round number, as texts and parsed."""
 
     texts: dict[int, str] = field(default_factory=dict[int, str])
     rounds: dict[int, Manifest] = field(default_factory=dict[int, Manifest])
+
+
+class _FirstKey(NamedTuple):
+    """The identity key, as base64, with which a client first appeared, and where."""
+
+    key: str
+    run: str
+    round: int
 
 
 def verify(
@@ -114,64 +125,94 @@ def verify(
     identities: Mapping[str, str] | None = None,
     models: Mapping[str, str] | None = None,
 ) -> Report:
-    """Verify manifests individually and against each other.
+    """Verify manifests individually and against each other. Their content never causes an exception.
 
-    manifests: texts, by the name to use in findings about an unreadable one.
-    identities: known keys by client, as base64 or fingerprint; a client that is missing here is a finding.
-    models: SHA-256 of model files, by file name.
-    Never raises for the content of a manifest.
+    Args:
+        manifests: The texts, by the name to use in findings about an unreadable one.
+        identities: The trusted keys by client, as base64 or fingerprint. A client that is missing here is a finding.
+            With None, the owners of the keys are not checked.
+        models: The SHA-256 of model files, by file name.
+
+    Returns:
+        A summary of each run, what is broken, and notes on what was not checked.
     """
-    broken: list[AuditFinding] = []
-    runs: dict[str, _Run] = {}
-    for name, text in manifests.items():
-        try:
-            found = read(text)
-        except BadRequest as error:
-            broken.append(AuditFinding(code="not_a_manifest", detail=f"{name}: {error.detail}"))
-            continue
-        run = runs.setdefault(found.run, _Run())
-        other = run.rounds.get(found.round)
-        if other and _continues(other, found):
-            continue
-        if other and _continues(found, other):
-            del run.texts[found.round]
-        if run.texts.setdefault(found.round, text) != text:
-            broken.append(AuditFinding(code="two_manifests", run=found.run, round=found.round, detail=f"one is {name}"))
-            continue
-        run.rounds[found.round] = found
-    keys: dict[str, tuple[str, str, int]] = {}
+    runs, broken = _collect_runs(manifests)
+
+    first_keys: dict[str, _FirstKey] = {}
     for name in sorted(runs):
-        broken += _check_run(name, runs[name], identities, keys)
+        broken += _check_run(name, runs[name], identities, first_keys)
     broken += _check_files(runs, models or {})
-    chains = tuple(_chain(name, [run.rounds[n] for n in sorted(run.rounds)]) for name, run in sorted(runs.items()))
+
+    chains = tuple(_summarize_run(name, runs[name]) for name in sorted(runs))
     return Report(chains=chains, broken=tuple(broken), notes=tuple(_notes(chains, identities, models)))
 
 
-def _continues(training: Manifest, evaluation: Manifest) -> bool:
-    """Whether a run got more rounds, so that this training took the place of its final evaluation."""
-    kinds = training.kind is Kind.TRAIN and evaluation.kind is Kind.EVALUATE
-    return kinds and training.attempt > evaluation.attempt and training.previous == evaluation.previous
+def _collect_runs(manifests: Mapping[str, str]) -> tuple[dict[str, _Run], list[AuditFinding]]:
+    """Parse manifests and group them by run; return the runs, and findings for unreadable or conflicting manifests.
+
+    Of two different manifests for one round, the first is kept. The exception is a run that was extended: there, the
+    training round replaces the former final evaluation, without a finding.
+    """
+    runs: dict[str, _Run] = {}
+    broken: list[AuditFinding] = []
+    for name, text in manifests.items():
+        try:
+            manifest = read(text)
+        except BadRequest as error:
+            broken.append(AuditFinding(code="not_a_manifest", detail=f"{name}: {error.detail}"))
+            continue
+
+        run = runs.setdefault(manifest.run, _Run())
+        same_round = run.rounds.get(manifest.round)
+        if same_round and _supersedes(same_round, manifest):
+            continue
+        if same_round and _supersedes(manifest, same_round):
+            del run.texts[manifest.round]
+
+        if run.texts.setdefault(manifest.round, text) != text:
+            detail = f"one is {name}"
+            broken.append(AuditFinding(code="two_manifests", run=manifest.run, round=manifest.round, detail=detail))
+            continue
+        run.rounds[manifest.round] = manifest
+    return runs, broken
+
+
+def _supersedes(training: Manifest, evaluation: Manifest) -> bool:
+    """Return whether a run got more rounds, so that this training took the place of its final evaluation."""
+    return (
+        training.kind is Kind.TRAIN
+        and evaluation.kind is Kind.EVALUATE
+        and training.attempt > evaluation.attempt
+        and training.previous == evaluation.previous
+    )
 
 
 def _check_run(
-    name: str, run: _Run, identities: Mapping[str, str] | None, keys: dict[str, tuple[str, str, int]]
+    name: str, run: _Run, identities: Mapping[str, str] | None, first_keys: dict[str, _FirstKey]
 ) -> Generator[AuditFinding]:
-    before: int | None = None
-    for n in sorted(run.rounds):
-        manifest = run.rounds[n]
+    """Yield up to two findings per round: one about its link to the previous round, one about its content and keys.
+
+    `identities` are the trusted keys, if any. Clients that appear for the first time are added to `first_keys`, which
+    all runs share, so that a changed key is also noticed across runs.
+    """
+    previous: int | None = None
+    for number in sorted(run.rounds):
+        manifest = run.rounds[number]
         try:
-            if before is None:
+            if previous is None:
                 _check_first(manifest)
             else:
-                _check_link(run.texts[before], run.rounds[before], manifest)
-        except _Broken as found:
-            yield AuditFinding(code=found.code, run=name, round=n, detail=found.detail)
+                _check_link(run.texts[previous], run.rounds[previous], manifest)
+        except _Broken as error:
+            yield AuditFinding(code=error.code, run=name, round=number, detail=error.detail)
+
         try:
             for client, key in _check_content(manifest).items():
-                _check_key(client, key, identities, keys.setdefault(client, (b64(key), name, n)))
-        except _Broken as found:
-            yield AuditFinding(code=found.code, run=name, round=n, detail=found.detail)
-        before = n
+                first = first_keys.setdefault(client, _FirstKey(b64(key), name, number))
+                _check_key(client, key, identities, first)
+        except _Broken as error:
+            yield AuditFinding(code=error.code, run=name, round=number, detail=error.detail)
+        previous = number
 
 
 # The chain
@@ -182,24 +223,27 @@ def _check_first(manifest: Manifest) -> None:
         raise _Broken("other_past", "it is the first round, and names one before it")
 
 
-def _check_link(text: str, before: Manifest, after: Manifest) -> None:
+def _check_link(before_text: str, before: Manifest, after: Manifest) -> None:
+    """Raise _Broken unless `after` is the next round, names the hash of `before`, and starts from its results."""
     if after.round != before.round + 1:
-        missing = f"{before.round + 1}" + (f" to {after.round - 1}" if after.round > before.round + 2 else "")
+        missing = f"{before.round + 1}"
+        if after.round > before.round + 2:
+            missing += f" to {after.round - 1}"
         raise _Broken("missing_round", f"nothing is known of round {missing}")
-    if after.previous != digest_of(text):
-        raise _Broken(
-            "other_past", f"it names {_start(after.previous)}, round {before.round} is {_start(digest_of(text))}"
-        )
-    if after.base != (before.version or before.base):
-        raise _Broken(
-            "other_model", f"it starts from {_start(after.base)}, round {before.round} made {_start(before.version)}"
-        )
+
+    before_digest = digest_of(before_text)
+    if after.previous != before_digest:
+        detail = f"it names {_short_hash(after.previous)}, round {before.round} is {_short_hash(before_digest)}"
+        raise _Broken("other_past", detail)
+    if after.base != (before.version or before.base):  # an evaluation makes no version
+        detail = f"it starts from {_short_hash(after.base)}, round {before.round} made {_short_hash(before.version)}"
+        raise _Broken("other_model", detail)
     if after.server.optimizer_before != before.server.optimizer_after:
-        raise _Broken("other_optimizer", f"it starts from {_start(after.server.optimizer_before)}")
+        raise _Broken("other_optimizer", f"it starts from {_short_hash(after.server.optimizer_before)}")
 
 
-def _start(sha256: str | None) -> str:
-    """A short form of a hash for display."""
+def _short_hash(sha256: str | None) -> str:
+    """Shorten a hash for display."""
     return sha256[:16] if sha256 else "none"
 
 
@@ -207,60 +251,86 @@ def _start(sha256: str | None) -> str:
 
 
 def _check_content(manifest: Manifest) -> dict[str, bytes]:
-    """The identity keys of a round's clients, none for a plain one; raises _Broken."""
+    """Check a manifest on its own, and return its clients' identity keys (none in a plain round); raise _Broken."""
     if (manifest.version is None) != (manifest.kind is Kind.EVALUATE):
         raise _Broken("bad_version", f"kind {manifest.kind}, version {manifest.version}")
-    if sorted(set(manifest.cohort)) != list(manifest.cohort) or len(set(manifest.contributors)) != len(
-        manifest.contributors
-    ):
-        raise _Broken("other_cohort", "a client occurs twice, or out of order")
-    asked = {client for part in manifest.sums for client in _names(part.terms.get("cohort"))} if manifest.sums else None
-    if not set(manifest.contributors) <= set(manifest.cohort) or asked not in (None, set(manifest.cohort)):
-        raise _Broken("other_cohort", f"{', '.join(manifest.cohort)[:200]} were asked")
+    _check_cohort(manifest)
     if bool(manifest.sums) == bool(manifest.updates):
         raise _Broken("too_few", "a round is made of masked sums or of plain updates, and of one of the two")
-    found: dict[str, bytes] = {}
-    for part in manifest.sums:
-        found |= _check_sum(manifest, part)
-    return found
+
+    identity_keys: dict[str, bytes] = {}
+    for masked_sum in manifest.sums:
+        identity_keys |= _check_sum(manifest, masked_sum)
+    return identity_keys
 
 
-def _names(value: object) -> list[str]:
+def _check_cohort(manifest: Manifest) -> None:
+    """Raise _Broken unless the cohort is sorted, includes each contributor once, and is the union of the sums'."""
+    cohort = set(manifest.cohort)
+    contributors = set(manifest.contributors)
+    if sorted(cohort) != list(manifest.cohort) or len(contributors) != len(manifest.contributors):
+        raise _Broken("other_cohort", "a client occurs twice, or out of order")
+
+    clients_of_sums = {client for masked_sum in manifest.sums for client in _strings_in(masked_sum.terms.get("cohort"))}
+    sums_differ = bool(manifest.sums) and clients_of_sums != cohort
+    if not contributors <= cohort or sums_differ:
+        raise _Broken("other_cohort", f"{', '.join(manifest.cohort)[:200]} were asked")
+
+
+def _strings_in(value: object) -> list[str]:
+    """Return the strings in an unvalidated JSON list."""
     return [name for name in value if isinstance(name, str)] if isinstance(value, list) else []
 
 
-def _check_sum(manifest: Manifest, part: MaskedSum) -> dict[str, bytes]:
-    context = _context(manifest, part)
-    adverts = _adverts(context, part)
+def _check_sum(manifest: Manifest, masked_sum: MaskedSum) -> dict[str, bytes]:
+    """Check one masked sum as its clients did, and return their identity keys; raise _Broken.
+
+    The digests of the session and of the shares are recomputed from the record. The survivors must have sent keys and
+    shares, and be enough. The message that listed them is rebuilt, to verify the signatures on it.
+    """
+    context = _check_terms(manifest, masked_sum)
+    adverts = _check_adverts(context, masked_sum)
+
     session = bodies.session_digest(context.digest(), adverts)
-    if session.hex() != part.session:
-        raise _Broken("other_session", f"it is {_start(session.hex())}, {_start(part.session)} is stated")
-    shared = bodies.shared_digest(session, {u: bytes.fromhex(deal) for u, deal in part.deals.items()})
-    if shared.hex() != part.shared:
-        raise _Broken("other_shares", f"their digest is {_start(shared.hex())}, {_start(part.shared)} is stated")
-    if not set(part.survivors) <= part.deals.keys() <= adverts.keys():
+    if session.hex() != masked_sum.session:
+        raise _Broken(
+            "other_session", f"it is {_short_hash(session.hex())}, {_short_hash(masked_sum.session)} is stated"
+        )
+    shared = bodies.shared_digest(session, {u: bytes.fromhex(deal) for u, deal in masked_sum.deals.items()})
+    if shared.hex() != masked_sum.shared:
+        raise _Broken(
+            "other_shares", f"their digest is {_short_hash(shared.hex())}, {_short_hash(masked_sum.shared)} is stated"
+        )
+
+    if not set(masked_sum.survivors) <= masked_sum.deals.keys() <= adverts.keys():
         raise _Broken("bad_survivors", "a client is in the sum that shared no keys")
-    told = {"session": part.session, "shared": part.shared, "survivors": list(part.survivors)}
+    survivor_fields = {
+        "session": masked_sum.session,
+        "shared": masked_sum.shared,
+        "survivors": list(masked_sum.survivors),
+    }
     try:
-        survivors = bodies.load_survivors(bodies.dump("survivors", told), len(context.cohort))
+        survivors = bodies.load_survivors(bodies.dump("survivors", survivor_fields), len(context.cohort))
     except BadRequest as error:
         raise _Broken("bad_survivors", error.detail) from None
     if len(survivors.clients) < context.fewest:
         raise _Broken("too_few", f"{len(survivors.clients)} updates are in the sum, {context.fewest} are the fewest")
-    _check_agreements(context, part, survivors, adverts)
+
+    _check_agreements(context, masked_sum, survivors, adverts)
     return {u: advert.identity for u, advert in adverts.items()}
 
 
-def _context(manifest: Manifest, part: MaskedSum) -> Context:
-    """The terms, which validate themselves; they must match this round, this model and these settings."""
+def _check_terms(manifest: Manifest, masked_sum: MaskedSum) -> Context:
+    """Return the terms of a masked sum; raise _Broken unless they are valid and match the manifest and their digest."""
     try:
-        context = Context(**part.terms)  # type: ignore[arg-type]  # what is wrong with them is found here
-        if canonical_json(context.terms()) != canonical_json(part.terms):
+        context = Context(**masked_sum.terms)  # type: ignore[arg-type]  # what is wrong with them is found here
+        if canonical_json(context.terms()) != canonical_json(masked_sum.terms):
             raise ValueError("they are not valid terms")
     except PrivacyRefusal as error:
         raise _Broken("bad_terms", f"{error.reason}: {error.detail}") from None
     except (TypeError, ValueError, OverflowError) as error:
         raise _Broken("bad_terms", str(error)) from None
+
     stated = {
         "run": manifest.run,
         "round": manifest.round,
@@ -269,18 +339,22 @@ def _context(manifest: Manifest, part: MaskedSum) -> Context:
         "model_sha256": manifest.base,
         "settings_sha256": settings_digest(manifest.settings),
     }
-    if wrong := [name for name, value in stated.items() if getattr(context, name) != value]:
-        raise _Broken("other_terms", f"they differ in {', '.join(wrong)}")
-    if context.digest().hex() != part.context:
+    differing = [name for name, value in stated.items() if getattr(context, name) != value]
+    if differing:
+        raise _Broken("other_terms", f"they differ in {', '.join(differing)}")
+
+    digest = context.digest().hex()
+    if digest != masked_sum.context:
         raise _Broken(
-            "other_terms", f"their digest is {_start(context.digest().hex())}, {_start(part.context)} is stated"
+            "other_terms", f"their digest is {_short_hash(digest)}, {_short_hash(masked_sum.context)} is stated"
         )
     return context
 
 
-def _adverts(context: Context, part: MaskedSum) -> dict[str, bodies.Advert]:
+def _check_adverts(context: Context, masked_sum: MaskedSum) -> dict[str, bodies.Advert]:
+    """Return a sum's adverts by client; raise _Broken unless they are validly signed, sorted and have distinct keys."""
     try:
-        listed = [bodies.Advert.of(row, context, context.digest()) for row in part.adverts]
+        listed = [bodies.Advert.of(row, context, context.digest()) for row in masked_sum.adverts]
         adverts = {advert.client: advert for advert in listed}
         bodies.check_distinct(adverts)
     except PrivacyRefusal as error:
@@ -293,25 +367,27 @@ def _adverts(context: Context, part: MaskedSum) -> dict[str, bodies.Advert]:
 
 
 def _check_agreements(
-    context: Context, part: MaskedSum, survivors: bodies.Survivors, adverts: Mapping[str, bodies.Advert]
+    context: Context, masked_sum: MaskedSum, survivors: bodies.Survivors, adverts: Mapping[str, bodies.Advert]
 ) -> None:
-    for u, value in part.agrees.items():
+    """Raise _Broken unless at least the threshold of clients signed the list, all of them validly and as survivors."""
+    for u, encoded in masked_sum.agrees.items():
         if u not in survivors.clients:
             raise _Broken("bad_agreement", f"{u} signed, and is not in the sum")
         statement = {**bodies.agreement(u, survivors), "kind": "agree"}
         try:
-            signature = bodies.raw(value, bodies.SIGNATURE_BYTES, "signature")
+            signature = bodies.parse_bytes(encoded, bodies.SIGNATURE_BYTES, "signature")
             bodies.check_statement(statement, signature, adverts[u].identity, u)
         except (PrivacyRefusal, BadRequest):
             raise _Broken("bad_agreement", f"what stands there for {u} is no signature of it on this list") from None
-    if len(part.agrees) < context.threshold:
-        raise _Broken("too_few", f"{len(part.agrees)} clients signed the list, {context.threshold} are needed")
+    if len(masked_sum.agrees) < context.threshold:
+        raise _Broken("too_few", f"{len(masked_sum.agrees)} clients signed the list, {context.threshold} are needed")
 
 
-def _check_key(client: str, key: bytes, identities: Mapping[str, str] | None, first: tuple[str, str, int]) -> None:
-    known, run, n = first
-    if known != b64(key):
-        raise _Broken("changed_key", f"{client} has the key {fingerprint(key)}, in {run} round {n} it had another")
+def _check_key(client: str, key: bytes, identities: Mapping[str, str] | None, first: _FirstKey) -> None:
+    """Raise _Broken if a client's identity key differs from its first one, or is not among the trusted `identities`."""
+    if first.key != b64(key):
+        detail = f"{client} has the key {fingerprint(key)}, in {first.run} round {first.round} it had another"
+        raise _Broken("changed_key", detail)
     if identities is not None and identities.get(client) not in (b64(key), fingerprint(key)):
         listed = "another is on the list" if client in identities else "the list does not name it"
         raise _Broken("untrusted", f"{client} has the key {fingerprint(key)}, {listed}")
@@ -321,7 +397,13 @@ def _check_key(client: str, key: bytes, identities: Mapping[str, str] | None, fi
 
 
 def _check_files(runs: Mapping[str, _Run], models: Mapping[str, str]) -> Generator[AuditFinding]:
-    versions = {sha256 for run in runs.values() for m in run.rounds.values() for sha256 in (m.base, m.version)}
+    """Yield a finding for each model file that is named after another hash than its own, or that no round mentions."""
+
+    versions: set[str | None] = set()
+    for run in runs.values():
+        for manifest in run.rounds.values():
+            versions.update((manifest.base, manifest.version))
+
     for name, sha256 in sorted(models.items()):
         stem = PurePath(name).stem
         if DIGEST.fullmatch(stem) and stem != sha256:
@@ -330,22 +412,25 @@ def _check_files(runs: Mapping[str, _Run], models: Mapping[str, str]) -> Generat
             yield AuditFinding(code="other_file", detail=f"no round names {name}, whose SHA-256 is {sha256}")
 
 
-def _chain(run: str, rounds: Sequence[Manifest]) -> Chain:
-    masked = sum(bool(m.sums) for m in rounds)
+def _summarize_run(name: str, run: _Run) -> Chain:
+    """Summarize the rounds of one run for the report."""
+    rounds = [run.rounds[number] for number in sorted(run.rounds)]
+    masked = sum(bool(manifest.sums) for manifest in rounds)
     return Chain(
-        run=run,
+        run=name,
         first=rounds[0].round,
         last=rounds[-1].round,
         masked=masked,
         plain=len(rounds) - masked,
-        version=next((m.version for m in reversed(rounds) if m.version), None),
-        clients=tuple(sorted({client for m in rounds for client in m.contributors})),
+        version=next((manifest.version for manifest in reversed(rounds) if manifest.version), None),
+        clients=tuple(sorted({client for manifest in rounds for client in manifest.contributors})),
     )
 
 
 def _notes(
     chains: Sequence[Chain], identities: Mapping[str, str] | None, models: Mapping[str, str] | None
 ) -> Generator[AuditFinding]:
+    """Yield what could not be verified: earlier rounds, plain rounds, the owners of the keys, and the model files."""
     for chain in chains:
         if chain.first > 1:
             yield AuditFinding(

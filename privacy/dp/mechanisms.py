@@ -23,7 +23,7 @@ from ..masks import CHUNK, Array, Keystream
 TAIL = math.sqrt(2 * 64 * math.log(2))  # 9.42: the largest absolute value that `Noise` generates
 MARGIN = 1 - 2.0**-20  # clip to this share of the bound, so that rounding to float32 (2^-24) stays within it
 _BLOCK = 1 << 15  # standard normals generated at once, from 256 KiB of keystream
-_GRID = 2.0**-20  # of the noise's deviation: a noisy sum is rounded to multiples of it
+_GRID = 2.0**-20  # of the noise's standard deviation: a noisy sum is rounded to multiples of it
 
 
 def check_model(layout: Layout) -> None:
@@ -32,10 +32,11 @@ def check_model(layout: Layout) -> None:
     Running statistics and counters are sums over a client's data that are neither clipped nor covered by noise. Frozen
     at their initial values, they would make the model useless. So such a model is refused.
     """
-    for t in layout.tensors:
-        if t.dtype != "BOOL" and (t.dtype not in FLOATS or t.name in layout.buffers):
+    for tensor in layout.tensors:
+        is_parameter = tensor.dtype in FLOATS and tensor.name not in layout.buffers
+        if tensor.dtype != "BOOL" and not is_parameter:
             raise OperatorError(
-                f"differential privacy covers trained parameters, and {t.name!r} is not one: use GroupNorm or "
+                f"differential privacy covers trained parameters, and {tensor.name!r} is not one: use GroupNorm or "
                 "LayerNorm instead of BatchNorm, and register constant buffers with persistent=False"
             )
 
@@ -43,65 +44,71 @@ def check_model(layout: Layout) -> None:
 class Noise:
     """A stream of standard normals from a key of 32 bytes; it does not depend on the sizes requested.
 
-    Box-Muller transform in float64, from 64-bit uniforms. No value exceeds 9.42, which a normal does with probability
-    below 2^-67 (so D elements add less than D * 2^-64 to delta).
+    It uses the Box-Muller transform in float64, from 64-bit uniforms. No value exceeds 9.42, which a normal does with
+    probability below 2^-67 (so D elements add less than D * 2^-64 to delta).
+
+    Source: Box and Muller 1958, "A Note on the Generation of Random Normal Deviates".
     """
 
     def __init__(self, key: bytes | None = None) -> None:
-        """key: only for tests; otherwise a new one from the system."""
+        """Start a stream with a new key from the operating system. Pass `key` only in tests."""
         self._stream = Keystream(key if key is not None else os.urandom(32))
-        self._bits = bytearray(_BLOCK * 8)
-        self._ready = np.empty(_BLOCK, np.float64)
-        self._left = 0
+        self._random_bytes = bytearray(_BLOCK * 8)
+        self._normals = np.empty(_BLOCK, np.float64)
+        self._unused = 0  # the unused normals are the last ones of the block
 
     def add(self, values: Array, sigma: float, *, whole: bool = False) -> None:
-        """Add noise with deviation sigma to a float64 vector in place; `whole` rounds the noise to integers first."""
+        """Add noise of standard deviation sigma to a float64 vector in place; `whole` first rounds it to integers."""
         done = 0
         while done < len(values):
-            if not self._left:
+            if not self._unused:
                 self._refill()
-            piece = values[done : done + self._left]
-            noise = self._ready[_BLOCK - self._left :][: len(piece)] * sigma
-            np.add(piece, np.rint(noise, out=noise) if whole else noise, out=piece)
+            piece = values[done : done + self._unused]
+            noise = self._normals[_BLOCK - self._unused :][: len(piece)] * sigma
+            if whole:
+                np.rint(noise, out=noise)
+            np.add(piece, noise, out=piece)
             done = done + len(piece)
-            self._left = self._left - len(piece)
+            self._unused = self._unused - len(piece)
 
     def _refill(self) -> None:
-        self._stream.into(memoryview(self._bits))
-        words = np.frombuffer(self._bits, "<u8").astype(np.float64)
+        """Generate a block of normals: the first half of the random words gives the radii, the second the angles."""
+        self._stream.into(memoryview(self._random_bytes))
+        words = np.frombuffer(self._random_bytes, "<u8").astype(np.float64)
         radius = np.sqrt(-2.0 * np.log((words[: _BLOCK // 2] + 1.0) * 2.0**-64))
         angle = words[_BLOCK // 2 :] * (2 * math.pi * 2.0**-64)
-        np.multiply(radius, np.cos(angle), out=self._ready[: _BLOCK // 2])
-        np.multiply(radius, np.sin(angle), out=self._ready[_BLOCK // 2 :])
-        self._left = _BLOCK
+        np.multiply(radius, np.cos(angle), out=self._normals[: _BLOCK // 2])
+        np.multiply(radius, np.sin(angle), out=self._normals[_BLOCK // 2 :])
+        self._unused = _BLOCK
 
 
 def l2_norm(values_D: Iterable[Array]) -> float:
-    """The L2 norm of an update given in pieces, in float64; raises BadUpdate if it is not finite."""
-    squares: list[float] = []
+    """Return the L2 norm of an update given in pieces, computed in float64; raise BadUpdate if it is not finite."""
+    sums_of_squares: list[float] = []
     for values in values_D:
         for first in range(0, len(values), CHUNK):
             with np.errstate(over="ignore", invalid="ignore"):
-                wide = values[first : first + CHUNK].astype(np.float64)
-                squares.append(float(np.dot(wide, wide)))
-    norm = math.sqrt(math.fsum(squares)) if all(map(math.isfinite, squares)) else math.inf
+                chunk = values[first : first + CHUNK].astype(np.float64)
+                sums_of_squares.append(float(np.dot(chunk, chunk)))
+
+    norm = math.sqrt(math.fsum(sums_of_squares)) if all(map(math.isfinite, sums_of_squares)) else math.inf
     if not math.isfinite(norm):
         raise BadUpdate("the update holds NaN, infinity, or values whose squares overflow: training diverged")
     return norm
 
 
 def clip_factor(norm: float, clip_norm: float) -> float:
-    """Factor that scales an update so that its norm, rounded to float32, is at most clip_norm."""
+    """Return the factor that scales an update so that its norm, rounded to float32, is at most clip_norm."""
     return min(1.0, clip_norm * MARGIN / norm) if norm else 1.0
 
 
 def is_unclipped(norm: float, clip_norm: float) -> bool:
-    """Whether an update with this norm was not clipped; the same for the trained and for the sent update."""
+    """Return whether an update with this norm was not clipped; the same for the trained and for the sent update."""
     return norm < clip_norm * (MARGIN - 2.0**-22)
 
 
 def add_noise(sum_D: Array, sigma: float, noise: Noise) -> None:
-    """The Gaussian mechanism on a sum in float64, in place.
+    """Apply the Gaussian mechanism with the standard deviation sigma to a float64 sum, in place.
 
     The result is rounded to a grid a million times finer than the noise. This does not weaken the guarantee, and
     removes the low bits that could reveal floating-point noise.

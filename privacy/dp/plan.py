@@ -16,53 +16,56 @@ from .accounting import Accountant, Epsilon, PrivacyEvent, epsilon, rounds_withi
 from .mechanisms import check_model
 from .ring import Encoding, encoding_of
 
-FEW = 10  # up to this many clients, noise that protects whole organizations exceeds the signal
+_FEW_CLIENTS = 10  # up to this many clients, noise that protects whole organizations exceeds the signal
 
 
 def event_of(dp: Dp) -> PrivacyEvent:
-    """The privacy event of one round. An adaptive count is included in `Dp.update_noise` and costs nothing extra."""
+    """Return the privacy event of one round. The count for adaptive clipping is covered by `Dp.update_noise`."""
     return PrivacyEvent(noise_multiplier=dp.noise_multiplier)
 
 
 def epsilon_of(recipe: Recipe, events: Iterable[PrivacyEvent], accountant: Accountant = "rdp") -> Epsilon:
-    """The epsilon of a run's ledger."""
+    """Return the client-level epsilon of a run's ledger."""
     return epsilon(events, recipe.dp.delta, accountant, unit="client", assumptions=_assumptions(recipe))
 
 
 def check_run(recipe: Recipe, layout: Layout) -> None:
     """Raise OperatorError, with numbers and settings to change, if a run can't protect its clients as the recipe says.
 
-    layout: of the model. Checks the tensors, the capacity of the ring, and the budget for all rounds.
+    This checks the tensors in the model's layout, the capacity of the ring, and the budget for all rounds. A run
+    without client-level differential privacy always passes.
     """
     dp = recipe.dp_of_round()
     if not dp.of_clients:
         return
     check_model(layout)
+
     if recipe.secure.on:
-        # with n, the capacity of the ring falls and the share of honest clients grows
+        # Check both extremes: with n, the capacity of the ring falls and the share of honest clients grows.
         for n in {recipe.cohort.min, recipe.cohort.asked}:
             fewest = max(recipe.mask_graph(n).threshold, recipe.fewest)
-            bits = recipe.secure.ring_bits
-            encoding_of(dp, n=n, fewest=fewest, dim=layout.float_numel, ring_bits=bits)
+            # This raises if the ring is too small.
+            encoding_of(dp, n=n, fewest=fewest, dim=layout.float_numel, ring_bits=recipe.secure.ring_bits)
+
     if dp.budget:
         event = event_of(dp)
-        fits = rounds_within(event, dp.budget, dp.delta, most=recipe.rounds)
-        if fits < recipe.rounds:
-            all_of_them = epsilon_of(recipe, [event] * recipe.rounds).value
+        affordable_rounds = rounds_within(event, dp.budget, dp.delta, most=recipe.rounds)
+        if affordable_rounds < recipe.rounds:
+            total_epsilon = epsilon_of(recipe, [event] * recipe.rounds).value
             raise OperatorError(
                 Why.ROUNDS_ABOVE_BUDGET(
                     rounds=recipe.rounds,
                     times=dp.noise_multiplier,
-                    epsilon=f"{all_of_them:.3g}",
+                    epsilon=f"{total_epsilon:.3g}",
                     delta=dp.delta,
                     budget=dp.budget,
-                    fits=fits,
+                    fits=affordable_rounds,
                 )
             )
 
 
 def over_budget(recipe: Recipe, spent: Iterable[PrivacyEvent]) -> str:
-    """Why one more round would exceed the budget; empty if it does not."""
+    """Return the reason why one more round would exceed the budget, or an empty string if it would not."""
     dp = recipe.dp
     if not dp.budget:
         return ""
@@ -73,9 +76,12 @@ def over_budget(recipe: Recipe, spent: Iterable[PrivacyEvent]) -> str:
 
 
 def round_encoding(assignment: Assignment, layout: Layout, terms: SecureTerms) -> Encoding:
-    """How the clients of a masked round convert their updates to integers; layout: of the local model file.
+    """Return how the clients of a masked round convert their updates to integers.
 
-    Raises OperatorError for a model that can't be protected, or a ring with too little capacity.
+    `layout` is that of the local model file.
+
+    Raises:
+        OperatorError: The model can't be protected, or the ring has too little capacity.
     """
     check_model(layout)
     return encoding_of(
@@ -88,19 +94,21 @@ def round_encoding(assignment: Assignment, layout: Layout, terms: SecureTerms) -
 
 
 def view_of(recipe: Recipe, events: Sequence[PrivacyEvent], accountant: Accountant = "rdp") -> PrivacyView:
-    """A run's spent privacy, for display."""
-    found = epsilon_of(recipe, events, accountant)
-    spent = sum(event.count for event in events)
-    return PrivacyView(**found.to_json(), budget=recipe.dp.budget, spent=spent, meaning=_meaning(recipe))
+    """Return the privacy that a run has spent, for display."""
+    spent_epsilon = epsilon_of(recipe, events, accountant)
+    releases = sum(event.count for event in events)
+    return PrivacyView(**spent_epsilon.to_json(), budget=recipe.dp.budget, spent=releases, meaning=_meaning(recipe))
 
 
 def _meaning(recipe: Recipe) -> str:
-    if recipe.cohort.size <= FEW:
+    """Explain what the guarantee protects, with a warning for a small cohort."""
+    if recipe.cohort.size <= _FEW_CLIENTS:
         return Why.FEW_CLIENTS(why=Why.CLIENT_LEVEL(), n=recipe.cohort.size, times=recipe.dp.noise_multiplier)
     return Why.CLIENT_LEVEL()
 
 
 def _assumptions(recipe: Recipe) -> tuple[str, ...]:
+    """Return the sentences that state whom and what the guarantee relies on."""
     dp = recipe.dp
     noise = Why.TRUSTED_COORDINATOR()
     if dp.mode == "distributed":

@@ -1,15 +1,17 @@
-"""Encodes a clipped and perhaps noisy update as integers of the ring, for the sum of a masked round.
+"""The encoding of a clipped and perhaps noisy update as integers of the ring, for the sum of a masked round.
 
 The bound C of an update's L2 norm is B ring units. A client clips to B - sqrt(D) / 2 units. Rounding changes a vector
 by at most sqrt(D) / 2, so the norm of the *integers* is at most B, which is exactly the sensitivity of the sum.
-In distributed mode, each client adds a rounded Gaussian with deviation z * B / sqrt(t - c). So the sum of any t clients
-contains noise of at least z * B, even if c of them collude and remove their own. From a deviation of 64 units on, a sum
-of rounded Gaussians equals a Gaussian sampled at integers to within e^(-2 pi^2 64^2), which is irrelevant for the
-accounting.
+
+In distributed mode, each client adds a rounded Gaussian with the standard deviation z * B / sqrt(t - c). So the sum of
+any t clients contains noise of at least z * B, even if c of them collude and remove their own. From a standard
+deviation of 64 units on, a sum of rounded Gaussians equals a Gaussian sampled at integers to within e^(-2 pi^2 64^2),
+which is irrelevant for the accounting.
+
 Source: Kairouz et al. 2021, "The Distributed Discrete Gaussian Mechanism", arXiv:2102.06387. Its rotation and modular
 clipping are unnecessary with a sufficiently wide ring.
 
-    D = elements of the update, n = clients of the cohort, t = minimum in a sum, c = colluders
+    D = elements of the update, n = clients of the cohort, t = minimum in a sum, c = colluders, z = noise multiplier
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from murmur.protocol.recipe_sections import Dp
 from ..masks import CHUNK, Array
 from .mechanisms import MARGIN, TAIL, Noise
 
-LEAST_SIGMA = 64.0  # minimum noise of one client in ring units, see above
-MOST_SHRINK = 0.25  # largest share of clip_norm that is lost to rounding
+MIN_SIGMA = 64.0  # minimum noise of one client in ring units, see above
+MAX_SHRINK = 0.25  # largest share of clip_norm that is lost to rounding
 BIT = 1 << 20  # units of a client's bit in the auxiliary block
 
 
@@ -34,8 +36,14 @@ BIT = 1 << 20  # units of a client's bit in the auxiliary block
 class Encoding:
     """How the updates of one round become integers.
 
-    bound: B, the ring units of clip_norm. sigma, bit_sigma: deviation of the noise that each client adds to its update,
-    in ring units, and to its bit, in units of BIT; 0 if the coordinator adds it.
+    Attributes:
+        clip_norm: C, the bound of an update's L2 norm.
+        bound: B, the ring units that stand for clip_norm.
+        dim: D, the number of elements of an update.
+        ring_bits: The bits of a ring element.
+        sigma: The standard deviation of the noise that each client adds to its update, in ring units; 0 if the
+            coordinator adds the noise.
+        bit_sigma: The same for the client's clipping bit, where BIT units stand for 1.
     """
 
     clip_norm: float
@@ -51,49 +59,68 @@ class Encoding:
         return self.clip_norm * MARGIN * (1 - math.sqrt(self.dim) / (2 * self.bound))
 
     def decode(self, sum_D: Array) -> Array:
-        """The sum of the clipped updates, (D,) float64, from the unmasked sum of the ring words, (D,) uint32."""
-        spare = 32 - self.ring_bits
-        signed = (sum_D << np.uint32(spare)).view(np.int32) >> np.int32(spare)
-        return signed * (self.clip_norm / self.bound)
+        """Convert the unmasked sum of the ring words, (D,) uint32, to the sum of the clipped updates, (D,) float64."""
+        # Shifting left and back extends the ring's sign bit over the unused bits.
+        unused_bits = 32 - self.ring_bits
+        signed_D = (sum_D << np.uint32(unused_bits)).view(np.int32) >> np.int32(unused_bits)
+        return signed_D * (self.clip_norm / self.bound)
 
     def bit(self, norm: float, noise: Noise) -> int:
-        """A client's contribution to the count of unclipped updates: b - 1/2 in units of BIT, with noise."""
+        """Return a client's noisy term in the count of unclipped updates: BIT / 2 if unclipped, else -BIT / 2."""
         value = np.array([BIT / 2 if norm <= self.clipped_to else -BIT / 2])
         noise.add(value, self.bit_sigma, whole=True)
         return int(value[0])
 
 
 def encoding_of(dp: Dp, *, n: int, fewest: int, dim: int, ring_bits: int) -> Encoding:
-    """The encoding of a round; raises OperatorError, with the numbers, if the ring is too small.
+    """Return the finest encoding with which no sum of a round can wrap around.
 
-    The largest sum, n * (B + 9.42 sigma + 1), fits the ring, so no sum can wrap around.
+    B is the largest integer for which the largest sum, n * (B + TAIL * sigma + 1), fits the ring. `Noise` never exceeds
+    TAIL = 9.42 standard deviations.
+
+    Args:
+        dp: The round's privacy settings.
+        n: The number of clients in the cohort.
+        fewest: t, the minimum number of clients in a sum.
+        dim: D, the number of elements of an update.
+        ring_bits: The bits of a ring element.
+
+    Raises:
+        OperatorError: The ring is so small that rounding would take too much of B, or that a client's noise would be
+            too coarse. The message has the numbers.
     """
-    honest = math.sqrt(fewest - dp.colluders)
-    share = dp.update_noise / honest if dp.mode == "distributed" else 0.0
-    bound = math.floor(((1 << (ring_bits - 1)) / n - 1) / (1 + TAIL * share))
-    told = f"{n} clients in a ring of {ring_bits} bits leave {max(bound, 0):,} units for clip_norm"
-    if bound < 1 or math.sqrt(dim) / (2 * bound) > MOST_SHRINK:
+    is_distributed = dp.mode == "distributed"
+    sqrt_honest = math.sqrt(fewest - dp.colluders)  # sqrt(t - c): the variances of the honest clients add up
+    client_multiplier = dp.update_noise / sqrt_honest if is_distributed else 0.0
+    units_per_client = (1 << (ring_bits - 1)) / n - 1
+    bound = math.floor(units_per_client / (1 + TAIL * client_multiplier))
+
+    capacity_text = f"{n} clients in a ring of {ring_bits} bits leave {max(bound, 0):,} units for clip_norm"
+    if bound < 1 or math.sqrt(dim) / (2 * bound) > MAX_SHRINK:
         raise OperatorError(
-            f"{told}, and rounding the {dim:,} parameters takes {math.sqrt(dim) / 2:,.0f} of them: set "
+            f"{capacity_text}, and rounding the {dim:,} parameters takes {math.sqrt(dim) / 2:,.0f} of them: set "
             "secure.ring_bits higher, or ask fewer clients"
         )
-    sigma = share * bound
+
+    sigma = client_multiplier * bound
     bit_sigma = 0.0
-    if dp.mode == "distributed" and dp.adaptive:
-        bit_sigma = dp.bit_noise * BIT / honest
-    if dp.mode == "distributed" and (least := min(sigma, bit_sigma or sigma)) < LEAST_SIGMA:
-        raise OperatorError(
-            f"{told}, and a client's noise would be {least:.1f} units, {LEAST_SIGMA:.0f} are needed: set "
-            "dp.noise_multiplier or secure.ring_bits higher"
-        )
+    if is_distributed:
+        if dp.adaptive:
+            bit_sigma = dp.bit_noise * BIT / sqrt_honest
+        smallest_sigma = min(sigma, bit_sigma or sigma)
+        if smallest_sigma < MIN_SIGMA:
+            raise OperatorError(
+                f"{capacity_text}, and a client's noise would be {smallest_sigma:.1f} units, {MIN_SIGMA:.0f} are "
+                "needed: set dp.noise_multiplier or secure.ring_bits higher"
+            )
     return Encoding(clip_norm=dp.clip_norm, bound=bound, dim=dim, ring_bits=ring_bits, sigma=sigma, bit_sigma=bit_sigma)
 
 
 class DpQuantizer:
-    """Converts pieces of one update, in order, to ring words; used instead of `fixed_point.Quantizer`."""
+    """A converter of the pieces of one update, in order, to ring words; used instead of `fixed_point.Quantizer`."""
 
     def __init__(self, encoding: Encoding, norm: float, noise: Noise) -> None:
-        """norm: of the whole update, needed for clipping."""
+        """Prepare to clip an update whose whole L2 norm is `norm`, and to add this client's share of the noise."""
         shrink = min(1.0, encoding.clipped_to / norm) if norm else 1.0
         self._factor = encoding.bound / encoding.clip_norm * shrink
         self._sigma = encoding.sigma
