@@ -112,7 +112,7 @@ class ServerSession:
         session, graph = self._session_and_graph(adverts)
         if deal.fields["session"] != session.hex():
             raise refusal("wrong_session", f"{client} dealt shares for other participants", clients=[client])
-        if deal.sealed.keys() != graph[client] or deal.commitments.keys() != {client, *graph[client]}:
+        if frozenset(deal.sealed) != graph[client] or set(deal.commitments) != {client, *graph[client]}:
             raise BadRequest("shares: every neighbour in the graph of masks must get one, and no other client")
 
     def inbox(self, client: str, adverts: Mapping[str, str], shares: Mapping[str, str]) -> str:

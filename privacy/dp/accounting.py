@@ -233,6 +233,7 @@ def _rdp_epsilon(ledger: tuple[PrivacyEvent, ...], delta: float) -> float:
 
 
 def _pld_epsilon(ledger: tuple[PrivacyEvent, ...], delta: float) -> float:
+    """Return a ledger's epsilon from privacy loss distributions, or from RDP if it is too large for their bins."""
     from dp_accounting import pld
 
     # A quick RDP estimate determines the width of the bins.
