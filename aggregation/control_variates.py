@@ -26,55 +26,61 @@ EXTRAS = (CONTROL, SENT)  # prefixes of tensors that do not belong to the model
 
 
 def controls(layout: Layout) -> tuple[TensorSpec, ...]:
-    """The control variates in a version of this layout."""
-    return tuple(t for t in layout.tensors if t.name.startswith(CONTROL) and t.name in layout.buffers)
+    """Return the control variates in a version of this layout."""
+    return tuple(spec for spec in layout.tensors if spec.name.startswith(CONTROL) and spec.name in layout.buffers)
 
 
 def extras(layout: Layout) -> tuple[TensorSpec, ...]:
-    """Tensors of a version's layout that do not belong to the model: control variates, and those of an algorithm."""
-    return tuple(t for t in layout.tensors if t.name.startswith(EXTRAS) and t.name in layout.buffers)
+    """Return the tensors of a version that do not belong to the model: control variates, and an algorithm's."""
+    return tuple(spec for spec in layout.tensors if spec.name.startswith(EXTRAS) and spec.name in layout.buffers)
 
 
 def with_extras(model: Layout, version: Layout) -> Layout:
-    """The layout of a version with this model. Control variates match it; an algorithm's tensors are unchanged."""
-    found = with_controls(model) if controls(version) else model
-    sent = tuple(t for t in extras(version) if not t.name.startswith(CONTROL))
-    return replace(found, tensors=(*found.tensors, *sent), buffers=found.buffers | {t.name for t in sent})
+    """Return the model's layout with a version's extras: control variates that fit the model, others unchanged."""
+    layout = with_controls(model) if controls(version) else model
+    sent = tuple(spec for spec in extras(version) if not spec.name.startswith(CONTROL))
+    return replace(layout, tensors=(*layout.tensors, *sent), buffers=layout.buffers | {spec.name for spec in sent})
 
 
 def without_extras(layout: Layout) -> Layout:
-    """The layout of the model alone."""
-    names = {t.name for t in extras(layout)}
-    kept = tuple(t for t in layout.tensors if t.name not in names)
-    return replace(layout, tensors=kept, buffers=layout.buffers - names)
+    """Return the layout of the model alone."""
+    extra_names = {spec.name for spec in extras(layout)}
+    model_tensors = tuple(spec for spec in layout.tensors if spec.name not in extra_names)
+    return replace(layout, tensors=model_tensors, buffers=layout.buffers - extra_names)
 
 
 def with_controls(layout: Layout) -> Layout:
-    """The layout of a model with a control variate for each parameter: F32, or F64 if the parameter is."""
+    """Return a model's layout with a control variate for each parameter: F32, or F64 if the parameter is."""
     added = tuple(
-        replace(t, name=CONTROL + t.name, dtype="F64" if t.dtype == "F64" else "F32")
-        for t in layout.tensors
-        if t.dtype in FLOATS and t.name not in layout.buffers
+        replace(spec, name=CONTROL + spec.name, dtype="F64" if spec.dtype == "F64" else "F32")
+        for spec in layout.tensors
+        if spec.dtype in FLOATS and spec.name not in layout.buffers
     )
-    return replace(layout, tensors=(*layout.tensors, *added), buffers=layout.buffers | {t.name for t in added})
+    return replace(layout, tensors=(*layout.tensors, *added), buffers=layout.buffers | {spec.name for spec in added})
 
 
 def first_version(model: Path, layout: Layout, strategy: Strategy, out: Path) -> bool:
-    """Write a run's first version to `out` if it differs from the initial model; returns whether it does.
+    """Write a run's first version to `out` if it differs from the initial model, and return whether it does.
 
-    Another run's control variates are removed, because this run's clients have none yet; SCAFFOLD's start at zero.
-    Names created by `torch.compile` are changed to those of the original model.
+    Another run's extra tensors are removed: this run's clients have no control variates yet, and SCAFFOLD's start at
+    zero. Names created by `torch.compile` are changed to those of the original model. `layout` is that of `model`.
     """
-    own = without_extras(layout)
-    names = {t.name: t.name.replace(COMPILED, "") for t in own.tensors}
-    tensors = tuple(replace(t, name=names[t.name]) for t in own.tensors)
-    alone = replace(own, tensors=tensors, buffers=frozenset(names[name] for name in own.buffers))
-    wanted = with_controls(alone) if strategy.name == "scaffold" else alone
-    if wanted == layout and not controls(layout):
+    model_layout = without_extras(layout)
+    new_names = {spec.name: spec.name.replace(COMPILED, "") for spec in model_layout.tensors}
+    new_layout = replace(
+        model_layout,
+        tensors=tuple(replace(spec, name=new_names[spec.name]) for spec in model_layout.tensors),
+        buffers=frozenset(new_names[name] for name in model_layout.buffers),
+    )
+    if strategy.name == "scaffold":
+        new_layout = with_controls(new_layout)
+    if new_layout == layout and not controls(layout):
         return False
-    given = map_file(model, layout)
-    zeros = {t.name: np.zeros(t.shape, DTYPES[t.dtype]) for t in controls(wanted)}
-    write_file(out, {name: given[before] for before, name in names.items()} | zeros, wanted)
+
+    arrays = map_file(model, layout)
+    zeros = {spec.name: np.zeros(spec.shape, DTYPES[spec.dtype]) for spec in controls(new_layout)}
+    renamed = {new_name: arrays[old_name] for old_name, new_name in new_names.items()}
+    write_file(out, renamed | zeros, new_layout)
     return True
 
 
@@ -86,23 +92,35 @@ def rescale(
     summed: int,
     steps: tuple[float, float] = (0.0, 0.0),
 ) -> None:
-    """Convert the mean of the clients' updates to the server's step, in place; also some of its tensors, or pieces.
+    """Scale the mean of the clients' updates in place, as SCAFFOLD or FedNova require. Other strategies leave it.
 
-    layout: of the version. summed: updates in the mean.
-    steps: the sums over clients of weight * effective steps and of weight.
     SCAFFOLD: the control variates change by |S| / N of their mean, the share of clients that took part.
-    FedNova: clients send their updates per effective step; the parameters change by the mean times the mean number of
-    steps. If there were no steps, because fp16 can overflow in each, the updates are zero. Raises BadUpdate if clients
-    did not report their steps.
+    FedNova: clients send their updates per effective step, so the parameters change by the mean times the mean number
+    of steps. If there were no steps, because fp16 can overflow in each, the updates are zero.
+
     Source: Karimireddy et al. 2020, algorithm 1, arXiv:1910.06378; Wang et al. 2020, section 4, arXiv:2007.07481.
+
+    Args:
+        mean: All or some of the mean's tensors, or pieces of them, by name.
+        layout: The version's layout.
+        strategy: The recipe's strategy. Its `population` is N; 0 means that all clients take part.
+        summed: |S|, the number of updates in the mean.
+        steps: The sums over the clients of weight * effective steps, and of weight.
+
+    Raises:
+        BadUpdate: FedNova's clients did not report their steps.
     """
     if strategy.name == "scaffold" and strategy.population:
-        for name in (name for name in mean if name.startswith(CONTROL) and name in layout.buffers):
-            mean[name][...] *= min(1.0, summed / strategy.population)
+        for name in mean:
+            if name.startswith(CONTROL) and name in layout.buffers:
+                mean[name][...] *= min(1.0, summed / strategy.population)
+
     if strategy.name == "fednova":
-        total, weight = steps
-        if not (total >= 0 and weight > 0):
-            raise BadUpdate(f"the clients took {total:g} effective steps together: their updates cannot be scaled")
+        weighted_steps, weight = steps
+        if not (weighted_steps >= 0 and weight > 0):
+            raise BadUpdate(
+                f"the clients took {weighted_steps:g} effective steps together: their updates cannot be scaled"
+            )
         for name, values in mean.items():
             if values.dtype.kind == "f" and name not in layout.buffers:
-                values[...] *= total / weight
+                values[...] *= weighted_steps / weight

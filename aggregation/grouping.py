@@ -15,36 +15,49 @@ from .selection import select
 
 
 def place(ids: Iterable[str], known: Mapping[str, int], groups: int, seed: int) -> dict[str, int]:
-    """The group of each available client, from 1: its own if it has one, otherwise the smallest, ties by seed.
+    """Return the group of each available client, numbered from 1. A client without one joins the smallest group.
 
-    known: the groups of all clients that have one. The smallest group is the one with the fewest available clients, so
-    that new clients replace those that left. The same ids, groups and seed give the same result on any machine.
+    The smallest group is the one with the fewest available clients, so that new clients replace those that left. The
+    same arguments give the same result on any machine.
+
+    Args:
+        ids: The available clients.
+        known: The groups of all clients that already have one.
+        groups: The number of groups.
+        seed: Determines the order of the new clients, and breaks ties between groups.
     """
-    there = sorted(set(ids))
-    placed = {name: known[name] for name in there if name in known}
+    available = sorted(set(ids))
+    placed = {name: known[name] for name in available if name in known}
     sizes = Counter(placed.values())
-    newcomers = [name for name in there if name not in known]
-    draw = random.Random(f"{seed}/groups")
-    draw.shuffle(newcomers)
+    group_numbers = range(1, groups + 1)
+
+    newcomers = [name for name in available if name not in known]
+    rng = random.Random(f"{seed}/groups")
+    rng.shuffle(newcomers)
     for name in newcomers:
-        fewest = min(sizes[n] for n in range(1, groups + 1))
-        placed[name] = draw.choice([n for n in range(1, groups + 1) if sizes[n] == fewest])
+        smallest_size = min(sizes[group] for group in group_numbers)
+        placed[name] = rng.choice([group for group in group_numbers if sizes[group] == smallest_size])
         sizes[placed[name]] += 1
     return placed
 
 
 def draw_cohort(placed: Mapping[str, int], recipe: Recipe, *, round: int, attempt: int) -> dict[str, int]:
-    """Select clients, each with its group: `cohort.size` spread over the groups as evenly as possible, or all.
+    """Select `cohort.size` clients, or all if it is 0, spread as evenly as possible; return each with its group.
 
-    A group with too few members for a sum skips the attempt.
+    `placed` has the group of each available client. A group with too few members for a sum skips the attempt.
     """
-    sizes = {n: size for n, size in Counter(placed.values()).items() if size >= recipe.fewest}
-    there = sum(sizes.values())
-    shares = Counter[int]()
-    for _ in range(min(recipe.cohort.size or there, there)):
-        shares[min((n for n in sizes if shares[n] < sizes[n]), key=lambda n: (shares[n], n))] += 1
-    asked: dict[str, int] = {}
-    for n, share in shares.items():
-        members = [name for name, group in placed.items() if group == n]
-        asked |= dict.fromkeys(select(members, share, seed=recipe.seed, round=round, attempt=attempt), n)
-    return dict(sorted(asked.items()))
+    sizes = {group: size for group, size in Counter(placed.values()).items() if size >= recipe.fewest}
+    available = sum(sizes.values())
+
+    # Give each seat to the group with the fewest seats that still has members left; ties go to the lowest number.
+    seats = Counter[int]()
+    for _ in range(min(recipe.cohort.size or available, available)):
+        open_groups = [group for group in sizes if seats[group] < sizes[group]]
+        seats[min(open_groups, key=lambda group: (seats[group], group))] += 1
+
+    cohort: dict[str, int] = {}
+    for group, count in seats.items():
+        members = [name for name in placed if placed[name] == group]
+        selected = select(members, count, seed=recipe.seed, round=round, attempt=attempt)
+        cohort |= dict.fromkeys(selected, group)
+    return dict(sorted(cohort.items()))

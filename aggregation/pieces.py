@@ -31,16 +31,26 @@ class Piece(NamedTuple):
 
 
 def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int = 2 * CHUNK) -> Iterator[Array]:
-    """The same numbers as `weighted_mean`, as a vector that is computed while it is read.
+    """Yield the same numbers as `weighted_mean`, as a vector that is computed while it is read.
 
-    updates: in the order of client ids. Raises BadUpdate for a file with another layout.
+    Each chunk is read from every file in turn, so only one file is open at a time.
+
+    Args:
+        updates: The updates, in the order of client ids.
+        layout: The layout of an update.
+        chunk: The largest number of elements in a yielded array.
+
+    Raises:
+        BadUpdate: A file has another layout or is truncated.
     """
     for update in updates:
         check_file(update.path, layout)
-    offset = len(layout.header())
-    for dtype, tensors in groupby(layout.tensors, lambda t: t.dtype):  # these are adjacent in a file
-        numel = sum(t.numel for t in tensors)
+
+    offset = len(layout.header())  # in bytes, the same in every file
+    for dtype, specs in groupby(layout.tensors, lambda spec: spec.dtype):  # these are adjacent in a file
+        numel = sum(spec.numel for spec in specs)
         for first in range(0, numel, chunk):
+            # Treat the chunk as a model with a single tensor, so that the arithmetic is that of `RunningMean`.
             raw = np.empty(min(chunk, numel - first), DTYPES[dtype])
             running = RunningMean(Layout((TensorSpec("chunk", dtype, raw.shape),)), chunk=len(raw))
             for update in updates:
@@ -55,19 +65,23 @@ def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int =
 
 
 def pieces_of(vector: Iterable[Array], layout: Layout, size: int) -> Iterator[Piece]:
-    """Cut a vector at the borders of its tensors, and within them every `size` elements. Reads it to its end."""
+    """Cut a vector at the borders of its tensors, and within them every `size` elements.
+
+    The vector is read to its end, so a generator behind it finishes. Raises ValueError if it is longer than the layout.
+    """
     arrays = iter(vector)
-    rest = np.empty(0)
-    for t in layout.tensors:
-        for first in range(0, t.numel, size):
+    rest = np.empty(0)  # the unused end of the current array
+    for spec in layout.tensors:
+        for first in range(0, spec.numel, size):
             parts = list[Array]()
-            missing = min(size, t.numel - first)
+            missing = min(size, spec.numel - first)
             while missing:
                 while not len(rest):
                     rest = next(arrays)
                 parts.append(rest[:missing])
                 rest = rest[missing:]
                 missing = missing - len(parts[-1])
-            yield Piece(t.name, first, parts[0] if len(parts) == 1 else np.concatenate(parts))
+            yield Piece(spec.name, first, parts[0] if len(parts) == 1 else np.concatenate(parts))
+
     if len(rest) or sum(map(len, arrays)):
         raise ValueError("the vector is longer than its layout")

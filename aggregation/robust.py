@@ -29,30 +29,43 @@ VALUES = 1 << 22  # values of all updates' parts together, 8 bytes each; so part
 
 
 def combined(updates: Iterable[Contribution], layout: Layout, strategy: Strategy) -> dict[str, Array]:
-    """Combine plain updates with a strategy's rule: by name, floats as float64, integers as int64.
+    """Combine plain updates with a strategy's rule: the weighted mean, Krum, the median or the trimmed mean.
 
-    layout: of the updates, F32, BF16, F64 and I64. Their values must be finite, which the coordinator checks on
-    arrival.
-    Raises BadUpdate for a file with another layout or too few updates for the rule, ValueError without any.
+    Args:
+        updates: The updates, in any order. Their values must be finite, which the coordinator checks on arrival.
+        layout: The layout of an update: F32, BF16, F64 and I64 tensors.
+        strategy: The strategy, whose `combine` names the rule.
+
+    Returns:
+        The combined update by name: floats as float64, integers as int64.
+
+    Raises:
+        BadUpdate: A file has another layout, or there are too few updates for the rule.
+        ValueError: No update has a weight above zero.
     """
     if strategy.combine == "mean":
         return weighted_mean(updates, layout)
-    given = sorted((u for u in updates if u.weight), key=lambda u: u.client)
-    if not given:
+
+    nonzero = sorted((update for update in updates if update.weight), key=lambda update: update.client)
+    if not nonzero:
         raise ValueError("the weights sum to zero: there is nothing to combine")
     if strategy.combine == "krum":
-        chosen = krum(given, layout, byzantine=strategy.byzantine, selected=strategy.selected)
-        return weighted_mean([replace(u, weight=1.0) for u in chosen], layout)
+        chosen = krum(nonzero, layout, byzantine=strategy.byzantine, selected=strategy.selected)
+        return weighted_mean([replace(update, weight=1.0) for update in chosen], layout)
+
+    # The other rules work on each element separately.
     rule = median if strategy.combine == "median" else trimmed_by(strategy.trim)
-    found = {t.name: np.empty(t.numel, np.float64 if t.dtype in FLOATS else np.int64) for t in layout.tensors}
-    for name, part, rows_KP in _side_by_side(given, layout):
+    flat = {
+        spec.name: np.empty(spec.numel, np.float64 if spec.dtype in FLOATS else np.int64) for spec in layout.tensors
+    }
+    for name, part, rows_KP in _stacked_parts(nonzero, layout):
         rows_KP.sort(axis=0)
-        found[name][part] = rule(rows_KP)
-    return {t.name: found[t.name].reshape(t.shape) for t in layout.tensors}
+        flat[name][part] = rule(rows_KP)
+    return {spec.name: flat[spec.name].reshape(spec.shape) for spec in layout.tensors}
 
 
 def median(sorted_KP: Array) -> Array:
-    """(P,) The median of each column. With two middle values it is their mean, for integers rounded half to even.
+    """Return the median of each sorted column, (P,): of two middle values the mean, for integers rounded half to even.
 
     Source: Yin et al. 2018, "Byzantine-Robust Distributed Learning", Definition 1, arXiv:1803.01498.
     """
@@ -60,89 +73,116 @@ def median(sorted_KP: Array) -> Array:
     high = sorted_KP[len(sorted_KP) // 2]
     if low.dtype.kind == "f":
         return low / 2 + high / 2
-    down = (low & high) + ((low ^ high) >> 1)  # the mean rounded down, without overflow
-    return down + ((low ^ high) & down & 1)
+
+    floor_mean = (low & high) + ((low ^ high) >> 1)  # without overflow
+    round_up = (low ^ high) & floor_mean & 1  # 1 if the mean ends in .5 and its floor is odd
+    return floor_mean + round_up
 
 
 def trimmed_by(share: float) -> Callable[[Array], Array]:
-    """A rule that removes this share of each column's values at each end, and averages the others.
+    """Return a rule that removes this share of each sorted column's values at each end, and averages the others.
 
-    Of K values, `cut_of(K)` are removed at each end. Integers: the exact mean, rounded half to even.
+    Of K values, `cut_of(K, share)` are removed at each end. For integers, the exact mean is rounded half to even.
+
     Source: Yin et al. 2018, "Byzantine-Robust Distributed Learning", Definition 2, arXiv:1803.01498.
     """
 
     def trimmed_mean(sorted_KP: Array) -> Array:
         cut = cut_of(len(sorted_KP), share)
-        kept = sorted_KP[cut : len(sorted_KP) - cut]
-        if kept.dtype.kind != "f":
-            return round_half_even(kept.astype(object).sum(axis=0), len(kept)).astype(np.int64)
-        total = kept[0].copy()
-        for row in kept[1:]:  # numpy's sum uses another order for narrow parts
+        middle_rows = sorted_KP[cut : len(sorted_KP) - cut]
+        if middle_rows.dtype.kind != "f":
+            return round_half_even(middle_rows.astype(object).sum(axis=0), len(middle_rows)).astype(np.int64)
+        total = middle_rows[0].copy()
+        for row in middle_rows[1:]:  # numpy's sum uses another order for narrow parts
             total += row
-        return total / len(kept)
+        return total / len(middle_rows)
 
     return trimmed_mean
 
 
 def cut_of(count: int, share: float) -> int:
-    """How many of `count` values are removed at each end: the share rounded up, as long as one value is left."""
+    """Return how many of `count` values are removed at each end: the share rounded up, as long as one value is left."""
     return min(math.ceil(round(share * count, 9)), (count - 1) // 2)
 
 
-def krum(given: Sequence[Contribution], layout: Layout, *, byzantine: int, selected: int = 1) -> list[Contribution]:
-    """The `selected` updates that are closest to their nearest n - byzantine - 2 others; multi-Krum for more than one.
+def krum(updates: Sequence[Contribution], layout: Layout, *, byzantine: int, selected: int = 1) -> list[Contribution]:
+    """Select the updates that are closest to their nearest n - byzantine - 2 others (Krum, or multi-Krum for several).
 
-    The distance is the squared L2 distance over all floating-point tensors. Ties are resolved by id.
-    Raises BadUpdate for fewer than 2 · byzantine + 3 updates.
+    An update's score is the sum of its squared L2 distances to those others, over all floating-point tensors.
+
     Source: Blanchard et al. 2017, "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent", section 4.
+
+    Args:
+        updates: The n updates. Ties go to the earlier one, so pass them in the order of client ids.
+        layout: The layout of an update.
+        byzantine: The number of updates that may be poisoned.
+        selected: The number of updates to select; at most n - byzantine are.
+
+    Returns:
+        The updates with the lowest scores, in their original order.
+
+    Raises:
+        BadUpdate: There are fewer than 2 · byzantine + 3 updates.
     """
-    n = len(given)
+    n = len(updates)
     if n < 2 * byzantine + 3:
         raise BadUpdate(
             f"there are {n} updates, and Krum needs {2 * byzantine + 3} to tolerate {byzantine} poisoned ones"
         )
+
+    # Fill the upper triangle of the squared distances, then mirror it.
     squares_KK = np.zeros((n, n))
-    for _, _, rows_KP in _side_by_side(given, layout):
+    for _, _, rows_KP in _stacked_parts(updates, layout):
         if rows_KP.dtype.kind == "f":
             for i in range(n - 1):
-                apart = rows_KP[i + 1 :] - rows_KP[i]
-                squares_KK[i, i + 1 :] += np.einsum("kp,kp->k", apart, apart)
+                differences = rows_KP[i + 1 :] - rows_KP[i]
+                squares_KK[i, i + 1 :] += np.einsum("kp,kp->k", differences, differences)
     squares_KK += squares_KK.T
     np.fill_diagonal(squares_KK, np.inf)  # an update is not its own neighbour
-    scores_K = np.sort(squares_KK, axis=1)[:, : n - byzantine - 2].sum(axis=1)
-    order = np.argsort(scores_K, kind="stable")[: min(selected, n - byzantine)]
-    return [given[i] for i in sorted(order)]
+
+    neighbours = n - byzantine - 2
+    scores_K = np.sort(squares_KK, axis=1)[:, :neighbours].sum(axis=1)
+    best = np.argsort(scores_K, kind="stable")[: min(selected, n - byzantine)]
+    return [updates[i] for i in sorted(best)]
 
 
 def write_group_mean(path: Path, mean: Mapping[str, Array], layout: Layout) -> None:
     """Write a group's mean update (from `weighted_mean` or `unflatten`) for `combined_groups`."""
-    write_file(path, mean, _wide(layout))
+    write_file(path, mean, _mean_layout(layout))
 
 
 def combined_groups(means: Mapping[int, Path], layout: Layout, strategy: Strategy) -> dict[str, Array]:
-    """Combine groups' means, by group number, with a strategy's rule and equal weights. layout: of an update."""
-    given = [Contribution(client=f"{n:06}", path=path, weight=1.0) for n, path in means.items()]
-    return combined(given, _wide(layout), strategy)
+    """Combine the groups' means with a strategy's rule and equal weights.
 
-
-def _wide(layout: Layout) -> Layout:
-    """A mean's layout: values added up in float64 stay in float64."""
-    return Layout(tuple(TensorSpec(t.name, "F64" if t.dtype in FLOATS else "I64", t.shape) for t in layout.tensors))
-
-
-def _side_by_side(given: Sequence[Contribution], layout: Layout) -> Iterator[tuple[str, slice, Array]]:
-    """Yield parts of all tensors in order: (name, part, (K, P) its values in each update, float64 or int64).
-
-    The values may be modified, and are valid until the next iteration.
+    `means` has the files from `write_group_mean`, by group number, and `layout` is that of an update.
     """
-    for update in given:
+    updates = [Contribution(client=f"{group:06}", path=path, weight=1.0) for group, path in means.items()]
+    return combined(updates, _mean_layout(layout), strategy)
+
+
+def _mean_layout(layout: Layout) -> Layout:
+    """Return the layout of a group's mean, in which values that were added up in float64 stay in float64."""
+    return Layout(
+        tuple(TensorSpec(spec.name, "F64" if spec.dtype in FLOATS else "I64", spec.shape) for spec in layout.tensors)
+    )
+
+
+def _stacked_parts(updates: Sequence[Contribution], layout: Layout) -> Iterator[tuple[str, slice, Array]]:
+    """Yield the same part of every update at once, as (tensor's name, slice of its elements, values), in order.
+
+    The values are (K, P) float64 or int64. They may be modified, and are valid until the next iteration.
+    """
+    for update in updates:
         check_file(update.path, layout)
-    floats = {t.name for t in layout.tensors if t.dtype in FLOATS}
-    chunk = min(CHUNK, max(1, VALUES // len(given)))
-    rows = {kind: np.empty((len(given), chunk), kind) for kind in (np.float64, np.int64)}
-    with Files([update.path for update in given], layout) as files:
+
+    float_names = {spec.name for spec in layout.tensors if spec.dtype in FLOATS}
+    chunk = min(CHUNK, max(1, VALUES // len(updates)))
+    float_rows = np.empty((len(updates), chunk), np.float64)
+    integer_rows = np.empty((len(updates), chunk), np.int64)
+    with Files([update.path for update in updates], layout) as files:
         for name, part, i, values in files.parts(chunk):
-            rows_KP = rows[np.float64 if name in floats else np.int64][:, : values.size]
+            rows = float_rows if name in float_names else integer_rows
+            rows_KP = rows[:, : values.size]
             rows_KP[i] = values
-            if i == len(given) - 1:
+            if i == len(updates) - 1:  # all files have delivered this part
                 yield name, part, rows_KP

@@ -16,18 +16,30 @@ def why_stop(
     *,
     unit: str = "rounds",
 ) -> str:
-    """Why a run ends now; empty if it continues.
+    """Return the reason why a run ends now, or an empty string if it continues.
 
-    patience: number of measurements without improvement that ends the run; 0: never. values: (version, value) of the
-    metric, in the order of the versions. directions: of the recipe.
+    If it is only a guess that the metric should rise, the reason says "higher" instead of "better".
+
+    Args:
+        metric: The name of the metric to watch.
+        patience: The number of measurements without improvement that ends the run; 0 never ends it.
+        values: The metric's (version, value) pairs, in the order of the versions.
+        directions: Whether metrics should rise or fall, as far as the recipe says.
+        unit: What the reason counts: "rounds" or "tests".
     """
     if not patience or len(values) <= patience:
         return ""
+
     sign = -1 if lower_is_better(metric, directions) else 1
     best = max(values, key=lambda point: (sign * point[1], -point[0]))  # the first one, if several are equal
     if values.index(best) >= len(values) - patience:
         return ""
-    code = Why.NO_BETTER_TEST if unit == "tests" else Why.NO_BETTER_ROUND
+
     if is_guessed(metric, directions):
-        code = Why.NO_HIGHER
-    return code(name=parse_metric(metric)[0], patience=patience, value=best[1], n=best[0])
+        reason = Why.NO_HIGHER
+    elif unit == "tests":
+        reason = Why.NO_BETTER_TEST
+    else:
+        reason = Why.NO_BETTER_ROUND
+    best_version, best_value = best
+    return reason(name=parse_metric(metric)[0], patience=patience, value=best_value, n=best_version)

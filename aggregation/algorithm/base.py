@@ -22,9 +22,11 @@ Gradients = Callable[[Tensors, Tensors], Tensors]  # (gradients, weights) -> gra
 class Sent:
     """A tensor that sites send in addition to the model's change, or instead of it.
 
-    most: a bound on its values at each site; a site refuses to send a larger one.
-    wide: 64 bits per value, with steps of about most / 2^51. False uses as many bits as a parameter; for tensors as
-    large as the model.
+    Attributes:
+        shape: The tensor's shape; a scalar by default.
+        most: A bound on the magnitude of its values at each site. A site refuses to send a larger one.
+        wide: Whether to use 64 bits per value, with steps of about most / 2^51. False uses as many bits as for a
+            parameter, which suits tensors as large as the model.
     """
 
     shape: Sequence[int] = ()
@@ -34,10 +36,12 @@ class Sent:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """What happens in a round.
+    """An algorithm's plan for a round.
 
-    clients: who takes part; None draws the cohort as the recipe says. train: settings that replace the recipe's, as in
-    {"lr": 0.01}. measure: the clients only measure the model.
+    Attributes:
+        clients: The clients that take part. None draws the cohort as the recipe says.
+        train: Settings that replace those of the recipe's [train], as in {"lr": 0.01}.
+        measure: Whether the clients only measure the model, without training.
     """
 
     clients: Sequence[str] | None = None
@@ -51,21 +55,21 @@ class Site(Protocol):
     client: str
     """The site's name."""
     round: int
-    """From 1."""
+    """The number of the round, from 1."""
     before: Tensors
-    """The round's model as the site received it: what trains of it, or all of it if the task has no model."""
+    """The round's model as the site received it: its trained part, or all of it if the task has no model."""
     sent: dict[str, Tensors]
     """What the server sent with the model: `server.sent`."""
     state: dict[str, Any]
-    """What the site keeps of this run: tensors, `Tensors`, and what JSON takes. Nobody else sees it."""
+    """What the site keeps between rounds: tensors, `Tensors` and JSON values. It never leaves the site."""
     steps: int
-    """Optimizer steps that `train` has taken."""
+    """The number of optimizer steps that `train` has taken."""
     effective_steps: float
     """How far these steps move with gradients and learning rate 1: `steps`, or more with SGD's momentum."""
     examples: int
-    """Of the site's training data."""
+    """The number of examples in the site's training data."""
     lr: float
-    """Learning rate of the round's [train]."""
+    """The learning rate in the round's [train] settings."""
 
     @property
     def weights(self) -> Tensors:
@@ -86,11 +90,11 @@ class Site(Protocol):
         ...
 
     def data(self, split: str = "train") -> Dataset[Any] | None:
-        """The task's data set; None if the site has none for this split."""
+        """Return the task's data set, or None if the site has none for this split."""
         ...
 
     def tensors(self, split: str = "train") -> tuple[Tensor, ...]:
-        """The task's data as tensors with one row per example: usually inputs and targets."""
+        """Return the task's data as tensors with one row per example: usually inputs and targets."""
         ...
 
     def train(
@@ -102,24 +106,27 @@ class Site(Protocol):
         but: str | None = None,
         **settings: Any,
     ) -> None:
-        """Train the model as the recipe says. `settings` replace some of its [train], as in epochs=2.
+        """Train the model as the recipe says.
 
-        gradients: called before each step with gradients and weights; returns the gradients to use.
-        term: called with the inputs, target and output of each batch; returns a mean that is added to the loss.
-        only, but: patterns for the names of parameters that are trained, or not trained.
+        Args:
+            gradients: Called before each step with the gradients and the weights. It returns the gradients to use.
+            term: Called with the inputs, target and output of each batch. It returns a mean that is added to the loss.
+            only: A pattern for the names of the parameters to train.
+            but: A pattern for the names of the parameters not to train.
+            **settings: Replacements for settings of the recipe's [train], as in epochs=2.
         """
         ...
 
 
 class SiteWithLoss(Site, Protocol):
-    """What Murmur's sites offer beyond `Site`, which stays as users' own implementations know it."""
+    """What Murmur's sites offer beyond `Site`. It is separate so that users' implementations of `Site` stay valid."""
 
     def loss(self, split: str = "train") -> float:
-        """The task's mean loss on this data, with the current weights and in evaluation mode."""
+        """Return the task's mean loss on this split, with the current weights and in evaluation mode."""
         ...
 
     def gradients(self) -> Tensors:
-        """The gradients of the step's batch at the current weights; only in the function given to `train`."""
+        """Return the gradients of the step's batch at the current weights; only in the function given to `train`."""
         ...
 
 
@@ -127,13 +134,19 @@ class SiteWithLoss(Site, Protocol):
 class Server:
     """The argument of `ask` and `step` at the server. It is stored on disk between calls.
 
-    model: the global model. sent: tensors that sites receive with it, by name.
-    state: what the server stores: tensors, `Tensors`, and JSON values.
-    round: the one that `step` ends, or that `ask` plans.
-    clients: all clients of the run. asked: who took part in the last round.
-    reports: each client's newest metrics. updates: of individual clients, if `sees` allows it.
-    weight: sum of the weights.
-    rng: the only source of random numbers that is reproducible when a round is repeated.
+    Attributes:
+        model: The global model.
+        sent: Tensors that sites receive with the model, by name.
+        state: What the server keeps between rounds: tensors, `Tensors` and JSON values.
+        round: The round that `step` ends, or that `ask` plans.
+        clients: All clients of the run.
+        asked: The clients that took part in the last round.
+        reports: Each client's newest metrics, if `Algorithm.sees` allows it.
+        updates: The individual clients' updates, if `Algorithm.sees` allows it.
+        weight: The sum of the clients' weights in the round.
+        rng: The only source of random numbers that is reproducible when a round is repeated.
+        mover: The function behind `move`, set by Murmur.
+        maker: The function that creates the task's model for `module`, set by Murmur.
     """
 
     model: Tensors
@@ -155,7 +168,7 @@ class Server:
         self.model = self.mover(mean)
 
     def module(self) -> nn.Module:
-        """The task's model with the current weights, for evaluation on the server's own data; only in simulations."""
+        """Return the task's model with the current weights, to evaluate on the server's data; only in simulations."""
         if self.maker is None:
             raise OperatorError(
                 "server.module() is for simulations: a coordinator has no task. Build the model yourself"
@@ -180,45 +193,45 @@ class Algorithm:
 
     def __init_subclass__(cls) -> None:
         dataclass(frozen=True)(cls)
-        cls.__setattr__ = _refuse  # pyright: ignore[reportAttributeAccessIssue]: dataclasses set one, too
+        cls.__setattr__ = _refuse_assignment  # pyright: ignore[reportAttributeAccessIssue]: dataclasses set one, too
 
     def ask(self, server: Server) -> Ask | None:
         """Plan a round: who takes part, and with which settings. None ends the run."""
         return Ask()
 
     def sends(self, model: Tensors) -> Mapping[str, Tensor | Sent]:
-        """What a site sends, by name: tensors of the model, whose change is sent, and others as `Sent`.
+        """Declare what a site sends, by name: tensors of the model, whose change is sent, and others as `Sent`.
 
         Server and sites both call it, so it must only depend on names and shapes.
         """
         return model
 
     def use(self, site: Site) -> None:
-        """At a site, before it measures the model: load the site's own weights into it, if it has any."""
+        """Load the site's own weights, if it has any, into the model. It runs before the site measures the model."""
 
     def work(self, site: Site) -> Mapping[str, Tensor]:
-        """At a site: train, or compute anything from `site.data()`, and return what `sends` declares."""
+        """Train at a site, or compute anything from `site.data()`, and return what `sends` declares."""
         site.train()
         return site.change
 
     def step(self, server: Server, mean: Tensors) -> None:
-        """After a round: update `server.model`. mean: over the sites, or the sum: see `weighting`."""
+        """Update `server.model` after a round. `mean` is the mean or the sum over the sites, as `weighting` says."""
         server.move(mean)
 
 
-def _refuse(self: Algorithm, name: str, value: object) -> None:
-    who = type(self).__name__
+def _refuse_assignment(self: Algorithm, name: str, value: object) -> None:
+    class_name = type(self).__name__
     raise OperatorError(
-        f"{who} sets self.{name}, which would be lost: its functions run in different processes. Keep it in "
+        f"{class_name} sets self.{name}, which would be lost: its functions run in different processes. Keep it in "
         f'site.state["{name}"] or server.state["{name}"]'
     )
 
 
 def overrides(algorithm: Algorithm, *names: str) -> bool:
-    """Whether the algorithm overrides any of these functions."""
+    """Return whether the algorithm overrides any of these methods of `Algorithm`."""
     return any(getattr(type(algorithm), name) is not getattr(Algorithm, name) for name in names)
 
 
 def works_at_sites(algorithm: Algorithm) -> bool:
-    """Whether sites need its file. Otherwise they train as usual, also with earlier releases."""
+    """Return whether sites need the algorithm's file. Otherwise they train as usual, also with earlier releases."""
     return overrides(algorithm, "work", "sends", "use")

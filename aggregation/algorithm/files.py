@@ -1,4 +1,4 @@
-"""Read and write versions and server states as tensors, for an algorithm's functions."""
+"""Files of versions and server states, read and written as tensors for an algorithm's functions."""
 
 from __future__ import annotations
 
@@ -31,15 +31,18 @@ NAMES = {  # dtype names in files
     torch.bool: "BOOL",
 }
 TYPES = {name: dtype for dtype, name in NAMES.items()}
-_MOMENT = "optimizer/"  # prefix for the state of the recipe's own optimizer
+_MOMENT_PREFIX = "optimizer/"  # prefix for the state of the recipe's own optimizer
 
 
 @dataclass(kw_only=True)
 class ServerState:
     """What a server stores between rounds.
 
-    values: `server.state`. moments: of the recipe's own optimizer. reports: each client's newest metrics. asked: who
-    took part in the last round.
+    Attributes:
+        values: The algorithm's `server.state`.
+        moments: The state of the recipe's own optimizer.
+        reports: Each client's newest metrics.
+        asked: The clients that took part in the last round.
     """
 
     values: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -57,56 +60,75 @@ class Version:
     sent: dict[str, Tensors] = field(default_factory=dict[str, Tensors])
 
 
-def pack(values: Mapping[str, Any], who: str, **more: Any) -> dict[str, Tensor]:
-    """A state as named tensors; one of them contains all other values as JSON.
+def pack(values: Mapping[str, Any], owner: str, **extra: Any) -> dict[str, Tensor]:
+    """Convert an algorithm's state to named tensors that a safetensors file can hold.
 
-    more: other JSON values. Raises OperatorError, naming `who`, for a value that can't be stored.
+    A tensor is stored as "one/<name>". A mapping of tensors is stored as "many/<n>/<key>", where n is its position,
+    from 1, in an index. That index also has all other values, and is stored as JSON in the byte tensor "values".
+
+    Args:
+        values: The state: tensors, mappings of tensors, and JSON values.
+        owner: Whose state it is, for messages.
+        **extra: Further JSON values to store next to the state.
+
+    Raises:
+        OperatorError: A value can't be stored.
     """
-    found = dict[str, Tensor]()
-    plain = dict[str, Any]()
+    tensors = dict[str, Tensor]()
+    index = dict[str, Any]()
     for name, value in values.items():
         if isinstance(value, Tensor):
-            found[f"one/{name}"] = value
-        elif isinstance(value, Mapping) and all(
-            isinstance(t, Tensor) for t in cast("Mapping[str, Any]", value).values()
-        ):
-            many = cast("Mapping[str, Tensor]", value)
-            plain[name] = {"tensors": [*many]}
-            found |= {f"many/{len(plain)}/{key}": t for key, t in many.items()}
+            tensors[f"one/{name}"] = value
+        elif _is_tensor_mapping(value):
+            index[name] = {"tensors": [*value]}
+            tensors |= {f"many/{len(index)}/{key}": tensor for key, tensor in value.items()}
         else:
-            plain[name] = {"value": _plain(value, f"{who} keeps {name!r} in its state, a {type(value).__name__}")}
-    text = json.dumps({"state": plain, **more}).encode()
-    return found | {"values": torch.frombuffer(bytearray(text), dtype=torch.uint8)}
+            description = f"{owner} keeps {name!r} in its state, a {type(value).__name__}"
+            index[name] = {"value": _as_json_value(value, description)}
+
+    index_bytes = json.dumps({"state": index, **extra}).encode()
+    return tensors | {"values": torch.frombuffer(bytearray(index_bytes), dtype=torch.uint8)}
 
 
-def _plain(value: Any, where: str) -> Any:
+def _is_tensor_mapping(value: Any) -> bool:
+    if not isinstance(value, Mapping):
+        return False
+    return all(isinstance(member, Tensor) for member in cast("Mapping[str, Any]", value).values())
+
+
+def _as_json_value(value: Any, description: str) -> Any:
+    """Return the value as JSON reads it back; raise OperatorError if that changes it. A tuple may become a list."""
     try:
-        again = json.loads(json.dumps(value, allow_nan=False))
+        restored = json.loads(json.dumps(value, allow_nan=False))
     except (TypeError, ValueError) as error:
-        raise OperatorError(f"{where}, which can't be saved ({error}): keep tensors, numbers and text") from None
-    if again != value and not isinstance(value, tuple):
-        raise OperatorError(f"{where}, which would be read back as {str(again)[:80]}: keys must be text")
-    return again
+        raise OperatorError(f"{description}, which can't be saved ({error}): keep tensors, numbers and text") from None
+    if restored != value and not isinstance(value, tuple):
+        raise OperatorError(f"{description}, which would be read back as {str(restored)[:80]}: keys must be text")
+    return restored
 
 
 def unpack(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The opposite of `pack`: the state, and the other values."""
+    """Reverse `pack`: return the state and the extra values. Both are empty if nothing was packed."""
     if "values" not in tensors:
         return {}, {}
-    more: dict[str, Any] = json.loads(tensors["values"].numpy().tobytes())
-    found: dict[str, Any] = {name.removeprefix("one/"): t for name, t in tensors.items() if name.startswith("one/")}
-    for number, (name, about) in enumerate(more.pop("state").items(), 1):
-        if "value" in about:
-            found[name] = about["value"]
+    extra: dict[str, Any] = json.loads(tensors["values"].numpy().tobytes())
+    index = extra.pop("state")
+
+    state: dict[str, Any] = {
+        name.removeprefix("one/"): tensor for name, tensor in tensors.items() if name.startswith("one/")
+    }
+    for position, (name, entry) in enumerate(index.items(), 1):
+        if "value" in entry:
+            state[name] = entry["value"]
         else:
-            found[name] = Tensors({key: tensors[f"many/{number}/{key}"] for key in about["tensors"]})
-    return found, more
+            state[name] = Tensors({key: tensors[f"many/{position}/{key}"] for key in entry["tensors"]})
+    return state, extra
 
 
-def write_state(path: Path, state: ServerState, who: str) -> None:
-    """Write a server's state; raises the same errors as `pack`."""
-    tensors = pack(state.values, who, reports=state.reports, asked=state.asked)
-    write_tensors(path, tensors | {_MOMENT + name: t for name, t in state.moments.items()})
+def write_state(path: Path, state: ServerState, owner: str) -> None:
+    """Write a server's state; raise OperatorError, naming its owner, for a value that can't be stored."""
+    tensors = pack(state.values, owner, reports=state.reports, asked=state.asked)
+    write_tensors(path, tensors | {_MOMENT_PREFIX + name: moment for name, moment in state.moments.items()})
 
 
 def read_state(path: Path | None) -> ServerState:
@@ -114,42 +136,49 @@ def read_state(path: Path | None) -> ServerState:
     if path is None:
         return ServerState()
     tensors = read_tensors(path)
-    values, more = unpack(tensors)
-    moments = {name.removeprefix(_MOMENT): t for name, t in tensors.items() if name.startswith(_MOMENT)}
-    return ServerState(values=values, moments=moments, reports=more["reports"], asked=tuple(more["asked"]))
+    values, extra = unpack(tensors)
+    moments = {
+        name.removeprefix(_MOMENT_PREFIX): tensor for name, tensor in tensors.items() if name.startswith(_MOMENT_PREFIX)
+    }
+    return ServerState(values=values, moments=moments, reports=extra["reports"], asked=tuple(extra["asked"]))
 
 
 def read_version(path: Path) -> Version:
-    """A version's tensors, copied."""
-    found = Version()
-    buffers = read_layout(path).buffers
+    """Read copies of a version's tensors, sorted into parameters, buffers and `server.sent`."""
+    version = Version()
+    buffer_names = read_layout(path).buffers
     for name, tensor in read_tensors(path).items():
         if name.startswith(SENT):
-            of, _, inner = name.removeprefix(SENT).partition("/")
-            found.sent.setdefault(of, Tensors())[inner] = tensor
+            group, _, inner_name = name.removeprefix(SENT).partition("/")
+            version.sent.setdefault(group, Tensors())[inner_name] = tensor
+        elif name in buffer_names:
+            version.buffers[name] = tensor
         else:
-            (found.buffers if name in buffers else found.model)[name] = tensor
-    return found
+            version.model[name] = tensor
+    return version
 
 
-def write_version(path: Path, version: Version, like: Layout) -> None:
-    """Write a version. like: layout of the previous one, whose dtypes are used."""
-    dtypes = {t.name: TYPES[t.dtype] for t in like.tensors}
-    beside = {f"{SENT}{of}/{name}": t for of, tensors in version.sent.items() for name, t in tensors.items()}
-    named = {**version.model, **version.buffers, **beside}
-    named = {name: t.to(dtypes.get(name, t.dtype)) for name, t in named.items()}
-    write_tensors(path, named, frozenset({*version.buffers, *beside}), like.base)
+def write_version(path: Path, version: Version, previous: Layout) -> None:
+    """Write a version with the dtypes of the previous one. The tensors of `version.sent` are stored as buffers."""
+    dtypes = {spec.name: TYPES[spec.dtype] for spec in previous.tensors}
+    sent = dict[str, Tensor]()
+    for group, group_tensors in version.sent.items():
+        sent |= {f"{SENT}{group}/{name}": tensor for name, tensor in group_tensors.items()}
+
+    tensors = {**version.model, **version.buffers, **sent}
+    tensors = {name: tensor.to(dtypes.get(name, tensor.dtype)) for name, tensor in tensors.items()}
+    write_tensors(path, tensors, frozenset({*version.buffers, *sent}), previous.base)
 
 
 def read_tensors(path: Path) -> dict[str, Tensor]:
-    """Copies of a file's tensors."""
+    """Read copies of a file's tensors."""
     layout = read_layout(path)
     arrays = map_file(path, layout)
-    return {t.name: as_tensor(arrays[t.name], t.dtype) for t in layout.tensors}
+    return {spec.name: as_tensor(arrays[spec.name], spec.dtype) for spec in layout.tensors}
 
 
 def as_tensor(array: np.ndarray[Any, Any], dtype: str) -> Tensor:
-    """A copy of a file's array."""
+    """Copy a file's array to a tensor. `dtype` is the name of its type in the file."""
     if dtype == "BF16":
         return torch.from_numpy(array.view(np.int16).copy()).view(torch.bfloat16)
     return torch.from_numpy(np.array(array))
@@ -158,13 +187,19 @@ def as_tensor(array: np.ndarray[Any, Any], dtype: str) -> Tensor:
 def write_tensors(
     path: Path, tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset(), base: str = ""
 ) -> None:
-    """Write a file; raises OperatorError for an unsupported dtype."""
-    if odd := next((name for name, t in tensors.items() if t.dtype not in NAMES), None):
-        raise OperatorError(f"{odd!r} is {tensors[odd].dtype}; these can be kept: {', '.join(map(str, NAMES))}")
-    flat = {name: t.detach().cpu().contiguous() for name, t in tensors.items()}
-    arrays = {
-        name: t.view(torch.int16).numpy().view(np.uint16) if t.dtype == torch.bfloat16 else t.numpy()
-        for name, t in flat.items()
-    }
-    specs = (TensorSpec(name, NAMES[t.dtype], tuple(t.shape)) for name, t in flat.items())
-    write_file(path, arrays, Layout(tuple(specs), buffers, base))
+    """Write tensors to a file, with `buffers` and `base` in its layout; raise OperatorError for an unknown dtype."""
+    unsupported = next((name for name, tensor in tensors.items() if tensor.dtype not in NAMES), None)
+    if unsupported:
+        supported = ", ".join(map(str, NAMES))
+        raise OperatorError(f"{unsupported!r} is {tensors[unsupported].dtype}; these can be kept: {supported}")
+
+    on_cpu = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
+    arrays = {name: _as_array(tensor) for name, tensor in on_cpu.items()}
+    specs = tuple(TensorSpec(name, NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in on_cpu.items())
+    write_file(path, arrays, Layout(specs, buffers, base))
+
+
+def _as_array(tensor: Tensor) -> np.ndarray[Any, Any]:
+    if tensor.dtype == torch.bfloat16:  # numpy has no such type, so the bits are stored as uint16
+        return tensor.view(torch.int16).numpy().view(np.uint16)
+    return tensor.numpy()

@@ -56,7 +56,7 @@ _FILE_HASHES = {
 
 
 def identity(name: str) -> str:
-    """The 64 hex digits that stand for an included algorithm's revision wherever a user's file has its SHA-256."""
+    """Return the 64 hex digits that stand for an included algorithm's revision, where a user's file has its SHA-256."""
     if REVISIONS[name] == 1 and name in _FILE_HASHES:
         return _FILE_HASHES[name]
     return sha256_hex(f"murmur algorithm {name}, revision {REVISIONS[name]}".encode())

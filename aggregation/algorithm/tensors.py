@@ -26,51 +26,54 @@ class Tensors(dict[str, Tensor]):
     The result has the names of the left side, which must all exist on the other side.
     """
 
-    def _with(self, other: Other, each: Callable[..., list[Tensor]]) -> Tensors:
+    def _apply(self, other: Other, operation: Callable[..., list[Tensor]]) -> Tensors:
+        """Apply a multi-tensor operation to these tensors and to one value, or to the tensors of the same names."""
         if not self:
             return Tensors()
-        mine = [*self.values()]
+        left = [*self.values()]
         if not isinstance(other, Mapping):
-            return Tensors(zip(self, each(mine, other), strict=True))
-        if missing := next((name for name in self if name not in other), None):
-            raise KeyError(
-                f"{missing!r} is on the left side only; on the right are {', '.join([*other][:5]) or 'none'}"
-            )
-        return Tensors(zip(self, each(mine, [other[name] for name in self]), strict=True))
+            return Tensors(zip(self, operation(left, other), strict=True))
+
+        missing = next((name for name in self if name not in other), None)
+        if missing:
+            right_names = ", ".join([*other][:5]) or "none"
+            raise KeyError(f"{missing!r} is on the left side only; on the right are {right_names}")
+        right = [other[name] for name in self]
+        return Tensors(zip(self, operation(left, right), strict=True))
 
     def only(self, *patterns: str) -> Tensors:
-        """Tensors whose name matches a pattern, as in `only("head.*")`."""
-        return Tensors({name: t for name, t in self.items() if any(fnmatchcase(name, p) for p in patterns)})
+        """Return the tensors whose name matches a pattern, as in `only("head.*")`."""
+        return Tensors({name: tensor for name, tensor in self.items() if _matches(name, patterns)})
 
     def without(self, *patterns: str) -> Tensors:
-        """Tensors whose name matches no pattern."""
-        return Tensors({name: t for name, t in self.items() if not any(fnmatchcase(name, p) for p in patterns)})
+        """Return the tensors whose name matches no pattern."""
+        return Tensors({name: tensor for name, tensor in self.items() if not _matches(name, patterns)})
 
     def prefixed(self, prefix: str) -> Tensors:
         """Add a prefix to all names: `prefixed("c/")` turns "weight" into "c/weight"."""
-        return Tensors({prefix + name: t for name, t in self.items()})
+        return Tensors({prefix + name: tensor for name, tensor in self.items()})
 
     def under(self, prefix: str) -> Tensors:
-        """The opposite of `prefixed`: the tensors with this prefix, without it."""
-        return Tensors({name.removeprefix(prefix): t for name, t in self.items() if name.startswith(prefix)})
+        """Return the tensors whose name has this prefix, and remove it from the names. This reverses `prefixed`."""
+        return Tensors({name.removeprefix(prefix): tensor for name, tensor in self.items() if name.startswith(prefix)})
 
     def __or__(self, other: Mapping[str, Tensor]) -> Tensors:  # pyright: ignore[reportIncompatibleMethodOverride]: it stays a Tensors
         return Tensors({**self, **other})
 
     def __add__(self, other: Other) -> Tensors:
-        return self._with(other, _add)
+        return self._apply(other, _add)
 
     def __sub__(self, other: Other) -> Tensors:
-        return self._with(other, _sub)
+        return self._apply(other, _sub)
 
     def __mul__(self, other: Other) -> Tensors:
-        return self._with(other, _mul)
+        return self._apply(other, _mul)
 
     def __truediv__(self, other: Other) -> Tensors:
-        return self._with(other, _div)
+        return self._apply(other, _div)
 
     def __pow__(self, power: float) -> Tensors:
-        return self._with(power, _pow)
+        return self._apply(power, _pow)
 
     def __neg__(self) -> Tensors:
         return self * -1
@@ -85,12 +88,22 @@ class Tensors(dict[str, Tensor]):
         return -self + other
 
     def sqrt(self) -> Tensors:
-        return Tensors(zip(self, _sqrt([*self.values()]), strict=True)) if self else Tensors()
+        """Return the square root of every value."""
+        if not self:
+            return Tensors()
+        return Tensors(zip(self, _sqrt([*self.values()]), strict=True))
 
     def norm(self) -> float:
-        """The L2 norm of all values as one vector."""
-        return float(torch.stack([n.double() for n in _norm([*self.values()])]).norm()) if self else 0.0
+        """Return the L2 norm of all values as one vector."""
+        if not self:
+            return 0.0
+        norms = [norm.double() for norm in _norm([*self.values()])]
+        return float(torch.stack(norms).norm())
 
     def to(self, *where: Any) -> Tensors:
         """Convert to another device or dtype, as `Tensor.to`."""
-        return Tensors({name: t.to(*where) for name, t in self.items()})
+        return Tensors({name: tensor.to(*where) for name, tensor in self.items()})
+
+
+def _matches(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)

@@ -20,8 +20,7 @@ def user_code(algorithm: Algorithm, function: str) -> Generator[None]:
     except MurmurError:
         raise
     except Exception as error:
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        said = f"{type(error).__name__}: {error}".strip().rstrip(":")
-        raise OperatorError(
-            f"{type(algorithm).__name__}.{function} failed: {said} ({Path(where.filename).name}, line {where.lineno})"
-        ) from error
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        description = f"{type(error).__name__}: {error}".strip().rstrip(":")
+        location = f"{Path(frame.filename).name}, line {frame.lineno}"
+        raise OperatorError(f"{type(algorithm).__name__}.{function} failed: {description} ({location})") from error

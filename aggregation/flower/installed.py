@@ -1,4 +1,4 @@
-"""Finds and creates the Flower strategies that a recipe can name.
+"""The Flower strategies that a recipe can name, and their creation.
 
 Only strategies installed on the coordinator's machine can be named: flwr's own by their class in lower case
 ("fedyogi"), and entry points of packages in the group "murmur.strategies". flwr is imported when one is first created,
@@ -26,89 +26,105 @@ GROUP = "murmur.strategies"
 _NOT_BY_NAME = ("DifferentialPrivacy", "FedXgb")
 
 
-def name_for(given: Any) -> tuple[str, bool]:
-    """A name for a strategy that was passed in Python, and whether an installed one with this name is the same.
+def name_for(source: Any) -> tuple[str, bool]:
+    """Return a recipe's name for a class, function or strategy, and whether it is the installed one of that name.
 
-    given: a class, a function, or a strategy.
+    If the name belongs to another installed strategy, it gets the suffix "-2".
     """
-    known = _installed()
-    name = _name_of(given)
-    if name not in known:
+    loaders = _installed()
+    name = _name_of(source)
+    if name not in loaders:
         return name, False
-    return (name, True) if known[name]() is given else (f"{name}-2", False)
+    if loaders[name]() is source:
+        return name, True
+    return f"{name}-2", False
 
 
 def names() -> tuple[str, ...]:
-    """All strategies that a recipe can name on this machine."""
+    """Return the names of all strategies that a recipe can use on this machine."""
     return tuple(sorted(_installed()))
 
 
 def build(strategy: Strategy) -> FlowerStrategy:
-    """Create the strategy that a recipe names, or that was passed with it, with its options.
+    """Create a new Flower strategy with the recipe's options.
 
-    Raises OperatorError for a name that is not installed, invalid options, and objects that are not a Strategy of
-    `flwr.serverapp.strategy`.
+    It is made from `strategy.given`, the class, function or object that was passed in Python. Without one,
+    `strategy.flower` is looked up among the installed strategies.
+
+    Raises:
+        OperatorError: The name is not installed, the options are invalid, or the result is not a Strategy of
+            `flwr.serverapp.strategy`.
     """
-    known = _built_in()
+    loaders = _built_in()
     name = strategy.flower
     given = strategy.given
-    if given is None and name not in known:
-        known = _installed()
+    if given is None and name not in loaders:
+        loaders = _installed()  # slow, so only if flwr has no strategy of this name
     from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
-    if given is None and name not in known:
+    if given is None and name not in loaders:
         raise OperatorError(
-            f"no Flower strategy {name!r} is installed here; there are {', '.join(sorted(known))}. Others are entry "
+            f"no Flower strategy {name!r} is installed here; there are {', '.join(sorted(loaders))}. Others are entry "
             f'points of the group "{GROUP}". To resume a simulation with your own strategy, pass the strategy again'
         )
+
     try:
         with quiet():
-            made = _made(known[name]() if given is None else given, strategy.flower_options)
+            source = loaders[name]() if given is None else given
+            instance = _instantiate(source, strategy.flower_options)
     except Exception as error:
-        said = f"{type(error).__name__}: {error}"
-        raise OperatorError(f"the Flower strategy {name!r} cannot be created with these options: {said}") from error
-    if not isinstance(made, FlowerStrategy):
+        description = f"{type(error).__name__}: {error}"
         raise OperatorError(
-            f"{name!r} gives a {type(made).__module__}.{type(made).__name__}, and not a "
+            f"the Flower strategy {name!r} cannot be created with these options: {description}"
+        ) from error
+    if not isinstance(instance, FlowerStrategy):
+        raise OperatorError(
+            f"{name!r} gives a {type(instance).__module__}.{type(instance).__name__}, and not a "
             "flwr.serverapp.strategy.Strategy, which has aggregate_train; legacy strategies (aggregate_fit) are "
             "not supported"
         )
-    return made
+    return instance
 
 
-def _name_of(given: Any) -> str:
-    """A name for a recipe, derived from the class or function."""
-    while isinstance(given, partial):
-        given = given.func
-    name = getattr(given, "__name__", type(given).__name__).lower()
-    return re.sub(r"[^a-z0-9_.-]+", "-", name).strip("-_.")[:50].replace("lambda", "strategy") or "strategy"
+def _name_of(source: Any) -> str:
+    """Derive a name that is valid in a recipe from that of a class or function."""
+    while isinstance(source, partial):
+        source = source.func
+    name = getattr(source, "__name__", type(source).__name__).lower()
+    name = re.sub(r"[^a-z0-9_.-]+", "-", name).strip("-_.")[:50]
+    return name.replace("lambda", "strategy") or "strategy"
 
 
-def _made(given: Any, options: Mapping[str, Any]) -> Any:
-    """A new strategy in its initial state. Objects are copied."""
-    if isinstance(given, type):
-        return given(**options)
-    if not callable(given):
+def _instantiate(source: Any, options: Mapping[str, Any]) -> Any:
+    """Return a new strategy in its initial state, from a class, a function, or a strategy, which is copied."""
+    if isinstance(source, type):
+        return source(**options)
+    if not callable(source):
         if options:
             raise TypeError("options are for a class or a function")
-        return deepcopy(given)
-    made = given(**options)
-    return deepcopy(made) if given(**options) is made else made
+        return deepcopy(source)
+
+    instance = source(**options)
+    returns_shared_object = source(**options) is instance
+    return deepcopy(instance) if returns_shared_object else instance
 
 
 def _installed() -> dict[str, Callable[[], Any]]:
-    """flwr's own strategies, and those of installed packages. Slow: it reads the metadata of every package."""
+    """Return a loader for each strategy of flwr and of other packages. It is slow: it reads all their metadata."""
     return {point.name: point.load for point in entry_points(group=GROUP)} | _built_in()
 
 
 def _built_in() -> dict[str, Callable[[], Any]]:
+    """Import flwr, and return a loader for each of its concrete strategies, by its class name in lower case."""
     telemetry_off()
     set_task_identity()
-    import flwr.serverapp.strategy as own
+    import flwr.serverapp.strategy as flwr_strategies
 
-    kinds = ((name, getattr(own, name)) for name in own.__all__ if not name.startswith(_NOT_BY_NAME))
-    found: dict[str, Callable[[], Any]] = {}
-    for name, kind in kinds:
-        if isinstance(kind, type) and issubclass(kind, own.Strategy) and not kind.__abstractmethods__:
-            found[name.lower()] = lambda kind=kind: kind
-    return found
+    loaders: dict[str, Callable[[], Any]] = {}
+    for name in flwr_strategies.__all__:
+        if name.startswith(_NOT_BY_NAME):
+            continue
+        member = getattr(flwr_strategies, name)
+        if isinstance(member, type) and issubclass(member, flwr_strategies.Strategy) and not member.__abstractmethods__:
+            loaders[name.lower()] = lambda member=member: member
+    return loaders

@@ -1,4 +1,4 @@
-"""Converts a round to Flower's records and back. Imports flwr."""
+"""The conversion of a round to Flower's records and back. This module imports flwr."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Values = np.ndarray[Any, Any]
 WEIGHT = "num-examples"
 
 
-class Lazy(Array):
+class LazyArray(Array):
     """An array that is read whenever a strategy uses it, so that not all clients' arrays are in memory at once."""
 
     def __init__(self, like: Values, read: Callable[[], Values]) -> None:
@@ -34,17 +34,17 @@ class Lazy(Array):
         return self._read()
 
     @property
-    def data(self) -> bytes:  # pyright: ignore[reportIncompatibleVariableOverride]  # a field there, for few
+    def data(self) -> bytes:  # pyright: ignore[reportIncompatibleVariableOverride]  # Flower's is a field; few read it
         buffer = BytesIO()
         np.save(buffer, self.numpy(), allow_pickle=False)
         return buffer.getvalue()
 
 
-def ask(rule: Strategy, round: int, old: Mapping[str, Values], replies: Sequence[Reply]) -> dict[str, Values]:
-    """The arrays that a strategy returns for a model and its clients' replies; raises BadUpdate if it fails."""
+def ask(strategy: Strategy, round: int, old: Mapping[str, Values], replies: Sequence[Reply]) -> dict[str, Values]:
+    """Run one round of a strategy and return the new model's arrays; raise BadUpdate if the strategy fails."""
     try:
-        begin(rule, round, old)
-        return combine(rule, round, old, replies)
+        begin(strategy, round, old)
+        return combine(strategy, round, old, replies)
     except MurmurError:
         raise
     except Exception as error:
@@ -52,38 +52,46 @@ def ask(rule: Strategy, round: int, old: Mapping[str, Values], replies: Sequence
 
 
 def begin(strategy: Strategy, round: int, old: Mapping[str, Values]) -> dict[str, Any]:
-    """Pass the round's model to the strategy; returns the configuration that it would send to clients.
+    """Pass the round's model to the strategy, and return the configuration that it would send to clients.
 
     Its selection of clients is ignored: the recipe's cohort decides.
     """
     with quiet():
-        grid: Any = _Nodes()
-        arrays = _record(old, lambda name: old[name].copy())
+        grid: Any = _FakeGrid()
+        arrays = _lazy_record(old, lambda name: old[name].copy())
         messages = list(strategy.configure_train(round, arrays, ConfigRecord(), grid))
     records = messages[0].content.config_records.values() if messages else ()
     return {key: value for record in records for key, value in record.items()}
 
 
 def combine(strategy: Strategy, round: int, old: Mapping[str, Values], replies: Sequence[Reply]) -> dict[str, Values]:
-    """The model that a strategy creates from the clients' replies; raises BadUpdate if it returns none."""
-    told = set[str].intersection(*({name for name, (_, n) in r.metrics.items() if n} for r in replies))
+    """Return the model that a strategy creates from the clients' replies; raise BadUpdate if it returns none."""
+    measured = [{name for name, (_, count) in reply.metrics.items() if count} for reply in replies]
+    common_metrics = set[str].intersection(*measured)  # Flower expects the same metrics in every reply
     with quiet():
-        arrays, _ = strategy.aggregate_train(round, [_message(round, old, reply, told) for reply in replies])
+        messages = [_reply_message(round, old, reply, common_metrics) for reply in replies]
+        arrays, _ = strategy.aggregate_train(round, messages)
     if arrays is None:
         raise BadUpdate("the Flower strategy returned no model for the round")
     return {name: array.numpy() for name, array in arrays.items()}
 
 
-def _message(round: int, old: Mapping[str, Values], reply: Reply, told: set[str]) -> Message:
-    def read(name: str) -> Values:
+def _reply_message(round: int, old: Mapping[str, Values], reply: Reply, metric_names: set[str]) -> Message:
+    """Build the message that a Flower client would have sent after training.
+
+    Flower expects trained weights, so each array is the old model plus the update, computed when it is read. The
+    metrics are the means of those in `metric_names`, and the reply's weight as "num-examples".
+    """
+
+    def trained_weights(name: str) -> Values:
         return np.asarray(old[name] + reply.update(name), old[name].dtype)
 
-    means = {name: total / count for name, (total, count) in reply.metrics.items() if name in told}
+    means = {name: total / count for name, (total, count) in reply.metrics.items() if name in metric_names}
     metrics = MetricRecord({**means, WEIGHT: reply.weight})
     metadata = Metadata(
         run_id=HUB,
         message_id=f"{round}.{reply.client}",
-        src_node_id=int(sha256_hex(reply.client.encode())[:16], 16) >> 1,
+        src_node_id=int(sha256_hex(reply.client.encode())[:16], 16) >> 1,  # 63 bits that are stable between rounds
         dst_node_id=HUB,
         reply_to_message_id="",
         group_id=str(round),
@@ -91,18 +99,19 @@ def _message(round: int, old: Mapping[str, Values], reply: Reply, told: set[str]
         ttl=DEFAULT_TTL,
         message_type=MessageType.TRAIN,
     )
-    message: Any = Message
-    return message(Records({"arrays": _record(old, read), "metrics": metrics}), metadata=metadata)
+    content = Records({"arrays": _lazy_record(old, trained_weights), "metrics": metrics})
+    message_class: Any = Message
+    return message_class(content, metadata=metadata)
 
 
-def _record(old: Mapping[str, Values], read: Callable[[str], Values]) -> ArrayRecord:
+def _lazy_record(old: Mapping[str, Values], read: Callable[[str], Values]) -> ArrayRecord:
     record = ArrayRecord()
     for name, array in old.items():
-        record[name] = Lazy(array, lambda name=name: read(name))
+        record[name] = LazyArray(array, lambda name=name: read(name))
     return record
 
 
-class _Nodes:
+class _FakeGrid:
     """The part of Flower's Grid that strategies use. It reports more nodes each time, because they wait for enough."""
 
     count = 16

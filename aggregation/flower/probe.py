@@ -1,4 +1,4 @@
-"""Tests whether a Flower strategy needs each update or only their weighted mean.
+"""A test of whether a Flower strategy needs each update or only their weighted mean.
 
 Masked rounds only provide the mean, so this decides whether they support the strategy. The test also shows whether the
 strategy's state can be stored between rounds. It uses random weights and updates with the names, shapes and dtypes of
@@ -30,14 +30,20 @@ from .state import read_state, write_state
 
 Array = np.ndarray[Any, Any]
 SCALES = (1e-2, 1.0, 1e-1)  # of the updates of a round
-CLIENTS = 7, 64  # limits for the number of clients, which the recipe sets
-NEAR = 1e-3  # relative to the largest change: rounding causes differences of 1e-5, other rules about 1
-DRAWN = 65_521  # length of the random sequence that fills tensors; a prime, so that no two rows are equal
+MIN_CLIENTS = 7  # the test uses the recipe's minimum cohort, within these limits
+MAX_CLIENTS = 64
+TOLERANCE = 1e-3  # relative to the largest change: rounding causes differences of 1e-5, other rules about 1
+PERIOD = 65_521  # length of the random sequence that fills tensors; a prime, so that no two rows are equal
 
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """linear: the strategy only needs the weighted mean. why: the reason if it does not."""
+    """What the test found out about a strategy.
+
+    Attributes:
+        linear: Whether the strategy only needs the weighted mean.
+        why: The reason if it needs more.
+    """
 
     linear: bool
     why: str = ""
@@ -49,59 +55,77 @@ def find(recipe: Recipe, layout: Layout) -> ProbeResult:
     Raises OperatorError for a strategy that can't be created, fails, has state that can't be stored, or sends clients a
     configuration that would not reach them.
     """
-    clients = min(max(recipe.cohort.min, CLIENTS[0]), CLIENTS[1])
+    clients = min(max(recipe.cohort.min, MIN_CLIENTS), MAX_CLIENTS)
     strategy = recipe.strategy
-    return _find(strategy.model_dump_json(), _Identity(strategy.given), clients, without_extras(layout))
+    return _probe(strategy.model_dump_json(), _Identity(strategy.given), clients, without_extras(layout))
 
 
 class _Identity:
-    """An object as part of a cache's key: only itself is equal to it."""
+    """A wrapper that puts any object into a cache's key, where it is compared by identity."""
 
-    def __init__(self, of: object) -> None:
-        self.of = of
+    def __init__(self, target: object) -> None:
+        self.target = target
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Identity) and other.of is self.of
+        return isinstance(other, _Identity) and other.target is self.target
 
     def __hash__(self) -> int:
-        return id(self.of)
+        return id(self.target)
 
 
 def check_flower(recipe: Recipe, layout: Layout, *, refresh: bool = False) -> None:
     """Raise OperatorError, saying what to change, unless the recipe's Flower strategy works with its other settings.
 
-    layout: of the run's model. refresh: ignore the cache, because a notebook may have changed the code.
+    A strategy that needs individual updates conflicts with secure aggregation, client-level differential privacy,
+    robust rules, and algorithms that need the mean.
+
+    Args:
+        recipe: A recipe with a Flower strategy.
+        layout: The layout of the run's model.
+        refresh: Whether to ignore cached results, because a notebook may have changed the code.
     """
     if refresh:
-        _find.cache_clear()
-    found = find(recipe, layout)
+        _probe.cache_clear()
+    probe = find(recipe, layout)
     strategy = recipe.strategy
-    if found.linear:
+    if probe.linear:
         return
-    said = f'strategy.flower = "{strategy.flower}" looks at single updates ({found.why})'
+
+    problem = f'strategy.flower = "{strategy.flower}" looks at single updates ({probe.why})'
     if recipe.secure.on:
         raise OperatorError(
-            f"{said}, which secure aggregation hides: set secure.on = false; or remove flower and set "
+            f"{problem}, which secure aggregation hides: set secure.on = false; or remove flower and set "
             'strategy.combine = "median" with secure.groups = 5 or so, which sums inside groups and combines their '
             "means"
         )
     if recipe.dp.of_clients:
-        raise OperatorError(f'{said}, and dp.mode = "{recipe.dp.mode}" calibrates its noise for their sum: use "local"')
+        raise OperatorError(
+            f'{problem}, and dp.mode = "{recipe.dp.mode}" calibrates its noise for their sum: use "local"'
+        )
     if strategy.combine != "mean":
-        raise OperatorError(f'{said}, and so does strategy.combine = "{strategy.combine}": remove one of them')
+        raise OperatorError(f'{problem}, and so does strategy.combine = "{strategy.combine}": remove one of them')
     if strategy.algorithm != "plain":
-        raise OperatorError(f'{said}, and strategy.name = "{strategy.name}" needs their mean: set name = "fedavg"')
+        raise OperatorError(f'{problem}, and strategy.name = "{strategy.name}" needs their mean: set name = "fedavg"')
 
 
 @lru_cache(maxsize=64)
-def _find(settings: str, given: _Identity, clients: int, layout: Layout) -> ProbeResult:
-    strategy = Strategy.model_validate_json(settings).with_given(given.of)
+def _probe(settings: str, given: _Identity, clients: int, layout: Layout) -> ProbeResult:
+    """Run a strategy on random updates, and compare: uninterrupted, restarted before each round, and given the mean.
+
+    If restarts change the result, the strategy is either random, which counts as not linear, or has state that is not
+    stored, which is an error. `settings` is the recipe's strategy as JSON, so that it can be part of the cache's key,
+    and `given` wraps the class, function or object that was passed in Python, if any.
+    """
+    strategy = Strategy.model_validate_json(settings).with_given(given.target)
     trial = _Trial(strategy, clients, layout)
-    _check_told(strategy, trial.weights(1))
+    _check_client_config(strategy, trial.weights(1))
+
     try:
-        whole, kept = trial.play(keep=False), trial.play(keep=True)
-        if not _agree(whole, kept):
-            if _agree(whole, trial.play(keep=False)):
+        uninterrupted = trial.play(restart=False)
+        restarted = trial.play(restart=True)
+        if not _agree(uninterrupted, restarted):
+            is_repeatable = _agree(uninterrupted, trial.play(restart=False))
+            if is_repeatable:
                 raise OperatorError(
                     f"the Flower strategy {strategy.flower!r} keeps state outside its attributes, which a restart "
                     "of the coordinator would lose"
@@ -109,28 +133,35 @@ def _find(settings: str, given: _Identity, clients: int, layout: Layout) -> Prob
             return ProbeResult(False, "it draws at random")
     except BadUpdate as error:
         raise OperatorError(f"{error.detail}, on {clients} random updates to a model like the run's") from None
+
     try:
-        alone = trial.play(keep=True, mean=True)
+        from_mean = trial.play(restart=True, mean_only=True)
     except BadUpdate:
         return ProbeResult(False, "it fails on their mean")
-    return ProbeResult(True) if _agree(whole, alone) else ProbeResult(False, "their mean gives another model")
+    if not _agree(uninterrupted, from_mean):
+        return ProbeResult(False, "their mean gives another model")
+    return ProbeResult(True)
 
 
-def _check_told(strategy: Strategy, weights: Mapping[str, Array]) -> None:
-    """Raise OperatorError if the strategy's configuration for clients has more than the recipe's settings."""
+def _check_client_config(strategy: Strategy, weights: Mapping[str, Array]) -> None:
+    """Raise OperatorError if the strategy would send its clients settings, because only the recipe reaches them.
+
+    The round's number is harmless, and so is a FedProx mu that equals the recipe's.
+    """
     try:
-        told = begin(build(strategy), 1, weights)
+        config = begin(build(strategy), 1, weights)
     except OperatorError:
         raise
     except Exception as error:
-        said = f"{type(error).__name__}: {error}"
-        raise OperatorError(f"the Flower strategy {strategy.flower!r} cannot begin a round: {said}") from error
-    told.pop("server-round", None)
-    if told.get("proximal-mu") == strategy.mu:
-        told.pop("proximal-mu")
-    if told:
+        description = f"{type(error).__name__}: {error}"
+        raise OperatorError(f"the Flower strategy {strategy.flower!r} cannot begin a round: {description}") from error
+
+    config.pop("server-round", None)
+    if config.get("proximal-mu") == strategy.mu:
+        config.pop("proximal-mu")
+    if config:
         raise OperatorError(
-            f"the Flower strategy {strategy.flower!r} tells its clients {', '.join(sorted(told))}, but in Murmur "
+            f"the Flower strategy {strategy.flower!r} tells its clients {', '.join(sorted(config))}, but in Murmur "
             'only the recipe configures clients: FedProx is strategy.name = "fedprox" with strategy.mu, clipping '
             "is dp"
         )
@@ -143,82 +174,100 @@ class _Trial:
         self._strategy = strategy
         self._clients = clients
         self._buffers = layout.buffers
-        self._tensors = {t.name: t for t in layout.update().tensors}
-        self._dtypes = {t.name: wide_dtype(t.dtype) for t in layout.tensors}
-        trained = (t for t in self._tensors.values() if t.dtype in FLOATS and t.name not in layout.buffers and t.numel)
-        self._trained = [t.name for t in trained]
+        self._tensors = {spec.name: spec for spec in layout.update().tensors}
+        self._dtypes = {spec.name: wide_dtype(spec.dtype) for spec in layout.tensors}
+        trained = (
+            spec
+            for spec in self._tensors.values()
+            if spec.dtype in FLOATS and spec.name not in layout.buffers and spec.numel
+        )
+        self._trained = [spec.name for spec in trained]
 
-    def weights(self, n: int) -> dict[str, Array]:
-        """Random weights in a realistic range. Buffers are positive, because some are variances."""
-        found: dict[str, Array] = {}
-        for t in self._tensors.values():
-            inputs = t.numel // t.shape[0] if t.numel and t.shape else 1
-            values = self._drawn(t, n, 0) / np.float32(inputs**0.5)
-            found[t.name] = np.asarray(np.abs(values) if t.name in self._buffers else values, self._dtypes[t.name])
-        return found
+    def weights(self, round: int) -> dict[str, Array]:
+        """Return a round's random weights, in a realistic range. Buffers are positive, because some are variances."""
+        weights: dict[str, Array] = {}
+        for spec in self._tensors.values():
+            fan_in = spec.numel // spec.shape[0] if spec.numel and spec.shape else 1
+            values = self._random_normals(spec, round, 0) / np.float32(fan_in**0.5)
+            if spec.name in self._buffers:
+                values = np.abs(values)
+            weights[spec.name] = np.asarray(values, self._dtypes[spec.name])
+        return weights
 
-    def play(self, *, keep: bool, mean: bool = False) -> list[Array]:
-        """How much each round changes the trained parameters.
+    def play(self, *, restart: bool, mean_only: bool = False) -> list[Array]:
+        """Run the strategy for a few rounds, and return a sample of each round's change to the trained parameters.
 
-        keep: create the strategy again for each round, from its stored state. mean: pass only the mean.
+        Args:
+            restart: Create the strategy again for each round from its stored state, as a coordinator does.
+            mean_only: Give it only the trained parameters and one reply with the mean update, as a masked round does.
+
+        Raises:
+            BadUpdate: The strategy fails or leaves out a tensor.
         """
-        rule = build(self._strategy)
-        moves = list[Array]()
+        instance = build(self._strategy)
+        changes = list[Array]()
         with TemporaryDirectory(prefix="murmur-probe-") as folder:
             state = Path(folder, "state.safetensors")
-            for n, scale in enumerate(SCALES, 1):
-                if keep and n > 1:
-                    rule = build(self._strategy)
+            for round, scale in enumerate(SCALES, 1):
+                if restart and round > 1:
+                    instance = build(self._strategy)
                     if state.exists():
-                        read_state(state, rule, self._strategy)
-                old = self.weights(n)
-                replies = self._replies(n, scale)
-                if mean:
+                        read_state(state, instance, self._strategy)
+
+                old = self.weights(round)
+                replies = self._replies(round, scale)
+                if mean_only:
                     old = {name: old[name] for name in self._trained}
-                    replies = [_mean(replies)]
-                new = ask(rule, n, old, replies)
+                    replies = [_mean_reply(replies)]
+                new = ask(instance, round, old, replies)
                 if missing := sorted(old.keys() - new.keys()):
                     raise BadUpdate(f"the Flower strategy gave no {missing[0]!r}")
-                moves.append(np.concatenate([_sample(new[name]) - _sample(old[name]) for name in self._trained]))
-                if keep:
-                    state.unlink(missing_ok=True)
-                    write_state(state, rule, self._strategy)
-        return moves
+                changes.append(np.concatenate([_sample(new[name]) - _sample(old[name]) for name in self._trained]))
 
-    def _replies(self, n: int, scale: float) -> list[Reply]:
-        """Replies of clients with different weights; one has a much larger update."""
-        rng = np.random.default_rng(n)
+                if restart:
+                    state.unlink(missing_ok=True)
+                    write_state(state, instance, self._strategy)
+        return changes
+
+    def _replies(self, round: int, scale: float) -> list[Reply]:
+        """Return random replies with different weights. One update is an outlier, so that robust rules show."""
+        rng = np.random.default_rng(round)
         replies = list[Reply]()
         for k in range(self._clients):
             weight = 1.0 if self._strategy.weighting == "uniform" else float(rng.integers(1, 100))
             loss = (float(rng.uniform(0.5, 2)) * weight, weight)
-            update = partial(self._update, n=n, client=k + 1, scale=scale * (20 if k == 2 else 1))
+            client_scale = scale * 20 if k == 2 else scale
+            update = partial(self._update, round=round, client=k + 1, scale=client_scale)
             replies.append(Reply(client=str(k), weight=weight, metrics={TRAIN_LOSS: loss}, update=update))
         return replies
 
-    def _update(self, name: str, *, n: int, client: int, scale: float) -> Array:
-        return np.asarray(scale * self._drawn(self._tensors[name], n, client), self._dtypes[name])
+    def _update(self, name: str, *, round: int, client: int, scale: float) -> Array:
+        return np.asarray(scale * self._random_normals(self._tensors[name], round, client), self._dtypes[name])
 
     @staticmethod
-    def _drawn(t: TensorSpec, n: int, client: int) -> Array:
-        drawn = np.random.default_rng([n, client, *t.name.encode()]).standard_normal(min(t.numel, DRAWN), np.float32)
-        return np.resize(drawn, t.shape)
+    def _random_normals(spec: TensorSpec, round: int, client: int) -> Array:
+        """Fill a tensor with normals that depend on its name, the round and the client (0 for the model itself)."""
+        rng = np.random.default_rng([round, client, *spec.name.encode()])
+        return np.resize(rng.standard_normal(min(spec.numel, PERIOD), np.float32), spec.shape)
 
 
-def _mean(replies: Sequence[Reply]) -> Reply:
-    total = sum(r.weight for r in replies)
+def _mean_reply(replies: Sequence[Reply]) -> Reply:
+    """Combine replies into one with their weighted mean update and their total weight and loss."""
+    total_weight = sum(reply.weight for reply in replies)
 
     def update(name: str) -> Array:
-        return np.asarray(sum(r.weight / total * r.update(name).astype(np.float64) for r in replies))
+        return np.asarray(sum(reply.weight / total_weight * reply.update(name).astype(np.float64) for reply in replies))
 
-    loss = (sum(r.metrics[TRAIN_LOSS][0] for r in replies), total)
-    return Reply(client="", weight=total, metrics={TRAIN_LOSS: loss}, update=update)
+    loss = (sum(reply.metrics[TRAIN_LOSS][0] for reply in replies), total_weight)
+    return Reply(client="", weight=total_weight, metrics={TRAIN_LOSS: loss}, update=update)
 
 
 def _sample(array: Array) -> Array:
-    """Evenly spaced samples of an array. Strategies that differ do so nearly everywhere."""
-    return np.ravel(array)[:: max(1, array.size // DRAWN)].astype(np.float64)
+    """Return evenly spaced elements of an array. Strategies that differ do so nearly everywhere."""
+    stride = max(1, array.size // PERIOD)
+    return np.ravel(array)[::stride].astype(np.float64)
 
 
-def _agree(one: Sequence[Array], other: Sequence[Array]) -> bool:
-    return all(bool(np.abs(a - b).max() <= NEAR * np.abs(a).max()) for a, b in zip(one, other, strict=True))
+def _agree(expected: Sequence[Array], actual: Sequence[Array]) -> bool:
+    """Return whether two trials changed the model alike in every round, apart from rounding."""
+    return all(bool(np.abs(a - b).max() <= TOLERANCE * np.abs(a).max()) for a, b in zip(expected, actual, strict=True))

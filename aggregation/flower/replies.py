@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -14,9 +14,6 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
 from murmur.protocol.wire import from_bf16
 
-if TYPE_CHECKING:
-    pass
-
 Array = np.ndarray[Any, Any]
 
 
@@ -24,7 +21,11 @@ Array = np.ndarray[Any, Any]
 class Reply:
     """The result of one client, or of all together, for a strategy.
 
-    update: returns trained minus version for a tensor's name. weight: Flower's num-examples.
+    Attributes:
+        client: The client's id; empty for the mean of all.
+        weight: Flower's "num-examples".
+        metrics: The (sum, count) of each metric.
+        update: A function that returns a tensor's trained values minus the version's, given its name.
     """
 
     client: str
@@ -34,28 +35,30 @@ class Reply:
 
 
 def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Totals) -> Reply:
-    """A plain update from a file with layout `wire`; raises BadUpdate for another layout."""
+    """Return the reply for a plain update in a file; raise BadUpdate unless the file has the layout `wire`."""
     check_file(path, wire)
     mapped = map_file(path, wire)
-    narrow = {t.name for t in wire.tensors if t.dtype == "BF16"}
+    bf16_names = {spec.name for spec in wire.tensors if spec.dtype == "BF16"}
 
     def update(name: str) -> Array:
-        return from_bf16(mapped[name]) if name in narrow else mapped[name]
+        return from_bf16(mapped[name]) if name in bf16_names else mapped[name]
 
     return Reply(client=client, weight=weight, metrics=metrics, update=update)
 
 
 def of_all(mean: Mapping[str, Array], metrics: Totals) -> Reply:
-    """A cohort's mean as one update. Its weight is the number of training examples, if known."""
+    """Return a cohort's mean as one reply. Its weight is the number of training examples if known, otherwise 1."""
     weight = metrics.get(TRAIN_LOSS, (0.0, 0.0))[1] or 1.0
     return Reply(client="", weight=weight, metrics=metrics, update=lambda name: mean[name])
 
 
 def widened(array: Array, dtype: str) -> Array:
-    """A copy of a tensor in the dtype that strategies use."""
+    """Copy a file's tensor to the dtype that strategies use."""
     return np.asarray(from_bf16(array)) if dtype == "BF16" else array.astype(wide_dtype(dtype))
 
 
 def wide_dtype(dtype: str) -> np.dtype[Any]:
-    """The dtype for strategies: float32, float64 for F64, or int64."""
-    return np.dtype(np.float64 if dtype == "F64" else np.float32 if dtype in FLOATS else np.int64)
+    """Return the dtype in which strategies get a file's tensor: float32, float64 for F64, or int64."""
+    if dtype == "F64":
+        return np.dtype(np.float64)
+    return np.dtype(np.float32 if dtype in FLOATS else np.int64)

@@ -1,13 +1,12 @@
-"""Runs a Flower `Strategy` at the server: it combines updates, changes the model, and keeps its state between rounds.
+"""A Flower `Strategy` at the server: it combines updates, changes the model, and keeps its state between rounds.
 
-version, updates ── Lazy arrays ── aggregate_train ── new arrays minus the version's ── server_step
+version, updates ── lazy arrays ── aggregate_train ── new arrays minus the version's ── server_step
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -20,15 +19,9 @@ from .installed import build
 from .replies import Array, Reply, widened
 from .state import read_state, write_state
 
-if TYPE_CHECKING:
-    pass
-
 
 def looks_at_single(recipe: Recipe, layout: Layout) -> bool:
-    """Whether the recipe has a Flower strategy that needs each update, not only their mean.
-
-    layout: of the run's model.
-    """
+    """Return whether the recipe has a Flower strategy that needs each update to this model, not only their mean."""
     if not recipe.strategy.flower:
         return False
     from .probe import find
@@ -48,39 +41,58 @@ def flower_step(
     *,
     round: int,
 ) -> bool:
-    """Write the version that a Flower strategy creates from a round; true if a state was written, too.
+    """Write the version that a Flower strategy creates from a round.
 
-    mean: the cohort's mean update, for a strategy that needs only that (with `of_all(mean, …)` as the only reply). It
-    receives the parameters, while the mean is added to buffers and integers. Empty for a strategy that needs individual
-    updates: it receives every tensor of the replies. Arrays are float32, float64 if the model has F64, and int64.
-    The result is rounded to the version's dtypes. Raises BadUpdate if the strategy fails or returns no model.
+    The strategy's arrays are float32, float64 for F64 tensors, and int64.
+
+    Args:
+        version: The file of the current version.
+        layout: Its layout.
+        mean: The cohort's mean update, for a strategy that needs only that. The strategy then receives just the
+            parameters, while the mean is added to buffers and integers. Empty for a strategy that needs individual
+            updates, which receives every tensor.
+        replies: The individual updates, or `of_all(mean, ...)` as the only reply.
+        strategy: The recipe's strategy, which names the Flower strategy.
+        state: The Flower strategy's state from the last round, if it had any.
+        out_version: Where to write the next version.
+        out_state: Where to write the new state, if there is any.
+        round: The number of the round.
+
+    Returns:
+        Whether `out_state` was written.
+
+    Raises:
+        BadUpdate: The strategy fails or returns no model.
     """
     from ..server import server_step  # imports torch
     from .messages import ask  # imports flwr
 
-    rule = build(strategy)
+    instance = build(strategy)
     if state is not None:
-        read_state(state, rule, strategy)
+        read_state(state, instance, strategy)
+
     check_file(version, layout)
     mapped = map_file(version, layout)
-    travels = layout.update().tensors
-    dtypes = {t.name: t.dtype for t in layout.tensors}
-    trained = (t for t in travels if t.dtype in FLOATS and t.name not in layout.buffers)
-    given = list(trained) if mean else travels
-    old = {t.name: widened(mapped[t.name], dtypes[t.name]) for t in given}
-    new = ask(rule, round, old, replies)
-    moved = {t.name: _moved(new, old[t.name], t, strategy.flower) for t in given}
-    server_step(version, layout, {**mean, **moved}, Strategy(), None, out_version, None)
-    return write_state(out_state, rule, strategy)
+    dtypes = {spec.name: spec.dtype for spec in layout.tensors}
+    specs = list(layout.update().tensors)
+    if mean:
+        specs = [spec for spec in specs if spec.dtype in FLOATS and spec.name not in layout.buffers]
+    old = {spec.name: widened(mapped[spec.name], dtypes[spec.name]) for spec in specs}
+    new = ask(instance, round, old, replies)
+
+    # The default strategy just adds an update to the version, and rounds the result to the version's dtypes.
+    deltas = {spec.name: _tensor_delta(new, old[spec.name], spec, strategy.flower) for spec in specs}
+    server_step(version, layout, {**mean, **deltas}, Strategy(), None, out_version, None)
+    return write_state(out_state, instance, strategy)
 
 
-def _moved(new: Mapping[str, Array], old: Array, t: TensorSpec, name: str) -> Array:
-    """How much the strategy has changed a tensor."""
-    if t.name not in new or new[t.name].shape != t.shape:
-        raise BadUpdate(f"the Flower strategy {name!r} gave no {t.name!r} of shape {[*t.shape]}")
-    made = np.asarray(new[t.name], np.float64)
-    if t.dtype in FLOATS:
-        return (made - old).astype(old.dtype)
-    if not np.isfinite(made).all():
-        raise BadUpdate(f"the Flower strategy {name!r} makes {t.name!r} infinite or NaN")
-    return np.rint(made).astype(np.int64) - old
+def _tensor_delta(new: Mapping[str, Array], old: Array, spec: TensorSpec, strategy_name: str) -> Array:
+    """Return a tensor's new values minus its old ones; raise BadUpdate if the strategy's result is unusable."""
+    if spec.name not in new or new[spec.name].shape != spec.shape:
+        raise BadUpdate(f"the Flower strategy {strategy_name!r} gave no {spec.name!r} of shape {[*spec.shape]}")
+    new_values = np.asarray(new[spec.name], np.float64)
+    if spec.dtype in FLOATS:
+        return (new_values - old).astype(old.dtype)
+    if not np.isfinite(new_values).all():
+        raise BadUpdate(f"the Flower strategy {strategy_name!r} makes {spec.name!r} infinite or NaN")
+    return np.rint(new_values).astype(np.int64) - old
