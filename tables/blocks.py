@@ -15,23 +15,29 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
-from .files.delimited import Dialect, dialects, plain_lines, reader, top_rows
+from .files.delimited import Dialect, candidate_dialects, normalize_lines, reader, top_rows
 from .files.formats import format_of
 from .files.limits import check_lines, check_shape
 from .files.text import decode
-from .grid import Row, header_row, is_empty
-from .read import Format, check_repeated_header, has_units, places, read_table
-from .redcap_export import records
+from .grid import Row, find_header_row, is_empty
+from .read import Format, check_repeated_header, column_positions, has_units, read_table
+from .redcap_export import find_records
 from .study import Mapping, Study, select_columns, values
-from .units import stated
+from .units import stated_unit
 
-FIRST = 4 << 20  # bytes that decide; smaller files are read at once
-BLOCK = 50_000  # rows
+FIRST = 4 << 20  # bytes at the start that decide how a file is read; smaller files are read at once
+BLOCK = 50_000  # rows in a block
+_SAMPLE_ROWS = 1000  # rows on which dialects are compared
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RowBlock:
-    """rows: all cells as text. numbers: of the rows in the file, as spreadsheets show them."""
+    """Consecutive rows of a table.
+
+    Attributes:
+        rows: All cells of each row, as text.
+        numbers: Each row's number in the file, as spreadsheets show it.
+    """
 
     rows: list[Row]
     numbers: list[int]
@@ -39,10 +45,15 @@ class RowBlock:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Blocks:
-    """header: names of all columns. places: where the wanted ones are. blocks: can be read once.
+    """An open table whose rows are read block by block.
 
-    units: those that a row below the names states, by place. labels: the file's own for its codes, by place.
-    separator: of a CSV file.
+    Attributes:
+        header: The names of all columns.
+        places: The position of each requested column, by its name.
+        blocks: The rows. They can be read once.
+        units: By position, the unit that a row below the names states.
+        labels: By position, the file's label for each code.
+        separator: The separator of a CSV file.
     """
 
     header: Row
@@ -55,127 +66,209 @@ class Blocks:
 
 @contextmanager
 def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]:
-    """A table as a site reads it, with `places` by the study's names. Raises OperatorError.
+    """Open a site's table through its mapping. The result's `places` has the study's names for the columns.
 
-    A REDCap export is read at once. If its rows are joined, only the record's id and the study's columns remain.
+    A REDCap export whose rows are joined, or that has a rule for empty forms, is read at once.
+
+    Raises:
+        OperatorError: The table can't be read or lacks a column, also while blocks are read.
     """
-    headers = {name: mapping.name_in_table(name) for name in study.columns}
-    names = [*dict.fromkeys(headers.values())]
-    if mapping.rows != "joined" and not any(one.pick or one.empty_form for one in mapping.columns.values()):
-        with open_blocks(path, names, mapping.format) as blocks:
-            yield replace(blocks, places={name: blocks.places[header] for name, header in headers.items()})
+    table_names = {name: mapping.name_in_table(name) for name in study.columns}
+    has_redcap_rules = any(source.pick or source.empty_form for source in mapping.columns.values())
+    if mapping.rows == "joined" or has_redcap_rules:
+        yield _read_redcap_export(path, study, mapping, table_names)
         return
-    whole = read_table(path, names, mapping.format, whole=True)
-    mapping = mapping if records(whole) else mapping.model_copy(update={"rows": "all"})
-    table = select_columns(whole, mapping, [*headers])
-    keys = [*whole.columns]
-    at = places(path, whole.there, names)
-    values(table, study, mapping)  # refuses with the row that a value was picked from
-    ids = dict(zip(whole.rows, whole.columns[keys[0]], strict=True))
-    shown = {name: name if table.picked else keys[at[header]] for name, header in headers.items()}
-    columns = {keys[0]: [ids[row] for row in table.rows]} if table.picked else whole.columns
-    columns = columns | {shown[name]: cells for name, cells in table.columns.items()}
-    block = RowBlock(rows=[*map(list, zip(*columns.values(), strict=True))], numbers=table.rows)
-    where = {name: [*columns].index(key) for name, key in shown.items()}
-    yield Blocks(header=[*columns], places=where, blocks=iter([block]), separator=whole.separator)
+
+    distinct_names = list(dict.fromkeys(table_names.values()))
+    with open_blocks(path, distinct_names, mapping.format) as table:
+        positions = {name: table.places[table_name] for name, table_name in table_names.items()}
+        yield replace(table, places=positions)
 
 
 @contextmanager
-def open_blocks(path: Path, names: Sequence[str], told: Format) -> Generator[Blocks]:
-    """A table with at least these columns. Raises OperatorError as `read_table`, also while blocks are read."""
+def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Generator[Blocks]:
+    """Open a table that has at least the columns `names`, to read all of its columns in blocks of rows.
+
+    Parquet files and large text files with a header are streamed. Everything else is read at once, as one block.
+
+    Raises:
+        OperatorError: The table can't be read, is ambiguous, or lacks a column, also while blocks are read.
+    """
     file_format = format_of(path)
     if file_format and file_format.stream:
         with file_format.stream(path) as rows:
-            head = next(rows)
-            blocks = _blocks(path, chain([head], rows), 0, head, named=False)
-            yield Blocks(header=head, places=places(path, head, names), blocks=blocks)
-        return
-    if file_format or path.stat().st_size < FIRST or told.header is False:
-        yield _whole(path, names, told)
-        return
+            header = next(rows)
+            blocks = _read_blocks(path, chain([header], rows), 0, header, has_row_names=False)
+            yield Blocks(header=header, places=column_positions(path, header, names), blocks=blocks)
+    elif file_format or path.stat().st_size < FIRST or stated_format.header is False:
+        yield _read_at_once(path, names, stated_format)
+    else:
+        with _open_large_text(path, names, stated_format) as table:
+            yield table
+
+
+@contextmanager
+def _open_large_text(path: Path, names: Sequence[str], stated_format: Format) -> Generator[Blocks]:
+    """Open a text file for streaming. Its first `FIRST` bytes decide the encoding, the dialect and the header."""
     check_lines(path)
     with path.open("rb") as file:
-        first = file.read(FIRST)
-        text, encoding = decode(_whole_lines(first), told.encoding)
-        text, mark = plain_lines(text)
-        dialect, rows, at = _dialect(path, text, told.separator or mark, names, told)
-        head = list(rows[at])
-        while head and not head[-1].strip():
-            head.pop()
-        check_shape(path.name, 0, len(head))
-        below = [row for row in rows[at + 1 :] if not is_empty(row)]
-        named = bool(below) and all(len(row) == len(head) + 1 and row[-1].strip() for row in below)  # R's row names
+        text, encoding = decode(_complete_lines(file.read(FIRST)), stated_format.encoding)
+        text, declared_separator = normalize_lines(text)
+        separator = stated_format.separator or declared_separator
+        dialect, sample_rows, header_index = _choose_dialect(path, text, separator, names, stated_format)
+
+        header = list(sample_rows[header_index])
+        while header and not header[-1].strip():
+            header.pop()
+        check_shape(path.name, 0, len(header))
+
+        # R begins each row with a name, for which the header has no cell.
+        body = [row for row in sample_rows[header_index + 1 :] if not is_empty(row)]
+        has_row_names = bool(body) and all(len(row) == len(header) + 1 and row[-1].strip() for row in body)
+
         file.seek(0)
         lines = io.TextIOWrapper(file, encoding=encoding, newline="")
-        blocks = _blocks(path, reader(lines, dialect), at, head, named=named)
-        units = dict(enumerate(map(stated, below[0][named:]))) if len(below) > 1 and has_units(*below[:2]) else {}
-        where = places(path, head, names)
-        yield Blocks(header=head, places=where, blocks=blocks, units=units, separator=dialect.separator)
+        blocks = _read_blocks(path, reader(lines, dialect), header_index, header, has_row_names=has_row_names)
+
+        units = dict[int, str]()
+        if len(body) > 1 and has_units(body[0], body[1]):
+            unit_cells = body[0][1:] if has_row_names else body[0]
+            units = {position: stated_unit(cell) for position, cell in enumerate(unit_cells)}
+
+        positions = column_positions(path, header, names)
+        yield Blocks(header=header, places=positions, blocks=blocks, units=units, separator=dialect.separator)
 
 
-def _whole(path: Path, names: Sequence[str], told: Format) -> Blocks:
-    """A file that fits into memory, read by `read_table`."""
-    table = read_table(path, names, told, whole=True)
-    head = [*table.columns]
+def _read_redcap_export(path: Path, study: Study, mapping: Mapping, table_names: dict[str, str]) -> Blocks:
+    """Read a table as one block, with the mapping's rules for REDCap's repeated values and empty forms applied.
+
+    If a record's rows are joined, only its id and the study's columns remain, under the study's names. Otherwise all
+    columns remain, under the file's names. `table_names` has the table's name for each column of the study.
+
+    Raises OperatorError if the table can't be read, or if a value doesn't fit the study.
+    """
+    distinct_names = list(dict.fromkeys(table_names.values()))
+    whole = read_table(path, distinct_names, mapping.format, whole=True)
+    if not find_records(whole):  # there are no events or repeating forms to join
+        mapping = mapping.model_copy(update={"rows": "all"})
+    selected = select_columns(whole, mapping, list(table_names))
+    file_names = list(whole.columns)
+    file_positions = column_positions(path, whole.there, distinct_names)
+    values(selected, study, mapping)  # refuses a wrong value here, where the row that it was picked from is known
+
+    if selected.picked:  # rows were joined
+        id_name = file_names[0]
+        id_by_row = dict(zip(whole.rows, whole.columns[id_name], strict=True))
+        columns = {id_name: [id_by_row[row] for row in selected.rows]}
+        output_names = {name: name for name in table_names}
+    else:
+        columns = whole.columns
+        output_names = {name: file_names[file_positions[table_name]] for name, table_name in table_names.items()}
+    columns = columns | {output_names[name]: cells for name, cells in selected.columns.items()}
+
+    header = list(columns)
+    rows = [list(row) for row in zip(*columns.values(), strict=True)]
+    block = RowBlock(rows=rows, numbers=selected.rows)
+    positions = {name: header.index(output_name) for name, output_name in output_names.items()}
+    return Blocks(header=header, places=positions, blocks=iter([block]), separator=whole.separator)
+
+
+def _read_at_once(path: Path, names: Sequence[str], stated_format: Format) -> Blocks:
+    """Read a file that fits into memory as one block."""
+    table = read_table(path, names, stated_format, whole=True)
+    header = list(table.columns)
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
-    at = places(path, table.there, names)
-    units = {head.index(name): unit for name, unit in table.units.items()}
-    blocks = iter([RowBlock(rows=rows, numbers=table.rows)])
-    labels = {head.index(name): named for name, named in table.labels.items()}
-    return Blocks(header=head, places=at, blocks=blocks, units=units, labels=labels, separator=table.separator)
+    return Blocks(
+        header=header,
+        places=column_positions(path, table.there, names),
+        blocks=iter([RowBlock(rows=rows, numbers=table.rows)]),
+        units={header.index(name): unit for name, unit in table.units.items()},
+        labels={header.index(name): labels for name, labels in table.labels.items()},
+        separator=table.separator,
+    )
 
 
-def _whole_lines(data: bytes) -> bytes:
-    """Up to the last line break, without half a character; in UTF-16, each has two bytes."""
-    end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
-    return data[: end + end % 2 if b"\0" in data else end]
+def _complete_lines(content: bytes) -> bytes:
+    """Return the bytes up to the last line break, without cutting a character in half."""
+    end = max(content.rfind(b"\n"), content.rfind(b"\r")) + 1
+    if b"\0" in content:  # UTF-16, in which each character has two bytes
+        end += end % 2
+    return content[:end]
 
 
-def _dialect(
-    path: Path, text: str, separator: str, names: Sequence[str], told: Format
+def _choose_dialect(
+    path: Path, text: str, separator: str, names: Sequence[str], stated_format: Format
 ) -> tuple[Dialect, list[Row], int]:
-    found: list[tuple[int, Dialect, list[Row], int]] = []
-    for dialect in dialects(text, separator):
-        rows = top_rows(text, dialect, 1000)
-        if (at := header_row(rows, names)) is not None:
-            odd = sum(len(row) != len(rows[at]) and not is_empty(row) for row in rows[at + 1 :])
-            found.append((odd, dialect, rows, at))
-    if not found:
-        read_table(path, names, told)  # says which name is missing
+    """Return the best dialect for the start of a file, the first rows in that dialect, and the header's index.
+
+    Of the dialects that find all `names` in a row, the best has the fewest rows of another width than that row.
+    Raises OperatorError if none finds them.
+    """
+    readings: list[tuple[Dialect, list[Row], int]] = []
+    ragged_counts: list[int] = []
+    for dialect in candidate_dialects(text, separator):
+        rows = top_rows(text, dialect, _SAMPLE_ROWS)
+        header_index = find_header_row(rows, names)
+        if header_index is not None:
+            width = len(rows[header_index])
+            readings.append((dialect, rows, header_index))
+            ragged_counts.append(sum(len(row) != width and not is_empty(row) for row in rows[header_index + 1 :]))
+
+    if not readings:
+        read_table(path, names, stated_format)  # raises an error that says which name is missing
         raise OperatorError(f"{path.name} has no row with these columns: {', '.join(names)}")
-    return min(found, key=lambda one: one[0])[1:]
+    return readings[ragged_counts.index(min(ragged_counts))]
 
 
-def _blocks(path: Path, rows: Iterator[Row], at: int, head: Row, *, named: bool) -> Iterator[RowBlock]:
-    """named: each row begins with a name of its own, which the header lacks."""
-    width = len(head)
+def _read_blocks(
+    path: Path, rows: Iterator[Row], header_index: int, header: Row, *, has_row_names: bool
+) -> Iterator[RowBlock]:
+    """Yield the rows below the header in blocks of `BLOCK`, without empty rows and without a first row of units.
+
+    Args:
+        path: The file, for messages.
+        rows: All rows from the file's first.
+        header_index: The index of the header among them.
+        header: The column names.
+        has_row_names: Whether each row begins with a name for which the header has no cell. It is dropped.
+
+    Raises:
+        OperatorError: A row can't be read, has another width than the header, or repeats it.
+    """
+    width = len(header)
     block = list[Row]()
     numbers = list[int]()
-    first = True
+    checked_for_units = False
     try:
         for number, row in enumerate(rows, 1):
-            if number <= at + 1 or is_empty(row):
+            if number <= header_index + 1 or is_empty(row):
                 continue
-            cells = row[1:] if named else row
+
+            cells = row[1:] if has_row_names else row
             if len(cells) < width or not is_empty(cells[width:]):
                 raise OperatorError(f"{path.name}, row {number} has {len(row)} cells, the header {width}: correct it")
             block.append(cells[:width])
             numbers.append(number)
-            if first and len(block) == 2:
-                first = False
-                if has_units(*block):
+
+            if not checked_for_units and len(block) == 2:  # a row of units is recognized by the numbers below it
+                checked_for_units = True
+                if has_units(block[0], block[1]):
                     del block[0], numbers[0]
+
             if len(block) >= BLOCK:
-                yield _checked(path, head, block, numbers)
-                block, numbers = [], []
+                yield _make_block(path, header, block, numbers)
+                block = []
+                numbers = []
     except UnicodeDecodeError as error:
         raise OperatorError(f"{path.name} has bytes that are not {error.encoding}: save it as UTF-8") from None
     except csv.Error as error:
         raise OperatorError(f"{path.name} can't be read: {error}") from None
+
     if block:
-        yield _checked(path, head, block, numbers)
+        yield _make_block(path, header, block, numbers)
 
 
-def _checked(path: Path, head: Row, rows: list[Row], numbers: list[int]) -> RowBlock:
-    check_repeated_header(path, head, [*zip(numbers, rows, strict=True)])
+def _make_block(path: Path, header: Row, rows: list[Row], numbers: list[int]) -> RowBlock:
+    """Return the rows as a block. Raises OperatorError if one repeats the header."""
+    check_repeated_header(path, header, list(zip(numbers, rows, strict=True)))
     return RowBlock(rows=rows, numbers=numbers)

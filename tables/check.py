@@ -16,16 +16,16 @@ from .columns import Column, Source, means_not_known
 from .grid import clean, find
 from .read import Table, read_table
 from .study import Mapping, Study, column_values, read_columns
-from .units import in_name, molar_mass, others
+from .units import Conversion, alternative_units, molar_mass, unit_in_name
 from .values import Codes, Value, category_codes, convert, to_study_unit
 
-MOSTLY_MISSING = 0.5
+MOSTLY_MISSING = 0.5  # a column with a smaller share of known values is yellow
 EXAMPLES = 3  # values that are shown before and after a guess
 CLEAR_UNITS = ("years", "%", "cm", "kg", "mmHg", "1/min", "/min", "bpm")  # rarely confused with others
 
 
 class Level(StrEnum):
-    """green: fits. yellow: possible, but look at it. red: the column can't be used."""
+    """How well a column fits: green fits, yellow can be used but needs a person's attention, red can't be used."""
 
     GREEN = "green"
     YELLOW = "yellow"
@@ -34,9 +34,15 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ColumnCheck:
-    """said: for people at the site only, because it may quote the table. values: empty if the column is red.
+    """The result of checking one column of a site's table against the study.
 
-    changes: how many values each rule changed, also for the site only. private: it is yellow only at the site.
+    Attributes:
+        name: The column's name in the study.
+        level: How well it fits.
+        said: The problem and its remedy. It may quote the table, so it is only for people at the site.
+        values: The converted values, or none if the column is red.
+        changes: How many values each rule changed. This is also only for the site.
+        private: Whether the column is yellow only at the site, because the reason is a finding about its patients.
     """
 
     name: str
@@ -47,66 +53,139 @@ class ColumnCheck:
     private: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class OtherUnit:
+    """A unit in which the median of a table's column would be plausible.
+
+    Attributes:
+        unit: The unit that the table may be in.
+        median: The median as the table has it.
+        converted: The median in the study's unit, if the table is in `unit`.
+    """
+
+    unit: str
+    median: float
+    converted: float
+
+
 def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]]:
-    """A site's whole table; columns that it lacks are red. Raises OperatorError for a table that can't be read."""
+    """Read a site's table, and check each of the study's columns in it. Columns that the table lacks are red.
+
+    Returns:
+        The study's columns that the table has, and a check for every column, in the study's order.
+
+    Raises:
+        OperatorError: The table can't be read, or has none of the columns.
+    """
     try:
-        table = read_columns(mapping.table, mapping, [*study.columns])
+        table = read_columns(mapping.table, mapping, list(study.columns))
         return table, check_table(table, study, mapping)
     except OperatorError:
-        there = read_table(mapping.table, (), mapping.format).there
-        known = [name for name in study.columns if find(there, mapping.name_in_table(name))]
-        if not known or len(known) == len(study.columns):
+        # Continue only if some, but not all, columns are missing.
+        header = read_table(mapping.table, (), mapping.format).there
+        present = [name for name in study.columns if find(header, mapping.name_in_table(name))]
+        if not present or len(present) == len(study.columns):
             raise
-    table = read_columns(mapping.table, mapping, known)
-    found = {column.name: column for column in check_table(table, study.part(known), mapping)}
-    listed = ", ".join(name.strip() for name in there if name.strip())
-    for name in study.columns.keys() - found.keys():
-        said = f"no column {mapping.name_in_table(name)!r}: set from = …; the table has {listed}"
+
+    table = read_columns(mapping.table, mapping, present)
+    checks = {check.name: check for check in check_table(table, study.part(present), mapping)}
+
+    listed_header = ", ".join(name.strip() for name in header if name.strip())
+    for name in study.columns.keys() - checks.keys():
+        message = f"no column {mapping.name_in_table(name)!r}: set from = …; the table has {listed_header}"
         if name == study.person:
-            said += ". If each row is another person, add a column that numbers the rows"
-        found[name] = ColumnCheck(name=name, level=Level.RED, said=said)
-    return table, [found[name] for name in study.columns]
+            message += ". If each row is another person, add a column that numbers the rows"
+        checks[name] = ColumnCheck(name=name, level=Level.RED, said=message)
+    return table, [checks[name] for name in study.columns]
 
 
 def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnCheck]:
-    """Each column of the table, in the study's order."""
-    checks: list[ColumnCheck] = []
-    for name, column in study.columns.items():
-        source = mapping.source(name)
-        cells = table.columns[name]
-        try:
-            values = column_values(table, name, column, source)
-            if name == study.time:
-                _check_times(name, values, table.picked.get(name, table.rows))
-        except OperatorError as error:
-            hint = _hint(name, column, source, table) if column.range else ""
-            checks.append(ColumnCheck(name=name, level=Level.RED, said=error.detail + (f". {hint}" if hint else "")))
-            continue
-        shown = examples(cells, values) if source.guess and name != study.person else ""
-        doubts = (
-            source.guess and f"not confirmed: {source.guess}" + (f" ({shown})" if shown else ""),
-            "" if source.confirmed else _contradiction(name, column, source, table),
-            table.doubts.get(name, ""),
-            _labelled_numbers(column, source, table.labels.get(name, {}), cells, values),
-            _missing_or_category(column, source, cells, values),
-            _doubts(name, column, source, table, values),
-        )
-        message = ". ".join(filter(None, (*doubts, _absent_values(column, source, values))))
-        level = Level.YELLOW if message else Level.GREEN
-        changes = _changes(name, column, source, cells, values)
-        private = bool(message) and not any(doubts)
-        checks.append(
-            ColumnCheck(name=name, level=level, said=message, values=values, changes=changes, private=private)
-        )
-    return checks
+    """Check each of the study's columns in a table that has them all, in the study's order."""
+    return [_check_column(table, study, name, mapping.source(name)) for name in study.columns]
 
 
-def examples(cells: Sequence[str], values: Sequence[Value]) -> str:
-    """A few values before and after their conversion, changed ones first."""
-    pairs = dict.fromkeys(zip(cells, values, strict=True))
-    texts = [(clean(cell), _shown(value)) for cell, value in pairs if cell.strip()]
-    texts.sort(key=lambda pair: pair[0] == pair[1])
-    return ", ".join(f"{before} → {after}" for before, after in texts[:EXAMPLES])
+def conversion_examples(cells: Sequence[str], values: Sequence[Value]) -> str:
+    """Return a few cells with the values that they become, as in "m → male". Changed ones come first."""
+    distinct_pairs = dict.fromkeys(zip(cells, values, strict=True))
+    examples = [(clean(cell), _format_value(value)) for cell, value in distinct_pairs if cell.strip()]
+    examples.sort(key=lambda example: example[0] == example[1])
+    return ", ".join(f"{before} → {after}" for before, after in examples[:EXAMPLES])
+
+
+def other_units(
+    name: str, column: Column, source: Source, cells: Sequence[str], rows: Sequence[int]
+) -> list[OtherUnit]:
+    """Return the units in which the median of a column's cells would be within its usual range, or else its range.
+
+    The list is empty if the unit of the mapping or the study already fits, or if the cells are not numbers.
+    """
+    expected_range = column.usual or column.range
+    if not expected_range or not column.unit:
+        return []
+
+    # Read the numbers as they stand, without limits or conversion.
+    unlimited_column = column.model_copy(update={"range": None, "usual": None, "type": "number"})
+    unconverted_source = source.model_copy(update={"unit": "", "times": 1.0})
+    try:
+        values = convert(name, unlimited_column, cells, rows, unconverted_source)
+    except OperatorError:
+        return []
+    numbers = [value for value in values if isinstance(value, float)]
+    if not numbers:
+        return []
+
+    table_median = median(numbers)
+    candidates = [OtherUnit(column.unit, table_median, table_median)]
+    for unit, conversion in alternative_units(column.unit, f"{name} {column.label}"):
+        candidates.append(OtherUnit(unit, table_median, conversion(table_median)))
+
+    low, high = expected_range
+    fitting = [candidate for candidate in candidates if low <= candidate.converted <= high]
+    mapped_unit = source.unit or column.unit
+    return [] if any(candidate.unit == mapped_unit for candidate in fitting) else fitting
+
+
+def _check_column(table: Table, study: Study, name: str, source: Source) -> ColumnCheck:
+    """Convert one column, and rate it: red if a value is refused, yellow if anything is in doubt, or else green."""
+    column = study.columns[name]
+    cells = table.columns[name]
+    try:
+        values = column_values(table, name, column, source)
+        if name == study.time:
+            _check_times(name, values, table.picked.get(name, table.rows))
+    except OperatorError as error:
+        message = error.detail
+        if column.range:
+            message = _with_unit_hints(message, name, column, source, table)
+        return ColumnCheck(name=name, level=Level.RED, said=message)
+
+    guess_doubt = ""
+    if source.guess:
+        guess_doubt = f"not confirmed: {source.guess}"
+        examples = "" if name == study.person else conversion_examples(cells, values)
+        if examples:
+            guess_doubt += f" ({examples})"
+
+    # Each doubt is a message, or "". The coordinator may learn that a column is yellow, except for the private doubt.
+    doubts = (
+        guess_doubt,
+        "" if source.confirmed else _naming_doubt(name, column, source, table),
+        table.doubts.get(name, ""),
+        _labelled_numbers_doubt(column, source, table.labels.get(name, {}), cells, values),
+        _missing_or_category_doubt(column, source, cells, values),
+        _mostly_missing_doubt(source, values) or _unit_doubt(name, column, source, table, values),
+    )
+    private_doubt = _absent_values_doubt(column, source, values)
+    message = ". ".join(doubt for doubt in (*doubts, private_doubt) if doubt)
+
+    return ColumnCheck(
+        name=name,
+        level=Level.YELLOW if message else Level.GREEN,
+        said=message,
+        values=values,
+        changes=_count_changes(name, column, source, cells, values),
+        private=bool(private_doubt) and not any(doubts),
+    )
 
 
 def _check_times(name: str, values: Sequence[Value], rows: Sequence[int]) -> None:
@@ -115,152 +194,201 @@ def _check_times(name: str, values: Sequence[Value], rows: Sequence[int]) -> Non
             raise OperatorError(f"{name}, row {row}: the time {value:g} is negative: correct it, or set missing = […]")
 
 
-def _shown(value: Value) -> str:
-    return "missing" if value is None else value if isinstance(value, str) else f"{value:.6g}"
+def _format_value(value: Value) -> str:
+    if value is None:
+        return "missing"
+    return value if isinstance(value, str) else f"{value:.6g}"
 
 
-def _changes(
+def _count_changes(
     name: str, column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]
 ) -> dict[str, int]:
+    """Return how many cells each rule has changed, by a description such as "-9 → missing" or "m → male".
+
+    A conversion of the unit is one rule, which applies to all known values.
+    """
     changes = Counter[str]()
-    replaced = Codes(source.values)
+    replacements = Codes(source.values)
     for (cell, value), count in Counter(zip(cells, values, strict=True)).items():
         if value is None and cell.strip():
             changes[f"{clean(cell)} → missing"] += count
-        elif (meaning := replaced.get(cell)) is not None or (column.categories and value and clean(cell) != value):
-            changes[f"{clean(cell)} → {value if column.categories else meaning}"] += count
-    if column.type in ("number", "whole") and not (change := to_study_unit(name, column, source)).is_identity:
-        rule = f"{source.unit} → {column.unit}, " if source.unit and column.unit else ""
-        rule += f"× {change.times:.5g}" + (f" {change.plus:+.5g}" if change.plus else "")
-        rule += f" ({change.grams:g} g/mol)" if change.grams else ""
-        changes[rule + (", rounded" if column.type == "whole" else "")] = sum(value is not None for value in values)
+            continue
+        replacement = replacements.get(cell)
+        is_respelled = column.categories and value and clean(cell) != value
+        if replacement is not None or is_respelled:
+            changes[f"{clean(cell)} → {value if column.categories else replacement}"] += count
+
+    if column.type in ("number", "whole"):
+        conversion = to_study_unit(name, column, source)
+        if not conversion.is_identity:
+            changes[_describe_conversion(conversion, column, source)] = sum(value is not None for value in values)
     return dict(changes)
 
 
-def _contradiction(name: str, column: Column, source: Source, table: Table) -> str:
-    """What the names in the table say against the mapping."""
-    own = find(table.there, name)
-    if source.from_ and own and own != find(table.there, source.from_) and not source.from_.isdigit():
+def _describe_conversion(conversion: Conversion, column: Column, source: Source) -> str:
+    """Return a description such as "mg/dL → mmol/L, × 0.025863 (386.65 g/mol)"."""
+    description = f"× {conversion.times:.5g}"
+    if source.unit and column.unit:
+        description = f"{source.unit} → {column.unit}, {description}"
+    if conversion.plus:
+        description += f" {conversion.plus:+.5g}"
+    if conversion.grams:
+        description += f" ({conversion.grams:g} g/mol)"
+    if column.type == "whole":
+        description += ", rounded"
+    return description
+
+
+def _naming_doubt(name: str, column: Column, source: Source, table: Table) -> str:
+    """Return the first way in which the table's own names and labels contradict the mapping, or ""."""
+    # The mapping reads another column, although the table has one with the study's name.
+    same_name = find(table.there, name)
+    if source.from_ and same_name and same_name != find(table.there, source.from_) and not source.from_.isdigit():
         return f"this is read from {source.from_!r}, but the table has a column {name!r}: remove from, or confirm it"
-    ours = molar_mass(f"{name} {column.label}")
-    theirs = molar_mass(source.from_)
-    if ours and theirs and ours != theirs and column.unit and source.times == 1:
+
+    # The table gives the mass of another substance, and no conversion accounts for that.
+    study_molar_mass = molar_mass(f"{name} {column.label}")
+    table_molar_mass = molar_mass(source.from_)
+    substances_differ = study_molar_mass and table_molar_mass and study_molar_mass != table_molar_mass
+    if substances_differ and column.unit and source.times == 1:
         is_mass = "g/" in (source.unit or column.unit)
         if is_mass and not to_study_unit(name, column, source).grams:
             return f"{source.from_!r} names another substance: correct from, set times = …, or confirm it"
-    categories = category_codes(column)
-    replaced = Codes(source.values)
-    for code, label in table.labels.get(name, {}).items() if column.labels else ():
-        category = categories.get(code)
-        if category in column.labels and replaced.get(code) is None and categories.get(label) is None:
-            meaning = column.labels[category]
-            return f"{code} is {label!r} in the file and {meaning!r} in the study: set values, or confirm it"
+
+    # The file gives one of the study's codes a label that the study doesn't know.
+    if column.labels:
+        categories = category_codes(column)
+        replacements = Codes(source.values)
+        for code, label in table.labels.get(name, {}).items():
+            category = categories.get(code)
+            if category in column.labels and replacements.get(code) is None and categories.get(label) is None:
+                meaning = column.labels[category]
+                return f"{code} is {label!r} in the file and {meaning!r} in the study: set values, or confirm it"
     return ""
 
 
-def _labelled_numbers(
+def _labelled_numbers_doubt(
     column: Column, source: Source, labels: dict[str, str], cells: Sequence[str], values: Sequence[Value]
 ) -> str:
-    """Numbers with a label in the file may be codes. Confirming doesn't settle labels such as "Not stated"."""
+    """Return a warning if a numeric column uses numbers that the file labels, since they may be codes. Otherwise "".
+
+    Confirming the column silences the warning, except for labels such as "Not stated": the mapping must list those
+    codes under `missing` or `values`.
+    """
     if not labels or column.type not in ("number", "whole"):
         return ""
+
     counts = Counter(cell for cell, value in zip(cells, values, strict=True) if value is not None and cell in labels)
-    codes = [code for code in counts if Codes(source.values).get(code) is None]
-    unknown = [code for code in codes if means_not_known(labels[code])]
-    if not (codes := unknown or ([] if source.confirmed else codes)):
-        return ""
-    listed = ", ".join(f"{code} is {labels[code]!r} ({counts[code]} rows)" for code in codes)
-    if not unknown:
-        return f"in the file, {listed}: set missing = […] for codes that mean not known, or confirm the column"
-    kept = toml.value({code: code for code in codes})
-    return f"in the file, {listed}: set missing = {toml.value(codes)}, or values = {kept} to use it as a number"
+    replacements = Codes(source.values)
+    unmapped_codes = [code for code in counts if replacements.get(code) is None]
+    not_known_codes = [code for code in unmapped_codes if means_not_known(labels[code])]
+
+    def describe(codes: list[str]) -> str:
+        return "in the file, " + ", ".join(f"{code} is {labels[code]!r} ({counts[code]} rows)" for code in codes)
+
+    if not_known_codes:
+        as_missing = toml.value(not_known_codes)
+        as_numbers = toml.value({code: code for code in not_known_codes})
+        remedy = f"set missing = {as_missing}, or values = {as_numbers} to use it as a number"
+        return f"{describe(not_known_codes)}: {remedy}"
+    if unmapped_codes and not source.confirmed:
+        return f"{describe(unmapped_codes)}: set missing = […] for codes that mean not known, or confirm the column"
+    return ""
 
 
-def _missing_or_category(column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]) -> str:
-    """A category that is labelled as missing, and NA among abbreviations such as EU and APAC."""
+def _missing_or_category_doubt(column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]) -> str:
+    """Return a warning if a category may be a missing value, or a missing value may be a category. Otherwise ""."""
     if source.confirmed or column.type != "category":
         return ""
-    pairs = dict.fromkeys(zip(map(clean, cells), values, strict=True))
-    if unknown := [cell for cell, value in pairs if means_not_known(column.labels.get(str(value), ""))]:
+    distinct_pairs = dict.fromkeys(zip(map(clean, cells), values, strict=True))
+
+    not_known_cells = [cell for cell, value in distinct_pairs if means_not_known(column.labels.get(str(value), ""))]
+    if not_known_cells:
         return (
-            f"a category that is labelled as not known gets its own estimate: set missing = {toml.value(unknown)} to "
-            "leave its rows out, or confirm the column"
+            "a category that is labelled as not known gets its own estimate: set missing = "
+            f"{toml.value(not_known_cells)} to leave its rows out, or confirm the column"
         )
-    is_undeclared = ("NA", None) in pairs and "NA" not in map(str.upper, (*column.missing, *source.missing))
-    if is_undeclared and all(re.fullmatch("[A-Z]{2,5}", category) for category in column.categories):
+
+    # Among abbreviations such as EU and APAC, NA may be North America.
+    declared_missing = [code.upper() for code in (*column.missing, *source.missing)]
+    has_undeclared_na = ("NA", None) in distinct_pairs and "NA" not in declared_missing
+    if has_undeclared_na and all(re.fullmatch("[A-Z]{2,5}", category) for category in column.categories):
         return 'NA is read as missing: set missing = ["NA"] if that is right, or add it to the study\'s categories'
     return ""
 
 
-def _doubts(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
-    known = [value for value in values if value is not None]
-    if len(known) < MOSTLY_MISSING * len(values) and not source.confirmed:
-        share = f"{1 - len(known) / len(values):.0%} of the" if known else "all"
-        return f"{share} values are missing: confirm the column if that is right"
-    numbers = [value for value in known if isinstance(value, float)]
-    if column.usual and numbers and not column.usual[0] <= (middle := median(numbers)) <= column.usual[1]:
+def _mostly_missing_doubt(source: Source, values: Sequence[Value]) -> str:
+    """Return a warning if most values of an unconfirmed column are missing. Otherwise ""."""
+    known_count = sum(value is not None for value in values)
+    if known_count >= MOSTLY_MISSING * len(values) or source.confirmed:
+        return ""
+    share = f"{1 - known_count / len(values):.0%} of the" if known_count else "all"
+    return f"{share} values are missing: confirm the column if that is right"
+
+
+def _unit_doubt(name: str, column: Column, source: Source, table: Table, values: Sequence[Value]) -> str:
+    """Return a warning if a column's numbers may be in another unit than assumed. Otherwise "".
+
+    If the study gives a usual range, the median decides. Without one, the unit is doubted only if neither the mapping
+    nor the table states it, and the numbers would also be possible in another unit.
+    """
+    numbers = [value for value in values if isinstance(value, float)]
+    if not numbers:
+        return ""
+
+    if column.usual:
         low, high = column.usual
-        usual = f"the median is {middle:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
-        hint = _hint(name, column, source, table)
-        return usual + (f". {hint}" if hint else "")
-    has_unit = source.unit or source.times != 1 or name in table.units or in_name(source.from_)
-    may_be_shares = column.unit == "%" and not (has_unit or column.usual) and max(map(abs, numbers), default=2) <= 1
-    if may_be_shares and not any("%" in cell for cell in table.columns[name]):
+        site_median = median(numbers)
+        if low <= site_median <= high:
+            return ""
+        message = f"the median is {site_median:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
+        return _with_unit_hints(message, name, column, source, table)
+
+    is_unit_stated = source.unit or source.times != 1 or name in table.units or unit_in_name(source.from_)
+    if is_unit_stated:
+        return ""
+
+    may_be_fractions = column.unit == "%" and max(map(abs, numbers)) <= 1
+    if may_be_fractions and not any("%" in cell for cell in table.columns[name]):
         return 'no value is above 1 %: set unit = "1" if 0.55 means 55 %, or unit = "%"'
-    if numbers and column.range and not (has_unit or column.usual or column.unit in CLEAR_UNITS):
-        for unit, change in others(column.unit, f"{name} {column.label}") if column.unit else ():
-            if column.range[0] <= change(min(numbers)) and change(max(numbers)) <= column.range[1]:
+
+    if column.range and column.unit and column.unit not in CLEAR_UNITS:
+        low, high = column.range
+        for unit, conversion in alternative_units(column.unit, f"{name} {column.label}"):
+            if low <= conversion(min(numbers)) and conversion(max(numbers)) <= high:
                 return f"the values could be in {column.unit} or in {unit}: set unit = … to your table's unit"
     return ""
 
 
-def _absent_values(column: Column, source: Source, values: Sequence[Value]) -> str:
-    """Which values a site has is a finding about its patients, so the coordinator doesn't learn of this doubt."""
-    if source.confirmed or not (distinct := {*values} - {None}):
+def _absent_values_doubt(column: Column, source: Source, values: Sequence[Value]) -> str:
+    """Return a warning if all values of an unconfirmed column are equal, or if a category never occurs. Otherwise "".
+
+    Which values a site has is a finding about its patients, so the coordinator doesn't learn of this doubt.
+    """
+    if source.confirmed:
         return ""
-    if len(distinct) == 1 and column.type != "text":
-        return f"all values are {distinct.pop()}: confirm the column if that is right"
-    absent = [c for c in column.categories if c not in distinct and not means_not_known(column.labels.get(c, ""))]
-    if absent:
-        listed = ", ".join(f"{code} ({column.labels[code]})" if code in column.labels else code for code in absent)
-        return f"no row has {listed}: set values = {{ … }} if your codes differ from the study's, or confirm the column"
-    return ""
+    distinct_values = set(values) - {None}
+    if not distinct_values:
+        return ""
+    if len(distinct_values) == 1 and column.type != "text":
+        return f"all values are {distinct_values.pop()}: confirm the column if that is right"
+
+    absent_codes = [
+        code
+        for code in column.categories
+        if code not in distinct_values and not means_not_known(column.labels.get(code, ""))
+    ]
+    if not absent_codes:
+        return ""
+    listed = ", ".join(f"{code} ({column.labels[code]})" if code in column.labels else code for code in absent_codes)
+    return f"no row has {listed}: set values = {{ … }} if your codes differ from the study's, or confirm the column"
 
 
-@dataclass(frozen=True, slots=True)
-class OtherUnit:
-    """A unit of the table that would explain its median. middle: in that unit; converted: in the study's."""
-
-    unit: str
-    middle: float
-    converted: float
-
-
-def other_units(
-    name: str, column: Column, source: Source, cells: Sequence[str], rows: Sequence[int]
-) -> list[OtherUnit]:
-    """The units in which a column's median would be a usual one; none if it is usual in the stated one."""
-    expected = column.usual or column.range
-    if not expected or not column.unit:
-        return []
-    free = column.model_copy(update={"range": None, "usual": None, "type": "number"})
-    plain = source.model_copy(update={"unit": "", "times": 1.0})
-    try:
-        numbers = [v for v in convert(name, free, cells, rows, plain) if isinstance(v, float)]
-    except OperatorError:
-        return []
-    if not numbers:
-        return []
-    middle = median(numbers)
-    (low, high) = expected
-    units = [OtherUnit(unit, middle, change(middle)) for unit, change in others(column.unit, f"{name} {column.label}")]
-    fitting = [one for one in (OtherUnit(column.unit, middle, middle), *units) if low <= one.converted <= high]
-    return [] if any(one.unit == (source.unit or column.unit) for one in fitting) else fitting
-
-
-def _hint(name: str, column: Column, source: Source, table: Table) -> str:
-    return ". ".join(
-        f"If the table is in {one.unit}, its median of {one.middle:.4g} is {one.converted:.4g} {column.unit}: "
-        f'set unit = "{one.unit}"'
-        for one in other_units(name, column, source, table.columns[name], table.rows)
-    )
+def _with_unit_hints(message: str, name: str, column: Column, source: Source, table: Table) -> str:
+    """Return the message, followed by a sentence for each unit that would make the column's median plausible."""
+    hints = [
+        f"If the table is in {candidate.unit}, its median of {candidate.median:.4g} is {candidate.converted:.4g} "
+        f'{column.unit}: set unit = "{candidate.unit}"'
+        for candidate in other_units(name, column, source, table.columns[name], table.rows)
+    ]
+    return ". ".join([message, *hints])

@@ -21,16 +21,17 @@ _NOT_KNOWN = re.compile(
 
 
 def means_not_known(label: str) -> bool:
-    """Whether a label such as "Not stated" or "Unknown / Not Reported" stands for a missing value."""
-    return all(_NOT_KNOWN.fullmatch(part.strip(" ()[].")) for part in re.split(r" / | or |,", label.casefold()))
+    """Return whether a label such as "Not stated" or "Unknown / Not Reported" stands for a missing value."""
+    parts = re.split(r" / | or |,", label.casefold())
+    return all(_NOT_KNOWN.fullmatch(part.strip(" ()[].")) for part in parts)
 
 
-def _code(value: Any) -> Any:
-    """Codes are compared as text, whether a file writes 1 or "1"."""
+def _code_as_text(value: Any) -> Any:
+    """Turn a number into text, because codes are compared as text, whether a file writes 1 or "1"."""
     return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else value
 
 
-Code = Annotated[str, BeforeValidator(_code)]
+Code = Annotated[str, BeforeValidator(_code_as_text)]
 
 
 class Column(BaseModel):
@@ -51,50 +52,65 @@ class Column(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _infer(cls, given: Any) -> Any:
-        if isinstance(given, dict) and "type" not in given and given.get("categories"):
-            return {**given, "type": "category"}
-        if isinstance(given, dict) and given.get("type") == "yes/no":
-            return {"categories": ("no", "yes"), **given}
-        return given
+    def _fill_implied_keys(cls, keys: Any) -> Any:
+        """Fill in the type of a column that has categories, and the categories of a yes/no column."""
+        if isinstance(keys, dict) and "type" not in keys and keys.get("categories"):
+            return {**keys, "type": "category"}
+        if isinstance(keys, dict) and keys.get("type") == "yes/no":
+            return {"categories": ("no", "yes"), **keys}
+        return keys
 
     @model_validator(mode="after")
     def _check(self) -> Column:
-        if self.type in ("category", "yes/no") and len(self.categories) < 2:
+        """Refuse keys that contradict the column's type or each other."""
+        is_categorical = self.type in ("category", "yes/no")
+        if is_categorical and len(self.categories) < 2:
             raise ValueError("a category needs two or more categories")
-        if len({c.casefold() for c in self.categories}) < len(self.categories):
+        if len({category.casefold() for category in self.categories}) < len(self.categories):
             raise ValueError("two categories differ only in case")
-        if self.type not in ("category", "yes/no") and self.categories:
+        if not is_categorical and self.categories:
             raise ValueError(f"a {self.type} has no categories")
+
         if self.type not in ("number", "whole") and (self.unit or self.range or self.usual):
             raise ValueError("only numbers have a unit, a range or usual values")
-        for name, pair in (("range", self.range), ("usual", self.usual)):
-            if pair and not pair[0] < pair[1]:
-                raise ValueError(f"{name} is [{pair[0]:g}, {pair[1]:g}]: put the smaller number first")
-        if unknown := [meaning for meaning in self.codes.values() if meaning not in self.categories]:
-            raise ValueError(f"codes names {unknown[0]!r}, which is not a category")
+        for key, bounds in (("range", self.range), ("usual", self.usual)):
+            if bounds and not bounds[0] < bounds[1]:
+                raise ValueError(f"{key} is [{bounds[0]:g}, {bounds[1]:g}]: put the smaller number first")
+
+        for meaning in self.codes.values():
+            if meaning not in self.categories:
+                raise ValueError(f"codes names {meaning!r}, which is not a category")
         if self.event and (len(self.categories) != 2 or self.event not in self.categories):
             raise ValueError(f"event is {self.event!r}: it must be one of exactly two categories")
         return self
 
 
 def event_of(column: Column) -> str | None:
-    """The category that counts as the event; None if that is in doubt, or if the column has not two categories.
+    """Return the category that counts as the event, or None if that is in doubt or there are not two categories.
 
     The `event` key decides. Without it, yes beats no and 1 beats 0, in any order, and labels beat codes. Words such as
     alive and dead decide only if the event is listed second and the codes don't contradict them.
     """
-    if column.event or len(column.categories) != 2:
-        return column.event or None
-    first, second = column.categories
-    names = [(column.labels.get(code) or code).strip().casefold() for code in column.categories]
-    names = [re.sub(r"^\d+[\W_]+(?=[^\W\d])", "", name) for name in names]  # 1_yes, 0 = No
-    for words in (names, [first.casefold(), second.casefold()]):
+    if column.event:
+        return column.event
+    if len(column.categories) != 2:
+        return None
+
+    codes = [code.casefold() for code in column.categories]
+    labels = [(column.labels.get(code) or code).strip().casefold() for code in column.categories]
+    labels = [re.sub(r"^\d+[\W_]+(?=[^\W\d])", "", label) for label in labels]  # without the digit of 1_yes or 0 = No
+
+    for words in (labels, codes):
         answers = [YES_NO.get(word) for word in words]
         if answers in (["no", "yes"], ["yes", "no"]):
-            yes = answers.index("yes")
-            return None if names[yes] in _NO_EVENTS or names[1 - yes] in _EVENTS else column.categories[yes]
-    return second if names[0] in _NO_EVENTS and names[1] in _EVENTS else None
+            yes_index = answers.index("yes")
+            no_index = answers.index("no")
+            is_contradicted = labels[yes_index] in _NO_EVENTS or labels[no_index] in _EVENTS  # as in 1 = alive
+            return None if is_contradicted else column.categories[yes_index]
+
+    if labels[0] in _NO_EVENTS and labels[1] in _EVENTS:
+        return column.categories[1]
+    return None
 
 
 class Source(BaseModel):

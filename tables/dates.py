@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime
 
 from murmur.protocol.errors import OperatorError
@@ -24,49 +24,78 @@ _ORDERS = {
     "DD MONTH YYYY": "%d %B %Y",
     "MONTH DD, YYYY": "%B %d, %Y",
 }
-_SHORT = {"DD/MM/YY": "%d/%m/%y", "MM/DD/YY": "%m/%d/%y", "DD.MM.YY": "%d.%m.%y", "DD-MM-YY": "%d-%m-%y"}
+_SHORT_YEAR_ORDERS = {"DD/MM/YY": "%d/%m/%y", "MM/DD/YY": "%m/%d/%y", "DD.MM.YY": "%d.%m.%y", "DD-MM-YY": "%d-%m-%y"}
 _TIME = re.compile(r"(?<=\d)[T ]\d{1,2}:\d{2}(:\d{2}(\.\d+)?)?( ?[AP]M)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?$", re.IGNORECASE)
 
 
-def read_dates(given: Mapping[str, str], order: str, refuse: Callable[[str, str], OperatorError]) -> dict[str, str]:
-    """Each cell's date as YYYY-MM-DD. given: text by cell. order: as DD/MM/YYYY; empty: the one that fits all.
+def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str], OperatorError]) -> dict[str, str]:
+    """Return each cell's date as YYYY-MM-DD. Times of day and their zones are left out.
 
-    Times of day and their zones are left out. Two-digit years need an order.
+    Args:
+        texts: The text to parse, by the cell that it comes from.
+        order: A format such as DD/MM/YYYY. If it is empty, the one that fits all cells is used. Years of two digits
+            are read only with a stated format.
+        refuse: Makes the error from a cell and the reason.
+
+    Raises:
+        OperatorError: The format is unknown, none fits all cells, or several fit and give different dates.
     """
-    known = _ORDERS | _SHORT
-    if order and order.upper() not in known:
-        raise OperatorError(f"date = {order!r} is not a known date format; known are {', '.join(known)}")
-    orders = [order.upper()] if order else [*_ORDERS]
-    days = {cell: _TIME.sub("", text) for cell, text in given.items()}
-    fitting = {one: read for one in orders if (read := _all(days, known[one])) is not None}
-    if not fitting:
-        odd = [cell for cell, text in days.items() if not any(_day(text, known[one]) for one in orders)]
-        cell = odd[0] if odd else next(iter(days))
-        if any(_day(days[cell], form) for form in _SHORT.values()):
-            raise refuse(cell, f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format')
-        if re.fullmatch(r"[1-6]\d{4}", days[cell]):
-            raise refuse(cell, f"{cell} is a date as a spreadsheet stores it: format the column as dates there")
-        raise refuse(cell, f"{cell!r} is not a date, or the column mixes several date formats")
-    results = [*fitting.values()]
-    if different := next((cell for cell in days if len({read[cell] for read in results}) > 1), None):
-        raise refuse(different, f'{different} may have the day or the month first: set date = "{" or ".join(fitting)}"')
-    return results[0]
+    patterns = _ORDERS | _SHORT_YEAR_ORDERS
+    if order and order.upper() not in patterns:
+        raise OperatorError(f"date = {order!r} is not a known date format; known are {', '.join(patterns)}")
+    orders = [order.upper()] if order else list(_ORDERS)
+    day_texts = {cell: _TIME.sub("", text) for cell, text in texts.items()}
+
+    dates_by_order = dict[str, dict[str, str]]()
+    for candidate in orders:
+        dates = _parse_all(day_texts, patterns[candidate])
+        if dates is not None:
+            dates_by_order[candidate] = dates
+    if not dates_by_order:
+        cell, reason = _explain_misfit(day_texts, [patterns[candidate] for candidate in orders])
+        raise refuse(cell, reason)
+
+    readings = list(dates_by_order.values())
+    ambiguous_cell = next((cell for cell in day_texts if len({dates[cell] for dates in readings}) > 1), None)
+    if ambiguous_cell:
+        choices = " or ".join(dates_by_order)
+        raise refuse(ambiguous_cell, f'{ambiguous_cell} may have the day or the month first: set date = "{choices}"')
+    return readings[0]
 
 
-def _all(days: Mapping[str, str], form: str) -> dict[str, str] | None:
-    found: dict[str, str] = {}
-    for cell, text in days.items():
-        if (day := _day(text, form)) is None:
+def _explain_misfit(day_texts: Mapping[str, str], patterns: list[str]) -> tuple[str, str]:
+    """Return the cell to report when no pattern fits all cells, and the reason with its remedy."""
+    unreadable = [cell for cell, text in day_texts.items() if not _fits_any(text, patterns)]
+    cell = unreadable[0] if unreadable else next(iter(day_texts))
+
+    if _fits_any(day_texts[cell], _SHORT_YEAR_ORDERS.values()):
+        return cell, f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format'
+    if re.fullmatch(r"[1-6]\d{4}", day_texts[cell]):  # days since 1900
+        return cell, f"{cell} is a date as a spreadsheet stores it: format the column as dates there"
+    return cell, f"{cell!r} is not a date, or the column mixes several date formats"
+
+
+def _fits_any(text: str, patterns: Iterable[str]) -> bool:
+    return any(_parse_day(text, pattern) for pattern in patterns)
+
+
+def _parse_all(day_texts: Mapping[str, str], pattern: str) -> dict[str, str] | None:
+    """Return each cell's date as YYYY-MM-DD, or None unless the pattern fits all cells."""
+    dates: dict[str, str] = {}
+    for cell, text in day_texts.items():
+        day = _parse_day(text, pattern)
+        if day is None:
             return None
-        found[cell] = day.isoformat()
-    return found
+        dates[cell] = day.isoformat()
+    return dates
 
 
-def _day(text: str, form: str) -> date | None:
+def _parse_day(text: str, pattern: str) -> date | None:
+    """Return the date, or None if the pattern doesn't fit. A year of two digits is never in the future."""
     try:
-        day = datetime.strptime(text, form).date()
+        day = datetime.strptime(text, pattern).date()
     except ValueError:
         return None
-    if form.endswith("%y") and day > date.today():
+    if pattern.endswith("%y") and day > date.today():
         return day.replace(year=day.year - 100)
     return day

@@ -7,7 +7,7 @@ import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from pydantic import ValidationError
 
@@ -19,30 +19,48 @@ from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loose
 from .infer import IDENTIFIER, PERSONAL, declared_missing, infer_column, value_notes
 from .read import Table, read_table
-from .redcap_export import STRUCTURE
-from .units import stated
+from .redcap_export import STRUCTURE_NAMES
+from .units import stated_unit
 from .values import convert
 
 _HTML = re.compile(r"</?(a|br?|center|div|em|font|h\d|hr|i|img|li|ol|p|small|span|strong|su[bp]|t[dhr]|table|ul?|tbody)"
                    r"(\s[^<>]*=[^<>]*|\s*/?)>", re.IGNORECASE)  # fmt: skip
-_REDCAP = {  # what a downloaded dictionary calls it, and REDCap's API
+_REDCAP_HEADERS = {  # for each attribute of _RedcapField, its name in a downloaded dictionary and in REDCap's API
     "name": ("Variable / Field Name", "field_name"),
     "kind": ("Field Type", "field_type"),
     "label": ("Field Label", "field_label"),
     "choices": ("Choices, Calculations, OR Slider Labels", "select_choices_or_calculations"),
     "note": ("Field Note", "field_note"),
-    "check": ("Text Validation Type OR Show Slider Number", "text_validation_type_or_show_slider_number"),
+    "validation": ("Text Validation Type OR Show Slider Number", "text_validation_type_or_show_slider_number"),
     "low": ("Text Validation Min", "text_validation_min"),
     "high": ("Text Validation Max", "text_validation_max"),
     "identifier": ("Identifier?", "identifier"),
 }
 
 
+class _RedcapField(NamedTuple):
+    """One row of a REDCap data dictionary."""
+
+    name: str
+    kind: str
+    label: str
+    choices: str  # of a calculated field, the formula
+    note: str
+    validation: str
+    low: str
+    high: str
+    identifier: str
+
+
 @dataclass(kw_only=True, slots=True)
 class Imported:
-    """left_out: columns that a study can't use, with the reason. person: the column with the record's id, if any.
+    """The columns that were imported for a new study.
 
-    notes: what was guessed, for a person to check.
+    Attributes:
+        columns: The usable columns, by name.
+        left_out: Why a study can't use each of the other columns.
+        person: The column with the record's id, if any.
+        notes: What was guessed, for a person to check.
     """
 
     columns: dict[str, Column] = field(default_factory=dict[str, Column])
@@ -51,16 +69,19 @@ class Imported:
     notes: list[str] = field(default_factory=list[str])
 
     def add(self, name: str, values: dict[str, Any]) -> None:
-        """Add a column, or say why it can't be one."""
+        """Add a column with the keys `values`. If they are invalid, record the reason in `left_out` instead."""
         try:
             column = Column.model_validate(values)
         except ValidationError as error:
             self.left_out[name] = error.errors()[0]["msg"].removeprefix("Value error, ")
             return
-        if column.type == "category" and (event := event_of(column)):  # the other category becomes the reference
-            ordered = tuple(sorted(column.categories, key=lambda code: code == event))
-            column = column.model_copy(update={"event": event, "categories": ordered})
+
+        event = event_of(column) if column.type == "category" else None
+        if event:  # the other category comes first, which makes it the reference level
+            event_last = tuple(sorted(column.categories, key=lambda code: code == event))
+            column = column.model_copy(update={"event": event, "categories": event_last})
         self.columns[name] = column
+
         self.notes += [
             f"{name}: does {code} = {label!r} mean not known? Then move it from categories to missing"
             for code, label in column.labels.items()
@@ -69,78 +90,118 @@ class Imported:
 
 
 def import_dictionary(path: Path) -> Imported:
-    """The columns of a dictionary, or those proposed for a table. Identifiers and free text are left out.
+    """Import the columns of a Table Schema or a REDCap dictionary, or propose columns for any other table.
 
-    Raises OperatorError for a file that can't be read.
+    Identifiers and free text are left out.
+
+    Raises:
+        OperatorError: The file can't be read.
     """
     if path.suffix.lower() == ".json":
-        return _table_schema(path)
+        return _import_table_schema(path)
     table = read_table(path)
-    is_redcap = any(find(table.there, name) for name in _REDCAP["name"])
-    return _redcap(path, table) if is_redcap else _proposed(path, table)
+    is_redcap = any(find(table.there, name) for name in _REDCAP_HEADERS["name"])
+    return _import_redcap(path, table) if is_redcap else _propose_columns(path, table)
 
 
-def _proposed(path: Path, table: Table) -> Imported:
+def _propose_columns(path: Path, table: Table) -> Imported:
+    """Guess a study's columns from a table of data. An identifier is kept only as the first column, for the person."""
     imported = Imported(notes=[f"types, units, ranges and categories are guessed from {path.name}: check each of them"])
-    for at, name in enumerate(table.columns):
-        if not at and IDENTIFIER.search(loose(name)):
-            imported.person, imported.columns[name] = name, Column(type="text")
+    for position, name in enumerate(table.columns):
+        loose_name = loose(name)
+        is_identifier = IDENTIFIER.search(loose_name)
+        if position == 0 and is_identifier:
+            imported.person = name
+            imported.columns[name] = Column(type="text")
             imported.notes.append(f"{name} is taken to identify people")
-        elif IDENTIFIER.search(loose(name)) or PERSONAL.fullmatch(loose(name)) or loose(name) in sum(STRUCTURE, ()):
+        elif is_identifier or PERSONAL.fullmatch(loose_name) or loose_name in STRUCTURE_NAMES:
             imported.left_out[name] = "it looks like an identifier"
-        elif isinstance(column := infer_column(name, table), str):
-            imported.left_out[name] = column
         else:
-            imported.add(name, column)
-            if added := imported.columns.get(name):
-                imported.columns[name] = added.model_copy(
-                    update={"missing": (*declared_missing(name, table, added)[0],)}
-                )
-                imported.notes += value_notes(name, table, added)
+            _add_inferred_column(imported, name, table)
     return imported
 
 
-def _redcap(path: Path, table: Table) -> Imported:
+def _add_inferred_column(imported: Imported, name: str, table: Table) -> None:
+    """Add the column that a table's values suggest, with its missing codes and notes, or the reason to leave it out."""
+    keys_or_reason = infer_column(name, table)
+    if isinstance(keys_or_reason, str):
+        imported.left_out[name] = keys_or_reason
+        return
+
+    imported.add(name, keys_or_reason)
+    if column := imported.columns.get(name):
+        safe_codes, _ = declared_missing(name, table, column)
+        imported.columns[name] = column.model_copy(update={"missing": tuple(safe_codes)})
+        imported.notes += value_notes(name, table, column)
+
+
+def _import_redcap(path: Path, table: Table) -> Imported:
+    """Import a REDCap data dictionary. Its first field is the record's id, and becomes the study's person."""
     imported = Imported()
-    columns: dict[str, list[str]] = {}
-    for key, names in _REDCAP.items():
-        at = next((places[0] for name in names if (places := find(table.there, name))), None)
-        if at is None:
-            raise OperatorError(f"{path.name} is not a REDCap data dictionary: it has no column {names[0]!r}")
-        columns[key] = [*table.columns.values()][at]
-    for n, cells in enumerate(zip(*columns.values(), strict=True)):
-        one = dict(zip(columns, map(str.strip, cells), strict=True))
-        label = _text(one["label"])
-        is_plain = one["kind"] == "text" and not one["check"] and not one["identifier"]
-        if n == 0 and (is_plain or IDENTIFIER.search(loose(one["name"]))):  # REDCap's first field is the record's id
-            imported.person, imported.columns[one["name"]] = one["name"], Column(type="text", label=label)
-        elif one["identifier"].casefold() == "y":
-            imported.left_out[one["name"]] = "it identifies people"
-        elif one["kind"] == "checkbox":
-            for code, choice in _choices(one["choices"]).items():
-                suffix = re.sub(r"\W", "_", code.lower())
-                imported.add(f"{one['name']}___{suffix}", {"type": "yes/no", "label": f"{label}: {choice}"})
-        elif one["kind"] in ("yesno", "truefalse"):
-            imported.add(one["name"], {"type": "yes/no", "label": label})
-        elif one["kind"] in ("radio", "dropdown"):
-            choices = _choices(one["choices"])
-            imported.add(one["name"], {"type": "category", "categories": [*choices], "labels": choices, "label": label})
-        elif one["check"].startswith(("date_", "datetime_")):
-            imported.add(one["name"], {"type": "date", "label": label})
-        elif one["kind"] in ("calc", "slider") or one["check"].startswith(("number", "integer")):
-            values = {"type": "whole" if one["check"] == "integer" else "number", "label": label}
-            calculated = one["kind"] == "calc" and calculated_range(one["choices"], _ranges(imported.columns))
-            low, high = calculated or (("0", "100") if one["kind"] == "slider" else ("", ""))
-            imported.add(
-                one["name"], values | _range(one["low"] or low, one["high"] or high) | _unit(label, one["note"])
-            )
+    for index, redcap_field in enumerate(_redcap_fields(path, table)):
+        name = redcap_field.name
+        is_plain_text = redcap_field.kind == "text" and not redcap_field.validation and not redcap_field.identifier
+        if index == 0 and (is_plain_text or IDENTIFIER.search(loose(name))):
+            imported.person = name
+            imported.columns[name] = Column(type="text", label=_strip_html(redcap_field.label))
+        elif redcap_field.identifier.casefold() == "y":
+            imported.left_out[name] = "it identifies people"
         else:
-            imported.left_out[one["name"]] = f"it is free text (REDCap's type {one['kind']})"
+            _add_redcap_field(imported, redcap_field)
     return imported
 
 
-def _ranges(columns: dict[str, Column]) -> dict[str, Range]:
-    """The values that REDCap calculates with: numbers, and the codes of choices."""
+def _redcap_fields(path: Path, table: Table) -> list[_RedcapField]:
+    """Return the rows of a REDCap data dictionary. Raises OperatorError if it lacks one of REDCap's columns."""
+    all_columns = list(table.columns.values())
+    columns: dict[str, list[str]] = {}
+    for attribute, (download_name, api_name) in _REDCAP_HEADERS.items():
+        positions = find(table.there, download_name) or find(table.there, api_name)
+        if not positions:
+            raise OperatorError(f"{path.name} is not a REDCap data dictionary: it has no column {download_name!r}")
+        columns[attribute] = all_columns[positions[0]]
+
+    rows = zip(*(columns[attribute] for attribute in _RedcapField._fields), strict=True)
+    return [_RedcapField(*map(str.strip, row)) for row in rows]
+
+
+def _add_redcap_field(imported: Imported, redcap_field: _RedcapField) -> None:
+    """Add the column for a field, or one for each choice of a checkbox field. Free text is recorded as left out."""
+    name = redcap_field.name
+    kind = redcap_field.kind
+    label = _strip_html(redcap_field.label)
+
+    if kind == "checkbox":
+        for code, choice in _parse_choices(redcap_field.choices).items():
+            suffix = re.sub(r"\W", "_", code.lower())
+            imported.add(f"{name}___{suffix}", {"type": "yes/no", "label": f"{label}: {choice}"})
+    elif kind in ("yesno", "truefalse"):
+        imported.add(name, {"type": "yes/no", "label": label})
+    elif kind in ("radio", "dropdown"):
+        choices = _parse_choices(redcap_field.choices)
+        imported.add(name, {"type": "category", "categories": list(choices), "labels": choices, "label": label})
+    elif redcap_field.validation.startswith(("date_", "datetime_")):
+        imported.add(name, {"type": "date", "label": label})
+    elif kind in ("calc", "slider") or redcap_field.validation.startswith(("number", "integer")):
+        number_type = "whole" if redcap_field.validation == "integer" else "number"
+        implied_low, implied_high = _implied_limits(redcap_field, imported.columns)
+        range_key = _range_key(redcap_field.low or implied_low, redcap_field.high or implied_high)
+        imported.add(name, {"type": number_type, "label": label} | range_key | _unit_key(label, redcap_field.note))
+    else:
+        imported.left_out[name] = f"it is free text (REDCap's type {kind})"
+
+
+def _implied_limits(redcap_field: _RedcapField, earlier_columns: dict[str, Column]) -> Range | tuple[str, str]:
+    """Return the limits that follow from a field's kind or formula. Unknown limits are ""."""
+    if redcap_field.kind == "slider":
+        return "0", "100"
+    if redcap_field.kind == "calc":
+        return calculated_range(redcap_field.choices, _numeric_ranges(earlier_columns)) or ("", "")
+    return "", ""
+
+
+def _numeric_ranges(columns: dict[str, Column]) -> dict[str, Range]:
+    """Return the range of each column that REDCap can calculate with: numbers, and choices with numeric codes."""
     ranges = {name: column.range for name, column in columns.items() if column.range}
     for name, column in columns.items():
         codes = ("0", "1") if column.type == "yes/no" else column.categories
@@ -149,56 +210,71 @@ def _ranges(columns: dict[str, Column]) -> dict[str, Range]:
     return ranges
 
 
-def _text(label: str) -> str:
-    """Without HTML tags; `<50 or >120` is none."""
+def _strip_html(label: str) -> str:
+    """Return a label without HTML tags and entities. `<50 or >120` is not a tag."""
     return html.unescape(_HTML.sub("", label)).strip()
 
 
-def _choices(text: str) -> dict[str, str]:
-    """The label of each code in `1, Yes | 2, No`."""
-    pairs = (part.partition(",") for part in text.split("|") if part.strip())
-    return {code.strip(): _text(label) for code, _, label in pairs}
+def _parse_choices(text: str) -> dict[str, str]:
+    """Return the label of each code in a text such as `1, Yes | 2, No`."""
+    choices = (choice.partition(",") for choice in text.split("|") if choice.strip())
+    return {code.strip(): _strip_html(label) for code, _, label in choices}
 
 
-def _range(low: Any, high: Any) -> dict[str, Any]:
-    """Empty unless both limits are unambiguous numbers; `murmur study new` then says that the range is missing."""
+def _range_key(low: Any, high: Any) -> dict[str, Any]:
+    """Return a column's key `range`, or no key unless both limits are unambiguous numbers.
+
+    `murmur study new` then says that the range is missing.
+    """
     cells = [limit if isinstance(limit, str) else Written(limit) for limit in (low, high)]
     try:
-        found = convert("", Column(), cells, (0, 0))
+        limits = convert("", Column(), cells, (0, 0))
     except OperatorError:
         return {}
-    return {} if None in found else {"range": found}
+    return {} if None in limits else {"range": limits}
 
 
-def _unit(*texts: str) -> dict[str, str]:
-    """A unit in brackets, or one that is the whole note."""
+def _unit_key(*texts: str) -> dict[str, str]:
+    """Return a column's key `unit` from the first text that has a unit in brackets or is one, or else no key."""
     for text in texts:
-        for part in (*re.findall(r"[\[(](.*?)[\])]", text), text):
-            if unit := stated(part):
+        bracketed = re.findall(r"[\[(](.*?)[\])]", text)
+        for candidate in (*bracketed, text):
+            if unit := stated_unit(candidate):
                 return {"unit": unit}
     return {}
 
 
-def _table_schema(path: Path) -> Imported:
+def _import_table_schema(path: Path) -> Imported:
+    """Import a Frictionless Table Schema, given alone, in a data resource, or in a data package's first resource.
+
+    A resource may name another file as its schema, but only within its own folder.
+
+    Raises:
+        OperatorError: A file can't be read, is outside the folder, or is not a Table Schema.
+    """
     try:
-        descriptor = _json(path)
+        descriptor = _read_json(path)
         resources = descriptor.get("resources", [descriptor])
         schema = resources[0].get("schema", resources[0])
         if isinstance(schema, str):
             if "://" in schema or Path(schema).is_absolute() or ".." in Path(schema).parts:
                 raise OperatorError(f"{path.name} has its schema outside its folder: download {schema}, and name that")
-            schema = _json(path.parent / schema)
-        imported = _fields(schema)
-    except (ValueError, KeyError, TypeError, IndexError, AttributeError, RecursionError):
+            schema = _read_json(path.parent / schema)
+
+        imported = Imported()
+        for schema_field in cast("list[dict[str, Any]]", schema["fields"]):
+            _add_schema_field(imported, schema_field, schema)
+    except (ValueError, KeyError, TypeError, IndexError, AttributeError, RecursionError):  # JSON of another shape
         raise OperatorError(
             f'{path.name} is not a Table Schema: it needs a list of "fields", each with a name'
         ) from None
+
     if len(resources) > 1:
         imported.notes.append(f"{path.name} has {len(resources)} resources: only the first was read")
     return imported
 
 
-def _json(path: Path) -> Any:
+def _read_json(path: Path) -> Any:
     try:
         check_bytes(path.name, path.stat().st_size, DICTIONARY_BYTES)
         return json.loads(path.read_bytes())
@@ -208,38 +284,46 @@ def _json(path: Path) -> Any:
         raise OperatorError(f"{path.name} is not valid JSON: {error}") from None
 
 
-def _fields(schema: dict[str, Any]) -> Imported:
-    imported = Imported()
-    primary = schema.get("primaryKey", [])
-    for one in cast("list[dict[str, Any]]", schema["fields"]):
-        name = str(one["name"] or "")
-        kind = one.get("type", "string")
-        limits = one.get("constraints", {})
-        categories = _codes(one.get("categories") or limits.get("enum") or [])
-        label = str(one.get("title") or "")
-        about = {"label": label, "missing": [*_codes(one.get("missingValues", schema.get("missingValues", [])))]}
-        if primary in (name, [name]):
-            imported.left_out[name] = "it is the primary key"
-        elif kind == "boolean":
-            answers = {"trueValues": "yes", "falseValues": "no"}
-            codes = {code: answer for key, answer in answers.items() for code in _codes(one.get(key, ()))}
-            imported.add(name, {"type": "yes/no", "codes": codes, **about})
-        elif categories:
-            labels = {code: label for code, label in categories.items() if label != code}
-            imported.add(name, {"type": "category", "categories": [*categories], "labels": labels, **about})
-        elif kind in ("integer", "number", "year"):
-            values = {"type": "number" if kind == "number" else "whole", **about}
-            unit = {"unit": str(one["unit"]).strip()} if one.get("unit") else _unit(label)
-            low, high = (limits.get(end, limits.get(f"exclusive{end.title()}")) for end in ("minimum", "maximum"))
-            imported.add(name, values | _range(low, high) | unit)
-        elif kind in ("date", "datetime"):
-            imported.add(name, {"type": "date", **about})
+def _add_schema_field(imported: Imported, schema_field: dict[str, Any], schema: dict[str, Any]) -> None:
+    """Add the column for one field of a Table Schema. The primary key and free text are recorded as left out."""
+    name = str(schema_field["name"] or "")
+    kind = schema_field.get("type", "string")
+    constraints = schema_field.get("constraints", {})
+    categories = _labels_by_code(schema_field.get("categories") or constraints.get("enum") or [])
+    title = str(schema_field.get("title") or "")
+    missing_values = schema_field.get("missingValues", schema.get("missingValues", []))
+    common_keys = {"label": title, "missing": list(_labels_by_code(missing_values))}
+
+    if schema.get("primaryKey", []) in (name, [name]):
+        imported.left_out[name] = "it is the primary key"
+    elif kind == "boolean":
+        yes_codes = dict.fromkeys(_labels_by_code(schema_field.get("trueValues", ())), "yes")
+        no_codes = dict.fromkeys(_labels_by_code(schema_field.get("falseValues", ())), "no")
+        imported.add(name, {"type": "yes/no", "codes": yes_codes | no_codes, **common_keys})
+    elif categories:
+        labels = {code: label for code, label in categories.items() if label != code}
+        imported.add(name, {"type": "category", "categories": list(categories), "labels": labels, **common_keys})
+    elif kind in ("integer", "number", "year"):
+        number_type = "number" if kind == "number" else "whole"
+        unit_key = {"unit": str(schema_field["unit"]).strip()} if schema_field.get("unit") else _unit_key(title)
+        low = constraints.get("minimum", constraints.get("exclusiveMinimum"))
+        high = constraints.get("maximum", constraints.get("exclusiveMaximum"))
+        imported.add(name, {"type": number_type, **common_keys} | _range_key(low, high) | unit_key)
+    elif kind in ("date", "datetime"):
+        imported.add(name, {"type": "date", **common_keys})
+    else:
+        imported.left_out[name] = f"it is free text (type {kind}, no categories)"
+
+
+def _labels_by_code(entries: Any) -> dict[str, str]:
+    """Return the label of each value in a list of Table Schema, which has plain values or {value, label} objects."""
+    labels = dict[str, str]()
+    for entry in entries:
+        if isinstance(entry, dict):
+            code = str(entry["value"])
+            label = str(entry.get("label", code))
         else:
-            imported.left_out[name] = f"it is free text (type {kind}, no categories)"
-    return imported
-
-
-def _codes(given: Any) -> dict[str, str]:
-    """The label of each value; both forms of Table Schema, plain values and {value, label}."""
-    pairs = ((v["value"], v.get("label", v["value"])) if isinstance(v, dict) else (v, v) for v in given)
-    return {str(value): str(label) for value, label in pairs if str(value)}
+            code = label = str(entry)
+        if code:
+            labels[code] = label
+    return labels

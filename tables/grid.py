@@ -24,9 +24,18 @@ class Written(str):
 class Grid:
     """One way to read a file, or one sheet of it.
 
-    rows: from the file's first, also the empty ones. name: of the sheet. doubt: why the rows can't be right, if they
-    can't. separator: of a CSV file. header: the place of the column names, if the format fixes it.
-    summaries: the numbers of rows with a formula over the rows above. The other fields are as in `Table`.
+    Attributes:
+        rows: All rows from the file's first, including the empty ones.
+        described: How the file was read, in words.
+        name: The name of the sheet.
+        doubt: Why the rows can't be right, or "".
+        separator: The separator of a CSV file.
+        header: The index of the row with the column names, if the format fixes it.
+        summaries: The numbers, from 1, of the rows with a formula over the rows above.
+        notes: What the person should know about the reading.
+        labels: By column, the file's label for each code.
+        titles: By column, the file's label for the column.
+        missing: By column, the codes that the file declares as missing. Their cells are empty.
     """
 
     rows: list[Row]
@@ -43,32 +52,33 @@ class Grid:
 
 
 def clean(text: str) -> str:
-    """Text without what can't be seen: several spaces as one, none at the ends, full-width forms as usual ones."""
+    """Return a text without invisible differences: single spaces, none at the ends, and no full-width forms."""
     if text.isascii() and "  " not in text and text.isprintable():
         return text.strip()
     return re.sub(r"[\s\u200b\ufeff]+", " ", unicodedata.normalize("NFKC", text)).strip()
 
 
-def exact(name: str) -> str:
-    """A column name as it is compared: without regard to case, spaces and quotes around it."""
+def fold_name(name: str) -> str:
+    """Return a name as it is compared: without regard to case, or to spaces and quotes around it."""
     return clean(name).strip("\"'").strip().casefold()
 
 
 @lru_cache(maxsize=1 << 16)
 def loose(name: str) -> str:
-    """The same, and `blood_pressure`, `blood-pressure`, `Blood.pressure` and `Blood pressure` are one name."""
-    name = exact(name)
+    """Return a folded name in which `blood_pressure`, `blood-pressure` and `Blood.pressure` are `blood pressure`."""
+    name = fold_name(name)
     if "___" in name:  # in REDCap, x___1 and x____1 are the choices 1 and -1
         return name
     return re.sub(r"(?<=\w)[\s_.\-]+(?=\w)", " ", name)
 
 
 def find(cells: Sequence[str], name: str) -> list[int]:
-    """Where a row has this column name: the cells equal to it, else those that are spelled alike."""
-    for form in (clean, exact, loose):
-        wanted = form(name)
-        if places := [i for i, cell in enumerate(cells) if form(cell) == wanted]:
-            return places
+    """Return the positions of a column name in a row: of the cells equal to it, or else of those spelled alike."""
+    for normalize in (clean, fold_name, loose):
+        normalized_name = normalize(name)
+        positions = [position for position, cell in enumerate(cells) if normalize(cell) == normalized_name]
+        if positions:
+            return positions
     return []
 
 
@@ -76,27 +86,35 @@ def is_empty(row: Sequence[str]) -> bool:
     return not "".join(row).strip()
 
 
-def header_row(rows: Sequence[Row], names: Sequence[str]) -> int | None:
-    """The first of the top rows that has all these names; without names, the first that looks like a header."""
+def find_header_row(rows: Sequence[Row], names: Sequence[str]) -> int | None:
+    """Return the index of the first of the top rows that has all these names, or None.
+
+    Without names, return that of the row that looks like a header.
+    """
     if not names:
         return _likely_header(rows)
-    return next((i for i, row in enumerate(rows[:TOP]) if all(find(row, name) for name in names)), None)
+    for index, row in enumerate(rows[:TOP]):
+        if all(find(row, name) for name in names):
+            return index
+    return None
 
 
 def usual_width(rows: Sequence[Row]) -> int:
-    """The number of cells that most rows have; the larger one if two are as frequent."""
-    widths = Counter(len(row) for row in rows if not is_empty(row))
-    return max(widths, key=lambda width: (widths[width], width), default=0)
+    """Return the number of cells that most rows have, the larger one if two are as frequent."""
+    width_counts = Counter(len(row) for row in rows if not is_empty(row))
+    return max(width_counts, key=lambda width: (width_counts[width], width), default=0)
 
 
 def is_number(text: str) -> bool:
+    """Return whether a text looks like a number or a percentage, with any decimal mark and thousands separator."""
     return bool(re.fullmatch(r"[+-]?(\d[\d\s.,'’]*|[.,]\d+)(e[+-]?\d+)?\s*%?", text.strip(), re.IGNORECASE))
 
 
 def _likely_header(rows: Sequence[Row]) -> int | None:
+    """Return the index of the first row that fills the table's width. If it has a number, there is no header."""
     width = usual_width(rows)
-    for i, row in enumerate(rows[:TOP]):
-        named = [cell for cell in row if cell.strip()]
-        if len(named) >= max(1, width - 1) and len(row) <= width + 1:
-            return None if any(map(is_number, named)) else i
+    for index, row in enumerate(rows[:TOP]):
+        filled_cells = [cell for cell in row if cell.strip()]
+        if len(filled_cells) >= max(1, width - 1) and len(row) <= width + 1:
+            return None if any(map(is_number, filled_cells)) else index
     return None

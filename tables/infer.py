@@ -15,93 +15,128 @@ from .columns import Column, Source
 from .grid import clean, is_number
 from .read import Table
 from .redcap_export import MISSING_CODES
-from .units import in_name
+from .units import unit_in_name
 from .values import DASHES, MISSING, category_codes, convert
 
 IDENTIFIER = re.compile(r"\b(id|mrn|patid|pid|u?subjid)$|^(patient|subject|record)( no| nr| number)?$")
 PERSONAL = re.compile(r"((first|last|sur|patient) ?)?name|address|e ?mail|phone")
-CATEGORIES = 20  # text with more distinct values is free text
-_UNKNOWN = Source(missing=(*DASHES, *MISSING_CODES))
+MAX_CATEGORIES = 20  # text with more distinct values is free text
+_LENIENT_SOURCE = Source(missing=(*DASHES, *MISSING_CODES))  # reads dashes and REDCap's codes as missing values
 
 
 def infer_column(name: str, table: Table) -> dict[str, Any] | str:
-    """The keys of a `Column`, or why there is none. Ranges are round and wide, so they reveal no patient's value."""
+    """Propose a study's column for a column of a table.
+
+    The first type that fits wins: categories that the file labels, yes/no, numbers, dates, other categories. A range
+    is round and wide, so that it reveals no patient's value.
+
+    Returns:
+        The keys of a `Column`, or a text that says why the column can't be used.
+    """
     cells = table.columns[name]
     labels = table.labels.get(name, {})
-    about = {"label": table.titles.get(name, "")}
-    known = [clean(cell) for cell in cells if clean(cell).casefold() not in {*MISSING, *_UNKNOWN.missing}]
-    if not known:
+    title = table.titles.get(name, "")
+    markers = {*MISSING, *_LENIENT_SOURCE.missing}
+    known_cells = [cell for cell in map(clean, cells) if cell.casefold() not in markers]
+    if not known_cells:
         return "it has no values"
-    if len(labels) > 1 and {*known} <= {*labels}:
-        return {**about, "categories": [*labels], "labels": labels}
-    with suppress(OperatorError):
-        convert(name, Column(type="yes/no"), known, table.rows)
-        return {**about, "type": "yes/no"}
-    unit = table.units.get(name) or in_name(name) or in_name(about["label"]) or ("%" if known[0].endswith("%") else "")
+
+    if len(labels) > 1 and set(known_cells) <= set(labels):
+        return {"label": title, "categories": list(labels), "labels": labels}
+    with suppress(OperatorError):  # raised unless all cells mean yes or no
+        convert(name, Column(type="yes/no"), known_cells, table.rows)
+        return {"label": title, "type": "yes/no"}
+
+    unit = table.units.get(name) or unit_in_name(name) or unit_in_name(title)
+    if not unit and known_cells[0].endswith("%"):
+        unit = "%"
     try:
-        numbers = [
-            value for value in convert(name, Column(unit=unit), cells, table.rows, _UNKNOWN) if isinstance(value, float)
-        ]
+        numbers = _known_numbers(name, Column(unit=unit), table)
     except OperatorError as error:
-        if all(map(_is_date, {*known})):
-            return {**about, "type": "date"}
-        if sum(map(is_number, known)) > len(known) / 2 and len({*known}) > CATEGORIES / 2:
-            return error.detail
-        if len({*known}) > min(CATEGORIES, max(2, len(known) / 2)):
-            return "it is free text"
-        return {**about, "categories": sorted({cell.casefold(): cell for cell in reversed(known)}.values())}
-    low = min(numbers)
-    high = max(numbers)
-    limits = [-_round_up(-low) if low < 0 else 0, _round_up(high) if high > 0 else 1]
-    return {
-        **about,
-        "type": "number" if any(value % 1 for value in numbers) else "whole",
-        "unit": unit,
-        "range": limits,
-    }
+        return _infer_non_numeric(known_cells, title, error.detail)
+
+    smallest = min(numbers)
+    largest = max(numbers)
+    low = -_round_up(-smallest) if smallest < 0 else 0
+    high = _round_up(largest) if largest > 0 else 1
+    has_fractions = any(number % 1 for number in numbers)
+    return {"label": title, "type": "number" if has_fractions else "whole", "unit": unit, "range": [low, high]}
 
 
 def declared_missing(name: str, table: Table, column: Column) -> tuple[list[str], list[str]]:
-    """The file's missing codes that suit all sites, and the others: categories, and numbers among the file's values."""
+    """Split the codes that a file declares as missing into those that suit all sites, and those that may not.
+
+    A code may be a real value at another site if it is a category, or a number within the range of this file's values.
+    """
     declared = table.missing.get(name, [])
     categories = category_codes(column)
     unsafe = [code for code in declared if categories.get(code) is not None]
+
     if declared and column.range:
-        values = convert(name, column, table.columns[name], table.rows, _UNKNOWN)
-        numbers = [value for value in values if isinstance(value, float)]
+        numbers = _known_numbers(name, column, table)
         for code in declared:
-            with suppress(ValueError):
-                unsafe += [code] * (min(numbers) <= float(code) <= max(numbers))
-    return [code for code in declared if code not in unsafe], unsafe
+            with suppress(ValueError):  # the code is not a number, or the column has none
+                if min(numbers) <= float(code) <= max(numbers):
+                    unsafe.append(code)
+
+    safe = [code for code in declared if code not in unsafe]
+    return safe, unsafe
 
 
 def value_notes(name: str, table: Table, column: Column) -> list[str]:
-    """What a person has to decide about the values of a proposed column."""
+    """Return what a person has to decide about the values of a proposed column: which of them mean "not known"."""
     notes = list[str]()
-    (safe, unsafe) = declared_missing(name, table, column)
-    if safe:
+    safe_codes, unsafe_codes = declared_missing(name, table, column)
+    if safe_codes:
         notes.append(
-            f"{name}: missing = {toml.value(safe)} comes from the file and applies at all sites. If a code can be a "
-            "real value, move it to the map.toml of the sites that use it"
+            f"{name}: missing = {toml.value(safe_codes)} comes from the file and applies at all sites. If a code can "
+            "be a real value, move it to the map.toml of the sites that use it"
         )
-    if unsafe:
+    if unsafe_codes:
         notes.append(
-            f"{name}: the file's missing codes may be real values elsewhere: set missing = {toml.value(unsafe)} in "
-            "the map.toml of the sites that use them"
+            f"{name}: the file's missing codes may be real values elsewhere: set missing = {toml.value(unsafe_codes)} "
+            "in the map.toml of the sites that use them"
         )
-    if column.range and (labels := table.labels.get(name)):
+
+    labels = table.labels.get(name)
+    if column.range and labels:
         listed = ", ".join(f"{code} = {label!r}" for code, label in labels.items())
         notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
+
     if column.categories:
         categories = category_codes(column)
-        counts = Counter(map(clean, table.columns[name]))
-        notes += [
-            f"{name}: {cell!r} ({count} of {len(table)} rows) is taken as missing: if it is a category, add it to "
-            "categories"
-            for cell, count in counts.items()
-            if cell and categories.get(cell) is None
-        ]
+        for cell, count in Counter(map(clean, table.columns[name])).items():
+            if cell and categories.get(cell) is None:
+                notes.append(
+                    f"{name}: {cell!r} ({count} of {len(table)} rows) is taken as missing: if it is a category, add it "
+                    "to categories"
+                )
     return notes
+
+
+def _known_numbers(name: str, column: Column, table: Table) -> list[float]:
+    """Return a column's numbers without its missing values. Raises OperatorError if a cell doesn't fit `column`."""
+    values = convert(name, column, table.columns[name], table.rows, _LENIENT_SOURCE)
+    return [value for value in values if isinstance(value, float)]
+
+
+def _infer_non_numeric(known_cells: list[str], title: str, number_error: str) -> dict[str, Any] | str:
+    """Return the keys of a column of dates or categories, or why the cells are neither.
+
+    `number_error` says why they can't be read as numbers. It is the answer if they are mostly numbers anyway.
+    """
+    distinct_cells = set(known_cells)
+    if all(map(_is_date, distinct_cells)):
+        return {"label": title, "type": "date"}
+
+    mostly_numbers = sum(map(is_number, known_cells)) > len(known_cells) / 2
+    if mostly_numbers and len(distinct_cells) > MAX_CATEGORIES / 2:
+        return number_error
+    if len(distinct_cells) > min(MAX_CATEGORIES, max(2, len(known_cells) / 2)):
+        return "it is free text"
+
+    first_spellings = {cell.casefold(): cell for cell in reversed(known_cells)}
+    return {"label": title, "categories": sorted(first_spellings.values())}
 
 
 def _is_date(cell: str) -> bool:
@@ -109,5 +144,5 @@ def _is_date(cell: str) -> bool:
 
 
 def _round_up(value: float) -> float:
-    """A power of ten, at least twice the value."""
+    """Return the smallest power of ten that is at least twice the value."""
     return 10.0 ** ceil(log10(2 * value))

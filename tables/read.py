@@ -10,33 +10,46 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
 from .files.database import is_database, query_grid
-from .files.delimited import Dialect, dialects, grid, plain_lines, top_rows
+from .files.delimited import Dialect, candidate_dialects, normalize_lines, read_grid, top_rows
 from .files.formats import WORKBOOK, format_of
 from .files.limits import check_bytes, check_lines, check_shape
 from .files.text import decode
-from .grid import TOP, Grid, Row, exact, find, header_row, is_empty, is_number, usual_width
-from .units import stated
+from .grid import TOP, Grid, Row, find, find_header_row, fold_name, is_empty, is_number, usual_width
+from .units import stated_unit
+
+NumberedRow = tuple[int, Row]  # the row's number in the file, from 1, and its cells
 
 _SUMMARY = re.compile(
     r"(grand )?totals?|sum(me)?|mean|average|median|sd|gesamt|mittelwert|moyenne|somme|promedio|totale"
 )
+_MAX_SUMMARY_ROWS = 10  # at the end of a table
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Table:
-    """columns: the text of each cell, by column name. rows: each one's number in the file, as spreadsheets show it.
+    """The columns of a table as text, and what is known about them. All dictionaries are by the column's name.
 
-    header: the row with the column names; there: all names in it.
-    described: how the file was read. notes: what the person should know, such as rows that were left out.
-    units: those that a row below the names states. separator: of a CSV file.
-    By column: labels, the file's own for its codes; titles, its own for the column; doubts, what a person should
-    decide; refusals, why it can't be used; picked, the row of each cell if rows were joined; missing, the codes
-    that the file declares as missing, whose cells are empty.
+    Attributes:
+        columns: The text of each cell.
+        rows: Each row's number in the file, as spreadsheets show it.
+        described: How the file was read, in words.
+        header: The number of the row with the column names, if there is one.
+        there: All names in that row, also of columns that were not read.
+        notes: What the person should know, such as rows that were left out.
+        units: The units that a row below the names states.
+        separator: The separator of a CSV file.
+        labels: The file's label for each code.
+        titles: The file's label for the column.
+        doubts: What a person should decide about the column.
+        refusals: Why the column can't be used.
+        picked: The row number of each cell, if a record's rows were joined.
+        missing: The codes that the file declares as missing. Their cells are empty.
     """
 
     columns: dict[str, list[str]]
@@ -60,10 +73,14 @@ class Table:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Format:
-    """What a person says of a file; what is left out is found.
+    """What a person states about a table's format. Whatever is left out is detected.
 
-    query: for a database instead of a file. header: whether a row names the columns; without one they are called 1, 2,
-    3 …
+    Attributes:
+        sheet: The sheet of a workbook.
+        encoding: The encoding of a text file.
+        separator: The separator of a text file.
+        header: Whether a row names the columns. Without one, they are called 1, 2, 3 and so on.
+        query: The SQL query, if the table is in a database.
     """
 
     sheet: str = ""
@@ -74,224 +91,389 @@ class Format:
 
 
 def read_table(source: Path | str, names: Sequence[str] = (), told: Format = Format(), *, whole: bool = False) -> Table:
-    """The columns with these names, or all columns if none are given.
+    """Read the columns of a table as text. Letter case, spaces and title rows don't matter.
 
-    source: path of a file, or URL of a database. whole: the names only locate the table; return all columns.
-    Case, spaces and title rows don't matter. Raises OperatorError, which may quote the file: it stays at the site.
+    Args:
+        source: The path of a file, or the URL of a database.
+        names: The columns to read. They also identify the separator, the sheet and the header row. Without names,
+            all columns are read.
+        told: What a person has stated about the format. The rest is detected.
+        whole: Return all columns, and use `names` only to locate the table.
+
+    Raises:
+        OperatorError: The table can't be read, is ambiguous, or lacks a column. The message may quote the file, so it
+            stays at the site.
     """
-    kept = () if whole else names
+    returned_names = () if whole else names
     if is_database(source):
-        return _read(Path("the query's result"), query_grid(str(source), told.query), 0, kept)
+        return _make_table(Path("the query's result"), query_grid(str(source), told.query), 0, returned_names)
+
     path = Path(source)
-    grids, how = _grids(path, names, told)
-    if grids and grids[0].header is not None and told.header is not False:
-        places(path, grids[0].rows[0], names)
-        return _read(path, grids[0], grids[0].header, kept)
+    grids, format_name = _candidate_grids(path, names, told)
     if not grids:
         raise OperatorError(f"{path.name} is empty")
-    if told.header is False:
-        return _read(path, _most_regular(grids), None, kept)
-    found = [(one, at) for one in grids if (at := header_row(one.rows, names)) is not None]
-    if how == WORKBOOK.name and not names:  # a sheet of notes is no table
-        found = [(one, at) for one, at in found if not all(map(is_empty, one.rows[at + 1 :]))] or found
-    if not found and names:
-        raise _no_header(path, grids, names)
-    if not found:
-        if told.header:
-            raise OperatorError(f"{path.name}: none of the first {TOP} rows looks like column names")
-        return _read(path, _most_regular(grids), None, kept)
-    if how == WORKBOOK.name and len(found) > 1:
-        which = ", ".join(one.described for one, _ in found)
-        raise OperatorError(f"{path.name}: several sheets have these columns: {which}. Choose one with sheet = …")
-    one, at = min(found, key=lambda pair: _oddness(*pair, names))
-    return _read(path, one, at, kept)
+
+    grid, header_index = _choose_grid(path, grids, names, told, is_workbook=format_name == WORKBOOK.name)
+    return _make_table(path, grid, header_index, returned_names)
 
 
 def sheet_names(path: Path) -> list[str]:
-    """The sheets of a workbook that look like tables; none for other files."""
-    grids = _grids(path, (), Format())[0] if format_of(path) == WORKBOOK else []
-    heads = [(one, header_row(one.rows, ())) for one in grids]
-    return [one.name for one, at in heads if at is not None and not all(map(is_empty, one.rows[at + 1 :]))]
-
-
-def _grids(path: Path, names: Sequence[str], told: Format) -> tuple[list[Grid], str]:
-    """The ways to read a file that may be right, and what it is."""
-    file_format = format_of(path)
-    check_bytes(path.name, path.stat().st_size)
-    if file_format:
-        return [
-            one for one in file_format.grids(path, told.sheet) if not all(map(is_empty, one.rows))
-        ], file_format.name
-    check_lines(path)
-    text, encoding = decode(path.read_bytes(), told.encoding)
-    if not text.strip():
-        raise OperatorError(f"{path.name} is empty")
-    text, mark = plain_lines(text)
-    tried = dialects(text, told.separator or mark)
-    tops = [(dialect, top_rows(text, dialect)) for dialect in tried]
-    check_shape(path.name, 0, max((len(row) for d, top in tops if d.separator != " " for row in top[:1]), default=0))
-    if names and told.header is not False:
-        fitting = [d for d, top in tops if header_row(top, names) is not None]
-        if not fitting:
-            return [Grid(rows=top, described=d.described) for d, top in tops], encoding
-    else:
-        fitting = _likely(tops)
-    if len(fitting) > 1 and any(d.separator != " " for d in fitting):
-        fitting = [d for d in fitting if d.separator != " "]
-    found = [one for dialect in fitting if (one := grid(text, dialect))]
-    if not found:
-        raise OperatorError(f"{path.name}: a quotation mark is not closed")
-    return [replace(one, described=f"{encoding}, {one.described}") for one in found], encoding
-
-
-def _likely(tops: list[tuple[Dialect, list[Row]]]) -> list[Dialect]:
-    """If no names are known: the dialects whose rows have the most equal widths, and of these the widest."""
-
-    def score(dialect: Dialect, top: list[Row]) -> tuple[bool, float, int]:
-        width = usual_width(top)
-        filled = [row for row in top if not is_empty(row)]
-        alike = sum(len(row) == width for row in filled) / max(1, len(filled))
-        least = 0.9 if dialect.separator == " " else 0.6  # sentences have spaces, too
-        return width > 1 and alike > least, round(alike, 1), width
-
-    best = max(score(*one) for one in tops)
-    return [dialect for dialect, top in tops if score(dialect, top) == best]
-
-
-def _most_regular(grids: list[Grid]) -> Grid:
-    return min(grids, key=lambda one: _oddness(one, -1, ()))
-
-
-def _oddness(one: Grid, at: int, names: Sequence[str]) -> tuple[int, int]:
-    """How many rows below the header differ from it in width; then how many cells kept their quotation marks."""
-    below = one.rows[at + 1 :]
-    width = len(one.rows[at]) if at >= 0 else usual_width(below)
-    quoted = sum(len(cell) > 1 and cell[0] == cell[-1] and cell[0] in "\"'" for row in below[:TOP] for cell in row)
-    return sum(len(row) != width and not is_empty(row) for row in below), quoted
-
-
-def _no_header(path: Path, grids: list[Grid], names: Sequence[str]) -> OperatorError:
-    """Says which name is missing and what the nearest row has."""
-    rows = [(sum(bool(find(row, name)) for name in names), len(row), -i, row) for g in grids for i, row in
-            enumerate(g.rows[:TOP])]  # fmt: skip
-    best = max(rows, default=(0, 0, 0, []))
-    if not best[0]:  # none of the names: show what looks like the header
-        heads = [g.rows[at] for g in grids if (at := header_row(g.rows, ())) is not None]
-        best = (0, 0, 0, max(heads, key=len, default=best[3]))
-    absent = [name for name in names if not find(best[3], name)]
-    there = ", ".join(cell.strip() for cell in best[3] if cell.strip())
-    return OperatorError(f"{path.name} has no column {', '.join(map(repr, absent))}; it has {there[:500] or 'none'}")
-
-
-def _read(path: Path, one: Grid, at: int | None, names: Sequence[str]) -> Table:
-    if one.doubt:
-        raise OperatorError(f"{path.name}, {one.doubt}")
-    notes = [*one.notes]
-    head = one.rows[at] if at is not None else [str(i + 1) for i in range(usual_width(one.rows))]
-    while head and not head[-1].strip():
-        head = head[:-1]
-    check_shape(path.name, len(one.rows), len(head))
-    first = 0 if at is None else at + 1
-    filled = [(number, row) for number, row in enumerate(one.rows[first:], first + 1) if not is_empty(row)]
-    if not filled:
-        raise OperatorError(f"{path.name} has column names but no rows below them")
-    if above := sum(sum(bool(cell.strip()) for cell in row) > 1 for row in one.rows[: first - 1 if first else 0]):
-        notes.append(f"{above} row{'s' if above > 1 else ''} above the column names left out")
-    if empty := filled[-1][0] - first - len(filled):
-        notes.append(f"{empty} empty row{'s were' if empty > 1 else ' was'} left out")
-    filled = _aligned(path, head, filled, notes)
-    if one.header is None and (summaries := _summaries(filled, one.summaries)):
-        notes += [f"row {number} summarizes the rows above: it was left out" for number, _ in filled[-summaries:]]
-        filled = filled[:-summaries]
-    if at is not None:
-        check_repeated_header(path, head, filled)
-    where = places(path, head, names)
-    units = dict[str, str]()
-    if at is not None and len(filled) > 1 and has_units(filled[0][1], filled[1][1]):
-        notes.append(f"row {filled[0][0]} has units instead of values: it was left out")
-        units = {name: unit for name, place in where.items() if (unit := stated(filled[0][1][place]))}
-        filled = filled[1:]
-    return Table(
-        columns={name: [row[place] for _, row in filled] for name, place in where.items()},
-        rows=[number for number, _ in filled],
-        described=one.described,
-        header=None if at is None else at + 1,
-        there=head,
-        notes=notes,
-        units=units,
-        separator=one.separator,
-        labels={name: one.labels[name] for name in where if one.labels.get(name)},
-        titles=one.titles,
-        missing=one.missing,
-    )
-
-
-def _summaries(rows: list[tuple[int, Row]], formulas: frozenset[int]) -> int:
-    """How many of the last rows are totals or means: by a formula, or by such a word below identifiers or numbers."""
-    for count, (number, row) in enumerate(reversed(rows[2:][-10:])):
-        at = next((at for at, cell in enumerate(row) if cell.strip()), 0)
-        if number in formulas:
-            continue
-        if not _SUMMARY.fullmatch(exact(row[at]).rstrip(":")):
-            return count
-        above = [cell for _, other in rows[: -count - 1] if (cell := exact(other[at])) and not _SUMMARY.fullmatch(cell)]
-        are_ids = len({*above}) == len(above) and all(re.search(r"\d", cell) for cell in above)
-        if not are_ids and sum(map(is_number, above)) < 0.9 * len(above):
-            return count  # a category such as Total or Average
-        if any(exact(other[at]) == exact(row[at]) for _, other in rows[: -count - 1]):
-            return count
-    return len(rows[2:][-10:])
+    """Return the names of the sheets of a workbook that look like tables. Other files have none."""
+    if format_of(path) != WORKBOOK:
+        return []
+    grids, _ = _candidate_grids(path, (), Format())
+    return [grid.name for grid, header_index in _with_headers(grids, ()) if _has_rows_below(grid, header_index)]
 
 
 def has_units(first: Row, second: Row) -> bool:
-    """Whether the row below the names has only units and dashes, at least one of them above a number."""
-    cells = [(cell.strip(), below) for cell, below in zip(first, second, strict=True) if cell.strip()]
-    return all(cell in "-–" or stated(cell) for cell, _ in cells) and any(is_number(below) for _, below in cells)
+    """Return whether the first row below the names has only units and dashes, at least one of them above a number."""
+    pairs = [(cell.strip(), below) for cell, below in zip(first, second, strict=True) if cell.strip()]
+    only_units = all(cell in "-–" or stated_unit(cell) for cell, _ in pairs)
+    return only_units and any(is_number(below) for _, below in pairs)
 
 
-def places(path: Path, head: Row, names: Sequence[str]) -> dict[str, int]:
-    """Where each column is; all of them, those without a name by their number, if no names are given."""
+def column_positions(path: Path, header: Row, names: Sequence[str]) -> dict[str, int]:
+    """Return the position of each of these names in the header, or of all columns if there are no names.
+
+    Raises:
+        OperatorError: A name is missing, or occurs several times.
+    """
     if not names:
-        shown = [cell.strip() or f"column {i + 1}" for i, cell in enumerate(head)]
-        counts = Counter(shown)
-        return {name if counts[name] == 1 else f"{name} ({i + 1})": i for i, name in enumerate(shown)}
-    where: dict[str, int] = {}
+        return _all_column_positions(header)
+
+    positions: dict[str, int] = {}
     for name in names:
-        found = find(head, name)
-        if not found:
-            raise OperatorError(f"{path.name} has no column {name!r}; it has {', '.join(head)}")
-        if len(found) > 1:
-            raise OperatorError(f"{path.name} has {len(found)} columns called {name!r}: rename or delete one")
-        where[name] = found[0]
-    return where
+        matches = find(header, name)
+        if not matches:
+            raise OperatorError(f"{path.name} has no column {name!r}; it has {', '.join(header)}")
+        if len(matches) > 1:
+            raise OperatorError(f"{path.name} has {len(matches)} columns called {name!r}: rename or delete one")
+        positions[name] = matches[0]
+    return positions
 
 
-def _aligned(path: Path, head: Row, rows: list[tuple[int, Row]], notes: list[str]) -> list[tuple[int, Row]]:
-    """The rows with as many cells as the header. Raises OperatorError for one in which values may have moved."""
-    width = len(head)
+def check_repeated_header(path: Path, header: Row, rows: list[NumberedRow]) -> None:
+    """Raise OperatorError if a row repeats at least two and at least half of the column names, as in joined files."""
+    names = ["" if is_number(cell) else fold_name(cell) for cell in header]
+    for number, row in rows:
+        if row[0] and fold_name(row[0]) != names[0] and fold_name(row[-1]) != names[-1]:
+            continue  # the first and the last cell rule out most rows quickly
+        repeated = sum(bool(name) and fold_name(cell) == name for cell, name in zip(row, names, strict=False))
+        if repeated >= max(2, len(names) / 2):
+            raise OperatorError(f"{path.name}, row {number} repeats the column names: keep one table per file")
+
+
+def _all_column_positions(header: Row) -> dict[str, int]:
+    """Return each column's position by a unique name. Missing and repeated names get the column's number."""
+    names = [cell.strip() or f"column {position + 1}" for position, cell in enumerate(header)]
+    counts = Counter(names)
+    positions = dict[str, int]()
+    for position, name in enumerate(names):
+        unique_name = name if counts[name] == 1 else f"{name} ({position + 1})"
+        positions[unique_name] = position
+    return positions
+
+
+def _candidate_grids(path: Path, names: Sequence[str], stated_format: Format) -> tuple[list[Grid], str]:
+    """Return the readings of a file that may be right, and the name of its format, or of its encoding for text.
+
+    A workbook has one reading for each sheet that is not empty, and a text file one for each plausible dialect.
+    """
+    file_format = format_of(path)
+    check_bytes(path.name, path.stat().st_size)
+    if file_format:
+        grids = file_format.grids(path, stated_format.sheet)
+        return [grid for grid in grids if not all(map(is_empty, grid.rows))], file_format.name
+
+    check_lines(path)
+    text, encoding = decode(path.read_bytes(), stated_format.encoding)
+    if not text.strip():
+        raise OperatorError(f"{path.name} is empty")
+    text, declared_separator = normalize_lines(text)
+    dialects = candidate_dialects(text, stated_format.separator or declared_separator)
+    header_names = () if stated_format.header is False else names
+    return _text_grids(path, text, encoding, dialects, header_names), encoding
+
+
+def _text_grids(path: Path, text: str, encoding: str, dialects: list[Dialect], names: Sequence[str]) -> list[Grid]:
+    """Read a text in each dialect that finds all `names` in a top row, or without names, in the most regular ones.
+
+    If no dialect finds the names, only the top rows are returned, in every dialect, for the caller's error message.
+    Raises OperatorError if there are too many columns, or if a quotation mark is not closed.
+    """
+    samples = {dialect: top_rows(text, dialect) for dialect in dialects}
+    first_row_widths = [len(rows[0]) for dialect, rows in samples.items() if rows and dialect.separator != " "]
+    check_shape(path.name, 0, max(first_row_widths, default=0))
+
+    if names:
+        fitting = [dialect for dialect, rows in samples.items() if find_header_row(rows, names) is not None]
+        if not fitting:
+            return [Grid(rows=rows, described=dialect.described) for dialect, rows in samples.items()]
+    else:
+        fitting = _most_regular_dialects(samples)
+
+    # Spaces separate cells only if nothing else does.
+    fitting = [dialect for dialect in fitting if dialect.separator != " "] or fitting
+
+    readings = (read_grid(text, dialect) for dialect in fitting)
+    grids = [grid for grid in readings if grid]
+    if not grids:
+        raise OperatorError(f"{path.name}: a quotation mark is not closed")
+    return [replace(grid, described=f"{encoding}, {grid.described}") for grid in grids]
+
+
+def _most_regular_dialects(samples: dict[Dialect, list[Row]]) -> list[Dialect]:
+    """Return the dialects whose top rows have the most equal widths, and of these the widest."""
+
+    def score(dialect: Dialect) -> tuple[bool, float, int]:
+        width = usual_width(samples[dialect])
+        filled_rows = [row for row in samples[dialect] if not is_empty(row)]
+        regular_share = sum(len(row) == width for row in filled_rows) / max(1, len(filled_rows))
+        minimum_share = 0.9 if dialect.separator == " " else 0.6  # sentences have spaces, too
+        looks_like_table = width > 1 and regular_share > minimum_share
+        return looks_like_table, round(regular_share, 1), width
+
+    best_score = max(map(score, samples))
+    return [dialect for dialect in samples if score(dialect) == best_score]
+
+
+def _choose_grid(
+    path: Path, grids: list[Grid], names: Sequence[str], stated_format: Format, *, is_workbook: bool
+) -> tuple[Grid, int | None]:
+    """Choose among the readings of a file, and return the reading with the index of its header row, or None.
+
+    The header must have all `names`. Of several dialects that fit, the one with the most regular rows wins.
+
+    Raises:
+        OperatorError: A name is missing, a header was stated but none is found, or several sheets fit.
+    """
+    if stated_format.header is False:
+        return _most_regular_grid(grids), None
+    if grids[0].header is not None:  # the format fixes the header, as Parquet does
+        column_positions(path, grids[0].rows[0], names)  # refuses missing and repeated names
+        return grids[0], grids[0].header
+
+    candidates = _with_headers(grids, names)
+    if is_workbook and not names:  # a sheet of notes is no table
+        tables = [(grid, header_index) for grid, header_index in candidates if _has_rows_below(grid, header_index)]
+        candidates = tables or candidates
+
+    if not candidates:
+        if names:
+            raise _missing_columns_error(path, grids, names)
+        if stated_format.header:
+            raise OperatorError(f"{path.name}: none of the first {TOP} rows looks like column names")
+        return _most_regular_grid(grids), None
+    if is_workbook and len(candidates) > 1:
+        sheets = ", ".join(grid.described for grid, _ in candidates)
+        raise OperatorError(f"{path.name}: several sheets have these columns: {sheets}. Choose one with sheet = …")
+    return min(candidates, key=lambda candidate: _irregularity(*candidate))
+
+
+def _with_headers(grids: list[Grid], names: Sequence[str]) -> list[tuple[Grid, int]]:
+    """Return the grids that have a header with these names, each with the index of that row."""
+    candidates = list[tuple[Grid, int]]()
+    for grid in grids:
+        header_index = find_header_row(grid.rows, names)
+        if header_index is not None:
+            candidates.append((grid, header_index))
+    return candidates
+
+
+def _has_rows_below(grid: Grid, header_index: int) -> bool:
+    return not all(map(is_empty, grid.rows[header_index + 1 :]))
+
+
+def _most_regular_grid(grids: list[Grid]) -> Grid:
+    return min(grids, key=lambda grid: _irregularity(grid, None))
+
+
+def _irregularity(grid: Grid, header_index: int | None) -> tuple[int, int]:
+    """Return how many rows differ from the header in width, and how many top cells kept their quotation marks.
+
+    Both are signs of a wrong dialect. Without a header, rows are compared with the usual width.
+    """
+    if header_index is None:
+        body = grid.rows
+        width = usual_width(body)
+    else:
+        body = grid.rows[header_index + 1 :]
+        width = len(grid.rows[header_index])
+
+    ragged_rows = sum(len(row) != width and not is_empty(row) for row in body)
+    quoted_cells = sum(map(_is_quoted, chain.from_iterable(body[:TOP])))
+    return ragged_rows, quoted_cells
+
+
+def _is_quoted(cell: str) -> bool:
+    return len(cell) > 1 and cell[0] == cell[-1] and cell[0] in "\"'"
+
+
+def _missing_columns_error(path: Path, grids: list[Grid], names: Sequence[str]) -> OperatorError:
+    """Return an error that lists the missing names, and the cells of the row that is closest to being the header."""
+    # The closest row has the most names. In a tie it is the widest, and then the highest.
+    ranked_rows = list[tuple[int, int, int, Row]]()
+    for grid in grids:
+        for index, row in enumerate(grid.rows[:TOP]):
+            name_count = sum(bool(find(row, name)) for name in names)
+            ranked_rows.append((name_count, len(row), -index, row))
+    name_count, _, _, closest_row = max(ranked_rows, default=(0, 0, 0, []))
+
+    if not name_count:  # no row has any of the names: show what looks like the header
+        headers = [grid.rows[header_index] for grid, header_index in _with_headers(grids, ())]
+        closest_row = max(headers, key=len, default=closest_row)
+
+    absent = ", ".join(repr(name) for name in names if not find(closest_row, name))
+    present = ", ".join(cell.strip() for cell in closest_row if cell.strip())
+    return OperatorError(f"{path.name} has no column {absent}; it has {present[:500] or 'none'}")
+
+
+def _make_table(path: Path, grid: Grid, header_index: int | None, names: Sequence[str]) -> Table:
+    """Return the columns `names` of a grid as a table, or all columns if there are no names.
+
+    Titles, empty rows, totals and a row of units are left out, and the table's notes say so. If `header_index` is
+    None, the columns are called 1, 2, 3 and so on.
+
+    Raises:
+        OperatorError: The grid is in doubt, too large or without rows, a row doesn't fit the header, or a name is
+            missing or repeated.
+    """
+    if grid.doubt:
+        raise OperatorError(f"{path.name}, {grid.doubt}")
+    header = _column_names(grid, header_index)
+    check_shape(path.name, len(grid.rows), len(header))
+
+    notes = list(grid.notes)
+    rows = _filled_rows(path, grid, header_index, notes)
+    rows = _align_rows(path, header, rows, notes)
+
+    if grid.header is None:  # formats with a fixed header, such as Parquet, have no totals
+        summary_count = _count_summary_rows(rows, grid.summaries)
+        if summary_count:
+            notes += [f"row {number} summarizes the rows above: it was left out" for number, _ in rows[-summary_count:]]
+            rows = rows[:-summary_count]
+
+    if header_index is not None:
+        check_repeated_header(path, header, rows)
+    positions = column_positions(path, header, names)
+
+    units = dict[str, str]()
+    if header_index is not None and len(rows) > 1:
+        (first_number, first_row), (_, second_row) = rows[:2]
+        if has_units(first_row, second_row):
+            notes.append(f"row {first_number} has units instead of values: it was left out")
+            for name, position in positions.items():
+                if unit := stated_unit(first_row[position]):
+                    units[name] = unit
+            rows = rows[1:]
+
+    return Table(
+        columns={name: [row[position] for _, row in rows] for name, position in positions.items()},
+        rows=[number for number, _ in rows],
+        described=grid.described,
+        header=None if header_index is None else header_index + 1,
+        there=header,
+        notes=notes,
+        units=units,
+        separator=grid.separator,
+        labels={name: grid.labels[name] for name in positions if grid.labels.get(name)},
+        titles=grid.titles,
+        missing=grid.missing,
+    )
+
+
+def _column_names(grid: Grid, header_index: int | None) -> Row:
+    """Return the header without its trailing empty cells, or the columns' numbers if there is no header."""
+    if header_index is None:
+        return [str(position + 1) for position in range(usual_width(grid.rows))]
+    header = grid.rows[header_index]
+    while header and not header[-1].strip():
+        header = header[:-1]
+    return header
+
+
+def _filled_rows(path: Path, grid: Grid, header_index: int | None, notes: list[str]) -> list[NumberedRow]:
+    """Return the rows below the header that are not empty, and add to `notes` how many others were left out.
+
+    Raises OperatorError if there are none.
+    """
+    start = 0 if header_index is None else header_index + 1
+    rows = [(number, row) for number, row in enumerate(grid.rows[start:], start + 1) if not is_empty(row)]
+    if not rows:
+        raise OperatorError(f"{path.name} has column names but no rows below them")
+
+    # A row with one cell is a title, which needs no note.
+    rows_above = sum(_count_filled_cells(row) > 1 for row in grid.rows[: header_index or 0])
+    if rows_above:
+        notes.append(f"{rows_above} row{'s' if rows_above > 1 else ''} above the column names left out")
+
+    last_number, _ = rows[-1]
+    empty_rows = last_number - start - len(rows)
+    if empty_rows:
+        notes.append(f"{empty_rows} empty row{'s were' if empty_rows > 1 else ' was'} left out")
+    return rows
+
+
+def _count_filled_cells(row: Row) -> int:
+    return sum(bool(cell.strip()) for cell in row)
+
+
+def _align_rows(path: Path, header: Row, rows: list[NumberedRow], notes: list[str]) -> list[NumberedRow]:
+    """Return the rows with exactly as many cells as the header.
+
+    If every row has one more cell, the first is a row name as R writes it. It is dropped, and `notes` gets a line.
+    Short rows are padded only if at least half of the rows are short, as when a program omits empty cells at the end.
+
+    Raises:
+        OperatorError: A row is too long or too short, so its values may have moved to other columns.
+    """
+    width = len(header)
     if all(len(row) == width for _, row in rows):
         return rows
     if all(len(row) == width + 1 for _, row in rows) and any(row[-1].strip() for _, row in rows):
         notes.append("the first column has no name: it was left out")
         return [(number, row[1:]) for number, row in rows]
-    short = [number for number, row in rows if len(row) < width]
+
     for number, row in rows:
         if not is_empty(row[width:]):
             raise OperatorError(
                 f"{path.name}, row {number} has {len(row)} cells, the header {width}: is there a separator or a "
                 "decimal comma in a value without quotation marks?"
             )
-    if short and len(short) < len(rows) / 2:
-        few = len(next(row for _, row in rows if len(row) < width))
-        raise OperatorError(f"{path.name}, row {short[0]} has {few} cells, the header {width}: complete or delete it")
-    return [(number, (row + [""] * (width - len(row)))[:width]) for number, row in rows]
+
+    short_rows = [(number, row) for number, row in rows if len(row) < width]
+    if short_rows and len(short_rows) < len(rows) / 2:
+        number, row = short_rows[0]
+        raise OperatorError(
+            f"{path.name}, row {number} has {len(row)} cells, the header {width}: complete or delete it"
+        )
+    return [(number, row[:width] + [""] * (width - len(row))) for number, row in rows]
 
 
-def check_repeated_header(path: Path, head: Row, rows: list[tuple[int, Row]]) -> None:
-    names = ["" if is_number(cell) else exact(cell) for cell in head]
-    for number, row in rows:
-        if row[0] and exact(row[0]) != names[0] and exact(row[-1]) != names[-1]:
-            continue  # most rows, quickly
-        same = sum(bool(name) and exact(cell) == name for cell, name in zip(row, names, strict=False))
-        if same >= max(2, len(names) / 2):
-            raise OperatorError(f"{path.name}, row {number} repeats the column names: keep one table per file")
+def _count_summary_rows(rows: list[NumberedRow], formula_rows: frozenset[int]) -> int:
+    """Return how many of the last rows are totals or means. The first two rows never count.
+
+    `formula_rows` has the numbers of the rows with a formula over the rows above.
+    """
+    candidates = rows[2:][-_MAX_SUMMARY_ROWS:]
+    for count, (number, row) in enumerate(reversed(candidates)):
+        if number not in formula_rows and not _has_summary_label(row, rows[: -count - 1]):
+            return count
+    return len(candidates)
+
+
+def _has_summary_label(row: Row, rows_above: list[NumberedRow]) -> bool:
+    """Return whether a row begins with a word such as Total or Mean, in a column of identifiers or numbers.
+
+    In a column of other text, or if it occurs further up, the word is a category.
+    """
+    position = next((position for position, cell in enumerate(row) if cell.strip()), 0)
+    label = fold_name(row[position])
+    if not _SUMMARY.fullmatch(label.rstrip(":")):
+        return False
+
+    cells_above = [fold_name(other_row[position]) for _, other_row in rows_above]
+    values = [cell for cell in cells_above if cell and not _SUMMARY.fullmatch(cell)]
+    are_identifiers = len(set(values)) == len(values) and all(re.search(r"\d", cell) for cell in values)
+    are_numbers = sum(map(is_number, values)) >= 0.9 * len(values)
+    return (are_identifiers or are_numbers) and label not in cells_above

@@ -6,147 +6,235 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from .columns import YES_NO, Source
-from .grid import exact, loose
+from .grid import fold_name, loose
 from .read import Table
 
-MISSING_CODES = (
-    "ni",
-    "inv",
-    "unk",
-    "nask",
-    "asku",
-    "nav",
-    "navu",
-    "msk",
-    "np",
-)  # of REDCap's list of missing data codes
-STRUCTURE = (  # names in a raw export, and in one with labels
-    ("redcap event name", "event name"),
-    ("redcap repeat instrument", "repeat instrument"),
-    ("redcap repeat instance", "repeat instance"),
-)
-_CHECKBOX = re.compile(r"(.+?)(?:___(\w+)| ?\(choice=(.*)\))")
-_STATUS = re.compile(r".+_complete|complete\?( \(\d+\))?")
+# From REDCap's list of missing data codes.
+MISSING_CODES = ("ni", "inv", "unk", "nask", "asku", "nav", "navu", "msk", "np")
+
+# The columns that tell a record's rows apart. Each has one name in a raw export, and one in an export with labels.
+_EVENT_NAMES = ("redcap event name", "event name")
+_FORM_NAMES = ("redcap repeat instrument", "repeat instrument")
+_INSTANCE_NAMES = ("redcap repeat instance", "repeat instance")
+STRUCTURE_NAMES = (*_EVENT_NAMES, *_FORM_NAMES, *_INSTANCE_NAMES)
+
+# One choice of a checkbox field: `race___2` in a raw export, `Race (choice=Asian)` in one with labels.
+_CHECKBOX = re.compile(r"(?P<field>.+?)(?:___(?P<code>\w+)| ?\(choice=(.*)\))")
+_FORM_STATUS = re.compile(r".+_complete|complete\?( \(\d+\))?")  # the last column of each form
+_INCOMPLETE = ("", "0", "0.0", "incomplete")  # values of a form's status
 
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """rows: the places of each record's rows, in order. The other fields have a value for each place."""
+    """How the rows of a REDCap export belong to records. A row is identified by its index in the table.
+
+    The methods take the cells of one column, one for each row.
+
+    Attributes:
+        rows: The rows of each record, ordered by event and instance.
+        events: The event of each row, or "".
+        forms: The repeating form of each row, or "".
+        instances: The instance number of each row, or "".
+    """
 
     rows: list[list[int]]
     events: list[str]
     forms: list[str]
     instances: list[str]
 
-    def candidates(self, cells: list[str]) -> list[list[int]]:
-        """Each record's rows of the events and forms that have this column."""
-        slots = [*zip(self.events, self.forms, strict=True)]
-        used = {slot for slot, cell in zip(slots, cells, strict=True) if cell.strip()}
-        return [[at for at in rows if slots[at] in used] for rows in self.rows]
+    def candidate_rows(self, cells: list[str]) -> list[list[int]]:
+        """Return each record's rows of the events and forms in which any record has a value in this column."""
+        slots = list(zip(self.events, self.forms, strict=True))
+        used_slots = {slot for slot, cell in zip(slots, cells, strict=True) if cell.strip()}
+        return [[row for row in record_rows if slots[row] in used_slots] for record_rows in self.rows]
 
-    def repeats(self, cells: list[str]) -> int:
-        """The number of records with different values in this column."""
-        return sum(len({cells[at].strip() for at in rows}) > 1 for rows in self.candidates(cells))
+    def count_repeats(self, cells: list[str]) -> int:
+        """Return the number of records that have several different values in this column."""
+        return _count_ambiguous(cells, self.candidate_rows(cells))
 
-    def pick(self, cells: list[str], which: str) -> list[int | None]:
-        """The place of each record's value. Raises ValueError, with the remedy, if that is not determined."""
-        candidates = self.candidates(cells)
-        if which in ("first", "last"):
-            return [rows[0 if which == "first" else -1] if rows else None for rows in candidates]
-        names = dict.fromkeys(n for rows in candidates for at in rows for n in (self.events[at], self.instances[at]))
-        remedy = "set pick to one of " + ", ".join(f'"{name}"' for name in ["first", "last", *names][:12] if name)
-        if which and which not in names:
-            raise ValueError(f"no event or instance {which!r} has this column: {remedy}")
-        if which:
-            candidates = [[at for at in rows if which in (self.events[at], self.instances[at])] for rows in candidates]
-        if several := sum(len({cells[at].strip() for at in rows}) > 1 for rows in candidates):
-            raise ValueError(f"{several} records have several values: {remedy}")
+    def pick(self, cells: list[str], choice: str) -> list[int | None]:
+        """Return the row that holds each record's value of this column, or None for a record without such a row.
+
+        Args:
+            cells: The column.
+            choice: "first", "last", the name of an event, the number of an instance, or "" for no preference.
+
+        Raises:
+            ValueError: The choice does not exist, or leaves a record with different values. The message has a remedy.
+        """
+        candidates = self.candidate_rows(cells)
+        if choice in ("first", "last"):
+            end = 0 if choice == "first" else -1
+            return [rows[end] if rows else None for rows in candidates]
+
+        events_and_instances = dict[str, None]()  # an ordered set
+        for row in chain.from_iterable(candidates):
+            events_and_instances[self.events[row]] = None
+            events_and_instances[self.instances[row]] = None
+        offered = ["first", "last", *events_and_instances][:12]
+        remedy = "set pick to one of " + ", ".join(f'"{name}"' for name in offered if name)
+
+        if choice:
+            if choice not in events_and_instances:
+                raise ValueError(f"no event or instance {choice!r} has this column: {remedy}")
+            candidates = [self._rows_matching(rows, choice) for rows in candidates]
+
+        ambiguous_count = _count_ambiguous(cells, candidates)
+        if ambiguous_count:
+            raise ValueError(f"{ambiguous_count} records have several values: {remedy}")
         return [rows[0] if rows else None for rows in candidates]
 
+    def _rows_matching(self, rows: list[int], event_or_instance: str) -> list[int]:
+        return [row for row in rows if event_or_instance in (self.events[row], self.instances[row])]
 
-def records(whole: Table) -> Records | None:
-    """None unless the table is an export with events or repeating forms. Its first column is the record's id."""
-    keys = {loose(key): key for key in whole.columns}
-    columns = [next((whole.columns[keys[name]] for name in names if name in keys), None) for names in STRUCTURE]
-    if not any(columns) or loose(next(iter(whole.columns))) in sum(STRUCTURE, ()):
+
+def find_records(whole: Table) -> Records | None:
+    """Group the rows of a REDCap export by the record's id, which is in its first column.
+
+    `whole` must have all columns. Returns None unless it is an export with events or repeating forms.
+    """
+    structure = [_find_column(whole, names) for names in (_EVENT_NAMES, _FORM_NAMES, _INSTANCE_NAMES)]
+    if not any(structure):
         return None
-    events, forms, instances = ([cell.strip() for cell in cells or [""] * len(whole)] for cells in columns)
-    rows = defaultdict[str | int, list[int]](list)
-    for at, record in enumerate(next(iter(whole.columns.values()))):
-        rows[record.strip() or at].append(at)
-    for places in rows.values():  # events stay in the order of the export; instances are numbered
-        order = [*dict.fromkeys(events[at] for at in places)]
-        places.sort(key=lambda at, order=order: (order.index(events[at]), len(instances[at]), instances[at]))
-    return Records([*rows.values()], events, forms, instances)
+    id_name = next(iter(whole.columns))
+    if loose(id_name) in STRUCTURE_NAMES:  # the export has no ids
+        return None
+
+    blank_column = [""] * len(whole)
+    events, forms, instances = (list(map(str.strip, cells or blank_column)) for cells in structure)
+
+    rows_by_record = defaultdict[str | int, list[int]](list)
+    for row, record_id in enumerate(whole.columns[id_name]):
+        rows_by_record[record_id.strip() or row].append(row)  # a row without an id is a record by itself
+
+    def in_order(rows: list[int]) -> list[int]:
+        # Events stay in the order of the export. Instances are numbers, so shorter ones come first.
+        event_order = list(dict.fromkeys(events[row] for row in rows))
+        return sorted(rows, key=lambda row: (event_order.index(events[row]), len(instances[row]), instances[row]))
+
+    return Records([in_order(rows) for rows in rows_by_record.values()], events, forms, instances)
 
 
-def empty_forms(whole: Table, key: str) -> list[int]:
-    """The places where a checkbox is unchecked, but its form is incomplete and empty, or has a missing data code."""
-    if not (box := _CHECKBOX.fullmatch(key)):
+def empty_form_rows(whole: Table, name: str) -> list[int]:
+    """Return the indices of the rows in which the checkbox column `name` is unchecked, but may never have been asked.
+
+    REDCap exports "unchecked" both for "no" and for a form that no one has filled in. A row counts if its form is
+    incomplete and entirely blank, or if a missing data code of the same field is checked. Other columns have no rows.
+    """
+    checkbox = _CHECKBOX.fullmatch(name)
+    if not checkbox:
         return []
-    keys = [*whole.columns]
-    boxes = {other: match for other in keys if (match := _CHECKBOX.fullmatch(other))}
-    choices = [other for other, match in boxes.items() if match[1] == box[1]]
-    unknown = [other for other in choices if boxes[other][2] in MISSING_CODES and other != key]
-    ends = [at for at, other in enumerate(keys) if _STATUS.fullmatch(exact(other))]
-    here = keys.index(key)
-    start = max((at for at in ends if at < here), default=None)
-    end = min((at for at in ends if at > here), default=None)
-    fields = choices if start is None or end is None else keys[start + 1 : end]
 
-    def is_blank(other: str, at: int) -> bool:
-        cell = exact(whole.columns[other][at])
-        return not cell or (other in boxes and YES_NO.get(cell.removesuffix(".0")) == "no")
+    all_names = list(whole.columns)
+    checkboxes = {match.string: match for match in map(_CHECKBOX.fullmatch, all_names) if match}
+    choices = [other for other, match in checkboxes.items() if match["field"] == checkbox["field"]]
+    missing_code_choices = [other for other in choices if checkboxes[other]["code"] in MISSING_CODES and other != name]
 
-    def is_empty(at: int) -> bool:
-        incomplete = end is not None and exact(whole.columns[keys[end]][at]) in ("", "0", "0.0", "incomplete")
-        return (incomplete and all(is_blank(f, at) for f in fields)) or not all(is_blank(f, at) for f in unknown)
+    # A form's columns are those between two status columns. Without both, only the field's own choices are known.
+    status_positions = [index for index, other in enumerate(all_names) if _FORM_STATUS.fullmatch(fold_name(other))]
+    position = all_names.index(name)
+    previous_status = max((index for index in status_positions if index < position), default=None)
+    own_status = min((index for index in status_positions if index > position), default=None)
+    if previous_status is None or own_status is None:
+        form_columns = choices
+    else:
+        form_columns = all_names[previous_status + 1 : own_status]
 
-    return [at for at, cell in enumerate(whole.columns[key]) if cell.strip() and is_blank(key, at) and is_empty(at)]
+    def is_blank(column: str, row: int) -> bool:
+        cell = fold_name(whole.columns[column][row])
+        return not cell or (column in checkboxes and YES_NO.get(cell.removesuffix(".0")) == "no")
+
+    def is_unanswered(row: int) -> bool:
+        is_incomplete = own_status is not None and fold_name(whole.columns[all_names[own_status]][row]) in _INCOMPLETE
+        if is_incomplete and all(is_blank(column, row) for column in form_columns):
+            return True
+        return any(not is_blank(column, row) for column in missing_code_choices)
+
+    unchecked_rows = (row for row, cell in enumerate(whole.columns[name]) if cell.strip() and is_blank(name, row))
+    return [row for row in unchecked_rows if is_unanswered(row)]
 
 
-def select(whole: Table, sources: Mapping[str, tuple[str, Source]], rows: str) -> Table:
-    """Columns of any table under new names, with REDCap's rules applied if it is an export.
+def select_with_redcap_rules(whole: Table, sources: Mapping[str, tuple[str, Source]], row_mode: str) -> Table:
+    """Return some columns of any table under new names. If it is a REDCap export, apply the mapping's rules for that.
 
-    sources: by new name, the column of the table and its settings. rows: as in map.toml.
+    Problems are not raised, but recorded by column in the result's `doubts` and `refusals`.
+
+    Args:
+        whole: The table with all of its columns.
+        sources: For each new name, the column's name in `whole` and its settings in the mapping.
+        row_mode: `rows` of map.toml: "joined" for one row per record, "all" to keep every row, or "" if undecided.
     """
     table = replace(
         whole,
         columns={name: whole.columns[key] for name, (key, _) in sources.items()},
         units={name: whole.units[key] for name, (key, _) in sources.items() if key in whole.units},
         labels={name: whole.labels[key] for name, (key, _) in sources.items() if key in whole.labels},
-        notes=[*whole.notes],
+        notes=list(whole.notes),
         doubts={},
         refusals={},
         picked={},
     )
-    for name, (key, source) in sources.items():
-        empty = {*empty_forms(whole, key)} if source.empty_form != "no" else set[int]()
-        if empty and source.empty_form:
-            table.columns[name] = ["" if at in empty else cell for at, cell in enumerate(table.columns[name])]
-            table.notes.append(f"{name}: {len(empty)} unchecked boxes of empty forms are missing values")
-        elif empty:
-            table.doubts[name] = f'{len(empty)} unchecked boxes are in empty forms: set empty_form = "missing" or "no"'
-    export = records(whole) if rows != "all" else None
-    if export is None:
-        if rows == "joined":
-            table.refusals.update(
-                dict.fromkeys(sources, "the table has no REDCap events or repeats: remove rows and pick")
-            )
+    _apply_empty_form_rules(table, whole, sources)
+    if row_mode == "all":
         return table
-    counts = f"{len(whole)} rows of {len(export.rows)} records"
-    if rows != "joined":
+
+    records = find_records(whole)
+    if records is None:
+        if row_mode == "joined":
+            refusal = "the table has no REDCap events or repeats: remove rows and pick"
+            table.refusals.update(dict.fromkeys(sources, refusal))
+        return table
+
+    counts = f"{len(whole)} rows of {len(records.rows)} records"
+    if row_mode == "joined":
+        table.notes.append(f"{counts} were joined to one row per record")
+        return _join_rows(table, whole, sources, records)
+    if len(records.rows) < len(whole):
         doubt = f'the export has {counts}: set rows = "joined" or rows = "all", above [columns]'
-        return replace(table, doubts=dict.fromkeys(sources, doubt)) if len(export.rows) < len(whole) else table
+        return replace(table, doubts=dict.fromkeys(sources, doubt))
+    return table
+
+
+def _apply_empty_form_rules(table: Table, whole: Table, sources: Mapping[str, tuple[str, Source]]) -> None:
+    """Clear the unchecked boxes of empty forms in `table` if the mapping says so. If it is silent, add a doubt."""
+    for name, (key, source) in sources.items():
+        if source.empty_form == "no":
+            continue
+        rows = set(empty_form_rows(whole, key))
+        if rows and source.empty_form == "missing":
+            table.columns[name] = ["" if row in rows else cell for row, cell in enumerate(table.columns[name])]
+            table.notes.append(f"{name}: {len(rows)} unchecked boxes of empty forms are missing values")
+        elif rows:
+            table.doubts[name] = f'{len(rows)} unchecked boxes are in empty forms: set empty_form = "missing" or "no"'
+
+
+def _join_rows(table: Table, whole: Table, sources: Mapping[str, tuple[str, Source]], records: Records) -> Table:
+    """Reduce the columns of `table` in place to one cell per record, and return it with the records' first rows.
+
+    A column whose value can't be picked becomes empty, and gets a refusal.
+    """
     for name, (key, source) in sources.items():
         cells = table.columns[name]
         try:
-            places = export.pick(whole.columns[key], source.pick)
+            picked_rows = records.pick(whole.columns[key], source.pick)
         except ValueError as error:
-            table.refusals[name], places = str(error), [None] * len(export.rows)
-        table.columns[name] = ["" if at is None else cells[at] for at in places]
-        table.picked[name] = [whole.rows[at or 0] for at in places]
-    table.notes.append(f"{counts} were joined to one row per record")
-    return replace(table, rows=[whole.rows[places[0]] for places in export.rows])
+            table.refusals[name] = str(error)
+            picked_rows = [None] * len(records.rows)
+        table.columns[name] = ["" if row is None else cells[row] for row in picked_rows]
+        table.picked[name] = [whole.rows[row or 0] for row in picked_rows]  # any number will do for an empty cell
+    return replace(table, rows=[whole.rows[record_rows[0]] for record_rows in records.rows])
+
+
+def _find_column(table: Table, loose_names: tuple[str, ...]) -> list[str] | None:
+    """Return the cells of the first of these columns that the table has, in any spelling."""
+    cells_by_loose_name = {loose(name): cells for name, cells in table.columns.items()}
+    return next((cells_by_loose_name[name] for name in loose_names if name in cells_by_loose_name), None)
+
+
+def _count_ambiguous(cells: list[str], rows_by_record: list[list[int]]) -> int:
+    """Return how many records have different cells in their rows."""
+    values_by_record = ({cells[row].strip() for row in rows} for rows in rows_by_record)
+    return sum(len(values) > 1 for values in values_by_record)

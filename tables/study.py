@@ -18,9 +18,9 @@ from murmur.protocol.system.files import whole_file
 
 from .columns import Column, Source
 from .files.database import is_database
-from .read import Format, Table, places, read_table
-from .redcap_export import select
-from .units import conversion, in_name
+from .read import Format, Table, column_positions, read_table
+from .redcap_export import select_with_redcap_rules
+from .units import find_conversion, unit_in_name
 from .values import Value, category_codes, convert
 
 Model = TypeVar("Model", bound=BaseModel)
@@ -49,24 +49,26 @@ class Study(BaseModel):
         if "" in self.columns:
             raise ValueError("a column has no name")
         for role in ROLES:
-            if (name := getattr(self, role)) and name not in self.columns:
+            name = getattr(self, role)
+            if name and name not in self.columns:
                 raise ValueError(f"{role} is {name!r}, which is not a column; the study has {', '.join(self.columns)}")
         return self
 
     @property
     def values(self) -> dict[str, Any]:
-        """As JSON has it, without defaults."""
+        """The study as JSON values, without defaults."""
         return self.model_dump(mode="json", exclude_defaults=True)
 
     @property
     def sha256(self) -> str:
-        """Of the content: comments, spaces and the order of columns don't change it."""
+        """The hash of the study's content. Comments, spaces and the order of columns don't change it."""
         return dictionary_sha256(self.values)
 
     def part(self, names: Sequence[str]) -> Study:
-        """The study with these columns only."""
-        roles = {role: "" for role in ROLES if getattr(self, role) not in names}
-        return self.model_copy(update={**roles, "columns": {name: self.columns[name] for name in names}})
+        """Return the study with these columns only. A role whose column is left out is cleared."""
+        cleared_roles = {role: "" for role in ROLES if getattr(self, role) not in names}
+        columns = {name: self.columns[name] for name in names}
+        return self.model_copy(update={**cleared_roles, "columns": columns})
 
 
 class Mapping(BaseModel):
@@ -91,17 +93,18 @@ class Mapping(BaseModel):
         )
 
     def name_in_table(self, column: str) -> str:
-        """What the table calls one of the study's columns."""
+        """Return what the table calls one of the study's columns."""
         return self.source(column).from_ or column
 
     def source(self, column: str) -> Source:
+        """Return the settings of one of the study's columns, or the defaults if the mapping doesn't list it."""
         return self.columns.get(column, Source())
 
 
 def make_study(name: str, columns: Dict[str, Column], outcome: str = "", person: str = "") -> Study:
-    """A new study of these columns; raises OperatorError for what doesn't fit together."""
+    """Return a new study of these columns. Raises OperatorError if the arguments don't fit together."""
     values = {"name": name, "outcome": outcome, "person": person, "differences": "pad", "columns": columns}
-    return _checked(values, Study, "the study")
+    return _validate(values, Study, "the study")
 
 
 def load_study(path: Path) -> Study:
@@ -110,119 +113,159 @@ def load_study(path: Path) -> Study:
 
 
 def read_study(values: Dict[str, Any], name: str) -> Study:
-    """A dictionary that came from elsewhere; raises OperatorError as `load_study`."""
-    return _checked(values, Study, f"the dictionary of {name}")
+    """Validate a study's dictionary that came from elsewhere. Raises OperatorError that names each wrong key."""
+    return _validate(values, Study, f"the dictionary of {name}")
 
 
 def load_mapping(path: Path) -> Mapping:
-    """Read map.toml, with its paths made absolute; raises OperatorError that names each wrong key."""
-    found = _load(path, Mapping, "there is no mapping {}")
-    files = {name: value for name in ("study", "table") if (value := getattr(found, name)) and not is_database(value)}
-    return found.model_copy(update={name: str(path.parent / value) for name, value in files.items()})
+    """Read map.toml, with its paths resolved against its folder. Raises OperatorError that names each wrong key."""
+    mapping = _load(path, Mapping, "there is no mapping {}")
+    resolved_paths = dict[str, str]()
+    for key, location in (("study", mapping.study), ("table", mapping.table)):
+        if location and not is_database(location):
+            resolved_paths[key] = str(path.parent / location)
+    return mapping.model_copy(update=resolved_paths)
 
 
 def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
     """Replace top-level keys of map.toml, atomically. Raises OperatorError, and writes nothing, if they are invalid."""
-    mapping = _checked({**toml.read(path, missing=f"there is no mapping {path}"), **changes}, Mapping, path.name)
-    with whole_file(path, mode=path.stat().st_mode & 0o777) as file:
+    current_values = toml.read(path, missing=f"there is no mapping {path}")
+    mapping = _validate({**current_values, **changes}, Mapping, path.name)
+    permissions = path.stat().st_mode & 0o777
+    with whole_file(path, mode=permissions) as file:
         file.write(mapping_text(mapping, {}).encode())
 
 
 def confirm(path: Path, names: Sequence[str] = ()) -> list[str]:
-    """Record in map.toml that a person has checked these columns, or all that were guessed. Returns their names."""
+    """Record in map.toml that a person has checked these columns, or all guessed columns if there are no names.
+
+    Returns:
+        The names of the confirmed columns.
+
+    Raises:
+        OperatorError: A name is neither in the mapping nor in its study.
+    """
     mapping = load_mapping(path)
-    columns = mapping.columns
-    if mapping.study and {*names} - {*columns}:  # a mapping lists only differences
-        columns = columns | {
-            name: mapping.source(name) for name in load_study(Path(mapping.study)).columns if name in names
-        }
-    if unknown := [name for name in names if name not in columns]:
-        raise OperatorError(f"{path.name} has no column {unknown[0]!r}; it has {', '.join(columns) or 'none'}")
-    names = [*names] or [name for name, source in columns.items() if source.guess]
+    sources = mapping.columns
+    if mapping.study and set(names) - set(sources):  # a mapping lists only the columns that differ from the study
+        study = load_study(Path(mapping.study))
+        sources = sources | {name: mapping.source(name) for name in study.columns if name in names}
+    for name in names:
+        if name not in sources:
+            raise OperatorError(f"{path.name} has no column {name!r}; it has {', '.join(sources) or 'none'}")
+
+    names = list(names) or [name for name, source in sources.items() if source.guess]
     if names:
-        change_mapping(path, {"columns": columns | {name: confirmed(columns[name]) for name in names}})
+        confirmed_sources = {name: confirmed(sources[name]) for name in names}
+        change_mapping(path, {"columns": sources | confirmed_sources})
     return names
 
 
 def confirmed(source: Source) -> Source:
+    """Return a copy of a column's settings that is marked as checked by a person, and no longer as a guess."""
     return source.model_copy(update={"guess": "", "confirmed": True})
 
 
-def _load(path: Path, model: type[Model], missing: str) -> Model:
-    return _checked(toml.read(path, missing=missing.format(path)), model, path.name)
+def _load(path: Path, model: type[Model], missing_message: str) -> Model:
+    return _validate(toml.read(path, missing=missing_message.format(path)), model, path.name)
 
 
-def _checked(values: Dict[str, Any], model: type[Model], what: str) -> Model:
+def _validate(values: Dict[str, Any], model: type[Model], subject: str) -> Model:
     try:
         return model.model_validate(values)
     except ValidationError as error:
-        raise OperatorError(f"{what}: " + "; ".join(map(str, mistakes(error, model)))) from None
+        raise OperatorError(f"{subject}: " + "; ".join(map(str, mistakes(error, model)))) from None
 
 
 def read_columns(table: Path | str, mapping: Mapping, names: Sequence[str]) -> Table:
-    """These columns of a site's table as text, by the study's names. table: path, or URL of a database."""
-    headers = [*dict.fromkeys(map(mapping.name_in_table, names))]
-    return select_columns(read_table(table, headers, mapping.format, whole=True), mapping, names)
+    """Read these columns of a site's table as text, by the study's names. `table` is a path or a database's URL."""
+    table_names = list(dict.fromkeys(map(mapping.name_in_table, names)))
+    whole = read_table(table, table_names, mapping.format, whole=True)
+    return select_columns(whole, mapping, names)
 
 
 def select_columns(whole: Table, mapping: Mapping, names: Sequence[str]) -> Table:
-    """The same, from a table with all of its columns."""
-    keys = [*whole.columns]
-    headers = {name: mapping.name_in_table(name) for name in names}
-    file = Path("the table" if is_database(mapping.table) or not mapping.table else mapping.table)
-    at = places(file, whole.there, [*headers.values()])
-    joined = mapping.rows == "joined" or (not mapping.rows and any(one.pick for one in mapping.columns.values()))
-    sources = {name: (keys[at[header]], mapping.source(name)) for name, header in headers.items()}
-    return select(whole, sources, "joined" if joined else mapping.rows)
+    """Return the study's columns `names` from a site's whole table, as text and by the study's names.
+
+    The mapping's rules for a REDCap export are applied. Raises OperatorError if a column is missing or repeated.
+    """
+    table_names = {name: mapping.name_in_table(name) for name in names}
+    is_file = mapping.table and not is_database(mapping.table)
+    path_in_messages = Path(mapping.table if is_file else "the table")
+    positions = column_positions(path_in_messages, whole.there, list(table_names.values()))
+
+    keys = list(whole.columns)
+    sources = {name: (keys[positions[table_name]], mapping.source(name)) for name, table_name in table_names.items()}
+
+    row_mode = mapping.rows
+    if not row_mode and any(source.pick for source in mapping.columns.values()):
+        row_mode = "joined"  # picking one of a record's values implies one row per record
+    return select_with_redcap_rules(whole, sources, row_mode)
 
 
 def check_units(units: Dict[str, str], name: str, column: Column, source: Source) -> None:
-    """Raise OperatorError if a row of `units`, or the column's name, contradicts the study and the mapping."""
-    mapped = source.unit or column.unit
-    about = f"{name} {column.label}"
-    named = in_name(source.from_)
-    is_unit = "/" in named or conversion(named, mapped, about)  # "(a)" or "(m)" may mean something else
-    unit = units.get(name) or (named if source.times == 1 and is_unit else "")
-    if unit and mapped and not ((change := conversion(unit, mapped, about)) and change.is_identity):
-        raise OperatorError(f"{name}: the table states {unit}, not {mapped}: set unit = {unit!r} in map.toml")
+    """Raise OperatorError if the table states another unit for a column than the mapping, or else the study, does.
+
+    A table states a unit in a row below the names, which `units` has by column, or in the column's name, as in
+    `Weight (lb)`. The name is ignored if the site has set its own factor.
+    """
+    mapped_unit = source.unit or column.unit
+    description = f"{name} {column.label}"
+
+    header_unit = unit_in_name(source.from_)
+    # In a name, "(a)" or "(m)" may mean something else than a unit.
+    is_plausible = "/" in header_unit or find_conversion(header_unit, mapped_unit, description)
+    table_unit = units.get(name)
+    if not table_unit and source.times == 1 and is_plausible:
+        table_unit = header_unit
+    if not table_unit or not mapped_unit:
+        return
+
+    conversion = find_conversion(table_unit, mapped_unit, description)
+    if not conversion or not conversion.is_identity:
+        raise OperatorError(
+            f"{name}: the table states {table_unit}, not {mapped_unit}: set unit = {table_unit!r} in map.toml"
+        )
 
 
 def check_labels(labels: Dict[str, str], name: str, column: Column, source: Source) -> None:
     """Raise OperatorError if the file labels a code as another category than the one that it would become."""
     categories = category_codes(column)
     for code, label in labels.items():
-        meant = categories.get(label)
-        read = categories.get(code)
-        if meant and read and meant != read and code not in source.values and not label.strip().isdigit():
-            remedy = toml.value({code: meant})
+        by_label = categories.get(label)
+        by_code = categories.get(code)
+        disagree = by_label and by_code and by_label != by_code
+        if disagree and code not in source.values and not label.strip().isdigit():
+            remedy = toml.value({code: by_label})
             raise OperatorError(
                 f"{name}: in the file, {code} means {label!r}, unlike in the study: set values = {remedy}"
             )
 
 
 def column_values(table: Table, name: str, column: Column, source: Source) -> list[Value]:
-    """One column in the study's unit and codes. Raises OperatorError for the first wrong value."""
+    """Return one column's values in the study's unit and codes. Raises OperatorError for the first wrong value."""
     if name in table.refusals:
         raise OperatorError(f"{name}: {table.refusals[name]}")
     check_units(table.units, name, column, source)
     check_labels(table.labels.get(name, {}), name, column, source)
-    return convert(name, column, table.columns[name], table.picked.get(name, table.rows), source)
+    row_numbers = table.picked.get(name, table.rows)
+    return convert(name, column, table.columns[name], row_numbers, source)
 
 
 def values(table: Table, study: Study, mapping: Mapping) -> dict[str, list[Value]]:
-    """The values of a table's columns in the study's units and codes; raises OperatorError for the first wrong one."""
+    """Return each column's values in the study's unit and codes. Raises OperatorError for the first wrong value."""
     return {name: column_values(table, name, study.columns[name], mapping.source(name)) for name in table.columns}
 
 
 def study_text(study: Study) -> str:
-    """study.toml with a line for each column."""
+    """Return the text of study.toml, with a line for each column."""
     values = study.model_dump(mode="json", exclude_defaults=True)
     columns = values.pop("columns")
     return toml.document(values) + "\n" + _columns_text({name: columns[name] for name in study.columns}, {})
 
 
 def mapping_text(mapping: Mapping, doubts: Dict[str, str]) -> str:
-    """map.toml with a line for each column, and above it what a person has to decide."""
+    """Return the text of map.toml, with a line for each column and its doubt, if any, as a comment above it."""
     values = mapping.model_dump(mode="json", exclude_defaults=True, by_alias=True)
     columns = {name: {} for name in doubts} | values.pop("columns", {})
     return toml.document(values) + "\n" + _columns_text(columns, doubts)
@@ -230,7 +273,9 @@ def mapping_text(mapping: Mapping, doubts: Dict[str, str]) -> str:
 
 def _columns_text(columns: Dict[str, Any], doubts: Dict[str, str]) -> str:
     lines = ["[columns]"]
-    for name, about in columns.items():
-        lines += [f"# {name}: {doubts[name]}"] if name in doubts else []
-        lines += [f"{toml.key(name)} = {toml.value(about)}"] if about or name not in doubts else []
+    for name, settings in columns.items():
+        if name in doubts:
+            lines.append(f"# {name}: {doubts[name]}")
+        if settings or name not in doubts:  # a column with nothing but a doubt stays unmapped
+            lines.append(f"{toml.key(name)} = {toml.value(settings)}")
     return "\n".join(lines) + "\n"

@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import difflib
 import re
+from collections import Counter
 from collections.abc import Mapping as Lookup
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
 
-from .check import CLEAR_UNITS, examples, other_units
+from .check import CLEAR_UNITS, conversion_examples, other_units
 from .columns import Column, Source
 from .files.database import is_database
-from .grid import clean, exact, find
+from .grid import clean, find, fold_name
 from .read import Table, read_table, sheet_names
-from .redcap_export import MISSING_CODES, empty_forms, records
+from .redcap_export import MISSING_CODES, Records, empty_form_rows, find_records
 from .study import Mapping, Study, column_values, select_columns
-from .units import conversion, in_name
+from .units import find_conversion, unit_in_name
 from .values import DASHES, MISSING, Codes, category_codes, convert
 
-_WORDS = (  # one set for each meaning: English, German, French, Spanish, Italian
+_SYNONYMS = (  # one set for each meaning: English, German, French, Spanish, Italian
     "age alter âge edad età years",
     "sex gender geschlecht sexe sexo sesso",
     "chol cholesterol cholesterin cholestérol colesterol colesterolo",
@@ -44,298 +47,488 @@ _WORDS = (  # one set for each meaning: English, German, French, Spanish, Italia
     "admitted admission aufnahme entrée ingreso ricovero",
     "diagnosis diagnose diagnostic diagnóstico diagnosi",
 )
-_SAME_WORD: dict[str, str] = {word: words.split()[0] for words in _WORDS for word in words.split()}
-_CODES = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f", "mujer": "f", "m": "m", "male": "m",
-          "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
-_LIKELY, _TIE = 0.55, 0.02  # the least score of a similar name; the difference of scores that decides nothing
-_DISTINCT = 30  # values that a column of codes has at most
+_STANDARD_WORD: dict[str, str] = {word: words.split()[0] for words in _SYNONYMS for word in words.split()}
+_SEX_BY_WORD = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f", "mujer": "f", "m": "m", "male": "m",
+                "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
+_BRACKETED = re.compile(r"[\[(].*?[\])]")  # in a name, usually the unit
+
+# Scores for how well a table's column matches a study's.
+_LABEL_SCORE = 3.0  # the table's name is the study's label; all other scores are at most 1.1
+_LIKELY = 0.55  # a match must score more than this
+_TIE = 0.02  # a difference of scores that decides nothing
+_FIT_BONUS = 0.1  # for values that the study's column can have
+_MISFIT_PENALTY = 0.3  # for other values
+
+_MAX_CODES = 30  # distinct values that a column of codes has at most
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Suggestion:
-    """By the study's column. doubts: what a person has to decide. examples: values before and after a guess."""
+    """Suggested settings for a mapping. All dictionaries are by the study's name for the column.
+
+    Attributes:
+        columns: The settings of each column that was found.
+        doubts: What a person has to decide.
+        examples: A few values before and after a guess.
+    """
 
     columns: dict[str, Source] = field(default_factory=dict[str, Source])
     doubts: dict[str, str] = field(default_factory=dict[str, str])
     examples: dict[str, str] = field(default_factory=dict[str, str])
 
     def question(self, name: str) -> str:
-        """All that a person should see of one column."""
+        """Return everything that a person should see about one column: the guess with its examples, and the doubt."""
         guess = self.columns[name].guess if name in self.columns else ""
-        shown = f" ({self.examples[name]})" if self.examples.get(name) else ""
-        return ". ".join(filter(None, (guess and guess + shown, self.doubts.get(name))))
+        if guess and self.examples.get(name):
+            guess += f" ({self.examples[name]})"
+        return ". ".join(filter(None, (guess, self.doubts.get(name))))
+
+
+class _SheetProposal(NamedTuple):
+    """The suggestions for one sheet. `found_count` is the number of the study's columns that it has."""
+
+    found_count: int
+    mapping: Mapping
+    table: Table
+    suggestion: Suggestion
+
+
+class _Match(NamedTuple):
+    """A possible pair of a study's column `name` and a table's column `header`."""
+
+    score: float
+    name: str
+    header: str
 
 
 def propose(study: Study, mapping: Mapping) -> tuple[Mapping, Table, Suggestion]:
-    """Suggestions for the columns that a mapping lacks, with the whole table. Raises OperatorError.
+    """Suggest settings for the study's columns that a mapping doesn't list yet.
 
-    The returned mapping names the sheet with the most columns, and joins the rows of a new REDCap export.
+    Returns:
+        The mapping, the whole table, and the suggestions, which are not yet part of the mapping. The mapping now names
+        the sheet with the most of the study's columns, and joins the rows of a newly mapped REDCap export.
+
+    Raises:
+        OperatorError: The table can't be read, or several sheets fit equally well.
     """
-    lacking = {name: column for name, column in study.columns.items() if name not in mapping.columns}
-    mapped = [mapping.name_in_table(name) for name in mapping.columns if name in study.columns]
-
-    def of(one: Mapping) -> tuple[int, Mapping, Table, Suggestion]:
-        table = _read(study, one)
-        keys = [*table.columns]
-        used = {keys[at] for header in mapped for at in find(table.there, header)}
-        if not one.rows and not mapped and records(table):
-            one = one.model_copy(update={"rows": "joined"})
-        suggestion = suggest(lacking, table, used, joined=one.rows == "joined")
-        return len(used) + len(suggestion.columns), one, table, suggestion
-
     sheets = [] if mapping.sheet or is_database(mapping.table) else sheet_names(Path(mapping.table))
-    tried = [mapping.model_copy(update={"sheet": sheet}) for sheet in sheets] if len(sheets) > 1 else [mapping]
-    results = sorted(map(of, tried), key=lambda result: -result[0])
-    if len(best := [result[1].sheet for result in results if result[0] == results[0][0]]) > 1:
-        raise OperatorError(f"the sheets {', '.join(map(repr, best))} fit equally well: choose one with sheet = …")
-    _, mapping, table, suggestion = results[0]
-    proposed = mapping.model_copy(update={"columns": mapping.columns | suggestion.columns})
+    candidates = [mapping]
+    if len(sheets) > 1:
+        candidates = [mapping.model_copy(update={"sheet": sheet}) for sheet in sheets]
+    proposals = [_propose_for_sheet(study, candidate) for candidate in candidates]
+
+    most_found = max(proposal.found_count for proposal in proposals)
+    best_proposals = [proposal for proposal in proposals if proposal.found_count == most_found]
+    if len(best_proposals) > 1:
+        listed = ", ".join(repr(proposal.mapping.sheet) for proposal in best_proposals)
+        raise OperatorError(f"the sheets {listed} fit equally well: choose one with sheet = …")
+    _, mapping, table, suggestion = best_proposals[0]
+
+    completed_mapping = mapping.model_copy(update={"columns": mapping.columns | suggestion.columns})
     for name, source in suggestion.columns.items():
         if source.guess and name != study.person:
-            suggestion.examples[name] = _examples(table, proposed, name, study.columns[name])
+            suggestion.examples[name] = _examples_or_error(table, completed_mapping, name, study.columns[name])
     return mapping, table, suggestion
 
 
 def suggest(
-    study: Lookup[str, Column], table: Table, used: Set[str] = frozenset(), *, joined: bool = False
+    columns: Lookup[str, Column], table: Table, used: Set[str] = frozenset(), *, joined: bool = False
 ) -> Suggestion:
-    """Where the table has the study's columns, each at most once. table: with all of its columns, also `used` ones."""
+    """Suggest where a table has the study's columns, and how it writes them. No column of the table is used twice.
+
+    Args:
+        columns: The study's columns to look for.
+        table: The table with all of its columns, including those in `used`.
+        used: The table's columns that are already mapped.
+        joined: Whether the rows of a REDCap export will be joined to one per record.
+    """
     suggestion = Suggestion()
-    export = records(table) if joined else None
-    chosen = _choose(study, table, used, suggestion.doubts)
-    for name, column in study.items():
+    records = find_records(table) if joined else None
+    chosen = _match_columns(columns, table, used, suggestion.doubts)
+
+    for name, column in columns.items():
         if name not in chosen:
             suggestion.doubts.setdefault(name, "no similar column found: set from = …")
             continue
-        there, name_guess = chosen[name]
-        cells = table.columns[there]
-        unknown = _likely_missing(column, cells)
-        source = Source.model_validate(
-            {"from": "" if find([there], name) and not name_guess else there, "missing": unknown}
-        )
-        values, code_guess, code_doubt = _codes(column, cells, table.labels.get(there, {}))
-        unit, unit_guess, unit_doubt = _unit(name, column, source, there, table)
-        repeats = export.repeats(cells) if export else 0
-        empty = len(empty_forms(table, there))
-        guesses = (
-            name_guess,
-            code_guess,
-            unit_guess,
-            f"{', '.join(unknown)} may mean not known" if unknown else "",
-            repeats and f"{repeats} records have several values, and the first is used",
-            empty and f"{empty} unchecked boxes in empty forms count as missing",
-        )
-        settings = {
-            "unit": unit,
-            "values": values,
-            "pick": "first" if repeats else "",
-            "empty_form": "missing" if empty else "",
-        }
-        guess = "; ".join(text for text in guesses if text)
-        suggestion.columns[name] = source.model_copy(update={**settings, "guess": guess})
-        if code_doubt or unit_doubt:
-            suggestion.doubts[name] = code_doubt or unit_doubt
+        header, name_guess = chosen[name]
+        source, doubt = _suggest_source(name, column, table, header, name_guess, records)
+        suggestion.columns[name] = source
+        if doubt:
+            suggestion.doubts[name] = doubt
     return suggestion
 
 
-def _read(study: Study, mapping: Mapping) -> Table:
-    """The whole table. If the study's names are in it, they locate the header as they will in a check."""
+def _propose_for_sheet(study: Study, mapping: Mapping) -> _SheetProposal:
+    """Read the table or sheet that a mapping names, and suggest the columns that the mapping lacks."""
+    unmapped_columns = {name: column for name, column in study.columns.items() if name not in mapping.columns}
+    mapped_headers = [mapping.name_in_table(name) for name in mapping.columns if name in study.columns]
+
+    table = _read_whole_table(study, mapping)
+    headers = list(table.columns)
+    used = {headers[position] for header in mapped_headers for position in find(table.there, header)}
+    if not mapping.rows and not mapped_headers and find_records(table):  # a newly mapped REDCap export
+        mapping = mapping.model_copy(update={"rows": "joined"})
+
+    suggestion = suggest(unmapped_columns, table, used, joined=mapping.rows == "joined")
+    return _SheetProposal(len(used) + len(suggestion.columns), mapping, table, suggestion)
+
+
+def _suggest_source(
+    name: str, column: Column, table: Table, header: str, name_guess: str, records: Records | None
+) -> tuple[Source, str]:
+    """Return the settings with which the table's column `header` becomes the study's `name`, and a doubt or "".
+
+    The settings' `guess` lists everything that was guessed. It begins with `name_guess`, the reason for choosing this
+    column, which is "" if the choice is certain. `records` is given if the rows of a REDCap export are joined.
+    """
+    cells = table.columns[header]
+    missing_codes = _likely_missing_codes(column, cells)
+    has_same_name = find([header], name) and not name_guess
+    source = Source.model_validate({"from": "" if has_same_name else header, "missing": missing_codes})
+
+    values, code_guess, code_doubt = _suggest_codes(column, cells, table.labels.get(header, {}))
+    unit, unit_guess, unit_doubt = _suggest_unit(name, column, source, header, table)
+    repeat_count = records.count_repeats(cells) if records else 0
+    empty_form_count = len(empty_form_rows(table, header))
+
+    guesses = [guess for guess in (name_guess, code_guess, unit_guess) if guess]
+    if missing_codes:
+        guesses.append(f"{', '.join(missing_codes)} may mean not known")
+    if repeat_count:
+        guesses.append(f"{repeat_count} records have several values, and the first is used")
+    if empty_form_count:
+        guesses.append(f"{empty_form_count} unchecked boxes in empty forms count as missing")
+
+    settings = {
+        "unit": unit,
+        "values": values,
+        "pick": "first" if repeat_count else "",
+        "empty_form": "missing" if empty_form_count else "",
+        "guess": "; ".join(guesses),
+    }
+    return source.model_copy(update=settings), code_doubt or unit_doubt
+
+
+def _read_whole_table(study: Study, mapping: Mapping) -> Table:
+    """Read all columns. If the study's names are in the table, they locate the header, as they will in a check."""
+    headers = [mapping.name_in_table(name) for name in study.columns]
     try:
-        return read_table(mapping.table, [*map(mapping.name_in_table, study.columns)], mapping.format, whole=True)
+        return read_table(mapping.table, headers, mapping.format, whole=True)
     except OperatorError:
         return read_table(mapping.table, (), mapping.format)
 
 
-def _examples(whole: Table, mapping: Mapping, name: str, column: Column) -> str:
+def _examples_or_error(whole: Table, mapping: Mapping, name: str, column: Column) -> str:
+    """Return a few values of a column before and after the mapping, or the reason why the mapping fails."""
     try:
         table = select_columns(whole, mapping, [name])
-        return examples(table.columns[name], column_values(table, name, column, mapping.source(name)))
+        return conversion_examples(table.columns[name], column_values(table, name, column, mapping.source(name)))
     except OperatorError as error:
         return error.detail
 
 
-def _choose(
-    study: Lookup[str, Column], table: Table, used: Set[str], doubts: dict[str, str]
+def _match_columns(
+    columns: Lookup[str, Column], table: Table, used: Set[str], doubts: dict[str, str]
 ) -> dict[str, tuple[str, str]]:
-    """The table's column for each of the study's, and the reason if it is a guess. Adds ties to the doubts."""
+    """Return the table's column for each of the study's that has one, with the reason if it is a guess, or "".
+
+    Equal names are matched first, then similar names, and last columns of which only the values fit. The table's
+    columns in `used` are not guessed. Ties stay unmatched, and are added to `doubts`.
+    """
     chosen = dict[str, tuple[str, str]]()
-    keys = [*table.columns]
-    for name in study:
-        if len(places := find(table.there, name)) > 1:
-            doubts[name] = f"the table has {len(places)} columns of this name: rename or delete one"
-        elif places:
-            chosen[name] = keys[places[0]], ""
-    taken = {*used, *(there for there, _ in chosen.values())}
-    scores = [
-        (score, name, there)
-        for name, column in study.items()
-        if name not in chosen and name not in doubts
-        for there in keys
-        if there not in taken and (score := _score(name, column, there, table)) > _LIKELY
-    ]
-    scores.sort(reverse=True)
-    for score, name, there in scores:
-        if name in chosen or name in doubts or there in taken:
-            continue
-        close = [(n, t) for s, n, t in scores if abs(s - score) <= _TIE and n not in chosen and t not in taken]
-        if len(columns := sorted(t for n, t in close if n == name)) > 1:
-            doubts[name] = f"{' and '.join(map(repr, columns))} fit equally well: set from = …"
-        elif len(names := sorted(n for n, t in close if t == there)) > 1:
-            doubts.update(dict.fromkeys(names, f"{there!r} fits {' and '.join(names)} equally well: set from = …"))
-            taken.add(there)
-        else:
-            chosen[name] = there, "" if score > 2 else f"{there!r} has a similar name"
-            taken.add(there)
-    remaining = {name: column for name, column in study.items() if name not in chosen and name not in doubts}
-    for name, there in _only_fitting(remaining, taken, table).items():
-        chosen[name] = there, f"the values of {there!r} fit, its name doesn't"
+    headers = list(table.columns)
+    for name in columns:
+        positions = find(table.there, name)
+        if len(positions) > 1:
+            doubts[name] = f"the table has {len(positions)} columns of this name: rename or delete one"
+        elif positions:
+            chosen[name] = headers[positions[0]], ""
+    taken = {*used, *(header for header, _ in chosen.values())}
+
+    def undecided_columns() -> dict[str, Column]:
+        return {name: column for name, column in columns.items() if name not in chosen and name not in doubts}
+
+    chosen |= _match_similar_names(undecided_columns(), table, taken, doubts)
+    for name, header in _match_by_values(undecided_columns(), taken, table).items():
+        chosen[name] = header, f"the values of {header!r} fit, its name doesn't"
     return chosen
 
 
-def _score(name: str, column: Column, there: str, table: Table) -> float:
-    """3 if the header is the study's label, as in REDCap's export with labels; else at most 1.1."""
-    if column.label and exact(re.sub(r" ?\(choice=(.*)\)$", r": \1", there)) == exact(column.label):
-        return 3.0
-    alike = max(_alike(name, column, text) for text in (there, table.titles.get(there, "")))
-    if alike < _LIKELY - 0.1 or _other_number(name, column, there):
+def _match_similar_names(
+    columns: Lookup[str, Column], table: Table, taken: set[str], doubts: dict[str, str]
+) -> dict[str, tuple[str, str]]:
+    """Pair the study's columns with the table's columns that are not `taken`, the best score first.
+
+    Returns each matched column's header, and the reason if it is a guess. Matched headers are added to `taken`.
+    If two headers fit one column equally well, or one header fits two columns, `doubts` gets a message instead.
+    """
+    matches = list[_Match]()
+    free_headers = [header for header in table.columns if header not in taken]
+    for name, column in columns.items():
+        for header in free_headers:
+            score = _match_score(name, column, header, table)
+            if score > _LIKELY:
+                matches.append(_Match(score, name, header))
+    matches.sort(reverse=True)
+
+    chosen = dict[str, tuple[str, str]]()
+    for score, name, header in matches:
+        if name in chosen or name in doubts or header in taken:
+            continue
+        open_matches = (match for match in matches if match.name not in chosen and match.header not in taken)
+        ties = [match for match in open_matches if abs(match.score - score) <= _TIE]
+        tied_headers = sorted(match.header for match in ties if match.name == name)
+        tied_names = sorted(match.name for match in ties if match.header == header)
+
+        if len(tied_headers) > 1:
+            doubts[name] = f"{' and '.join(map(repr, tied_headers))} fit equally well: set from = …"
+        elif len(tied_names) > 1:
+            doubt = f"{header!r} fits {' and '.join(tied_names)} equally well: set from = …"
+            doubts.update(dict.fromkeys(tied_names, doubt))
+            taken.add(header)
+        else:
+            guess = "" if score == _LABEL_SCORE else f"{header!r} has a similar name"
+            chosen[name] = header, guess
+            taken.add(header)
+    return chosen
+
+
+def _match_score(name: str, column: Column, header: str, table: Table) -> float:
+    """Score how well the table's column `header` matches the study's column `name`, by its name and its values."""
+    # REDCap's export with labels has the label as the header, and `Race (choice=Asian)` for the label `Race: Asian`.
+    header_as_label = re.sub(r" ?\(choice=(.*)\)$", r": \1", header)
+    if column.label and fold_name(header_as_label) == fold_name(column.label):
+        return _LABEL_SCORE
+
+    title = table.titles.get(header, "")
+    similarity = max(_name_similarity(name, column, header), _name_similarity(name, column, title))
+    if similarity < _LIKELY - _FIT_BONUS or _numbers_differ(name, column, header):
         return 0.0
-    return alike + _fit(column, table.columns[there], table.rows)
+    if _has_fitting_type(column, table.columns[header], table.rows):
+        return similarity + _FIT_BONUS
+    return similarity - _MISFIT_PENALTY
 
 
-def _other_number(name: str, column: Column, there: str) -> bool:
-    """Whether the names have different numbers, as Apgar1 and Apgar5."""
-    texts = (name, column.label, re.sub(r"[\[(].*?[\])]", " ", there))
-    ours, label, theirs = ([n.lstrip("0") for n in re.findall(r"(?:(?<=___)_)?\d+", text)] for text in texts)
-    return bool(theirs and (ours or label)) and theirs not in (ours, label)
+def _numbers_differ(name: str, column: Column, header: str) -> bool:
+    """Return whether the study and the table both number a column, but differently, as in Apgar1 and Apgar5."""
+    in_name = _numbers_in(name)
+    in_label = _numbers_in(column.label)
+    in_header = _numbers_in(_BRACKETED.sub(" ", header))
+    both_have_numbers = bool(in_header and (in_name or in_label))
+    return both_have_numbers and in_header not in (in_name, in_label)
 
 
-def _only_fitting(study: Lookup[str, Column], taken: Set[str], table: Table) -> dict[str, str]:
-    """For each column without a likely name: the one column of the table whose values it could have, if it is one."""
-    free = {there: cells for there, cells in table.columns.items() if there not in taken}
-    fitting = {
-        name: [
-            there
-            for there, cells in free.items()
-            if not _other_number(name, column, there) and _can_be(column, cells, table.rows)
-        ]
-        for name, column in study.items()
-        if column.range or column.categories
-    }
-    wanted = [there for found in fitting.values() for there in found]
-    return {name: found[0] for name, found in fitting.items() if len(found) == 1 and wanted.count(found[0]) == 1}
+def _numbers_in(name: str) -> list[str]:
+    """Return the numbers in a name, without leading zeros. In REDCap's x____1, the fourth underscore is a minus."""
+    return [number.lstrip("0") for number in re.findall(r"(?:(?<=___)_)?\d+", name)]
 
 
-def _can_be(column: Column, cells: Sequence[str], rows: Sequence[int]) -> bool:
-    """Whether the values are possible in the study's own unit and codes, and are not all alike."""
+def _match_by_values(columns: Lookup[str, Column], taken: Set[str], table: Table) -> dict[str, str]:
+    """Return the header for each of the study's columns whose range or categories only one free column fits.
+
+    A header that fits several of the study's columns is given to none of them.
+    """
+    free_columns = {header: cells for header, cells in table.columns.items() if header not in taken}
+    fitting_headers = dict[str, list[str]]()
+    for name, column in columns.items():
+        if column.range or column.categories:
+            fitting_headers[name] = [
+                header
+                for header, cells in free_columns.items()
+                if not _numbers_differ(name, column, header) and _has_fitting_values(column, cells, table.rows)
+            ]
+
+    claims = Counter(chain.from_iterable(fitting_headers.values()))
+    unique_fits = {name: headers[0] for name, headers in fitting_headers.items() if len(headers) == 1}
+    return {name: header for name, header in unique_fits.items() if claims[header] == 1}
+
+
+def _has_fitting_values(column: Column, cells: Sequence[str], rows: Sequence[int]) -> bool:
+    """Return whether the cells are possible in the study's own unit and codes, and are not all alike."""
     if column.categories:
-        return 1 < len({*cells}) <= _DISTINCT and not _codes(column, cells, {})[2]
+        return len(set(cells)) > 1 and _fits_categories(column, cells)
     try:
-        return len({*convert("", column, cells, rows)}) > 2
+        return len(set(convert("", column, cells, rows))) > 2
     except OperatorError:
         return False
 
 
-def _words(text: str) -> list[str]:
-    """The words of a name; those of a compound as in Herzkrankheit, too."""
-    found: list[str] = []
-    for word in re.findall(r"[^\W\d_]+", clean(text).casefold()):
-        parts = [known for known in _SAME_WORD if 4 <= len(known) < len(word) and known in word]
-        longest = [part for part in parts if not any(part != other and part in other for other in parts)]
-        found += [_SAME_WORD[part] for part in longest] if word not in _SAME_WORD else [_SAME_WORD[word]]
-        found += [word] if word not in _SAME_WORD and not longest else []
-    return found
-
-
-def _alike(name: str, column: Column, there: str) -> float:
-    """How similar the names are, from 0 to 1; the study's label counts as another name."""
-    theirs = _words(re.sub(r"[\[(].*?[\])]", " ", there))
-    return max(_similar(_words(mine), theirs) for mine in (name, column.label) if mine)
-
-
-def _similar(mine: Sequence[str], theirs: Sequence[str]) -> float:
-    if not mine or not theirs:
-        return 0.0
-    theirs = [next((word for word in mine if len(word) > 4 and word in one), one) for one in theirs]  # Belastungsangina
-    if {*mine} & {*theirs}:
-        return 0.6 + 0.4 * len({*mine} & {*theirs}) / len({*mine} | {*theirs})
-    return 0.8 * difflib.SequenceMatcher(None, " ".join(mine), " ".join(theirs)).ratio()
-
-
-def _fit(column: Column, cells: Sequence[str], rows: Sequence[int]) -> float:
-    """A little for values that the column can have, less for others."""
-    free = column.model_copy(update={"range": None, "usual": None})
+def _has_fitting_type(column: Column, cells: Sequence[str], rows: Sequence[int]) -> bool:
+    """Return whether the cells are of the column's type. The range is ignored, because the unit may differ."""
     if column.categories:
-        fits = len({*cells}) <= _DISTINCT and not _codes(column, cells, {})[2]
-    else:
-        try:
-            convert("", free, cells[:200], rows[:200], Source(missing=(*DASHES, *MISSING_CODES)))
-            fits = True
-        except OperatorError as error:
-            fits = "set date" in error.detail or "set decimal" in error.detail  # only its form is doubtful
-    return 0.1 if fits else -0.3
+        return _fits_categories(column, cells)
+
+    unlimited_column = column.model_copy(update={"range": None, "usual": None})
+    try:
+        convert("", unlimited_column, cells[:200], rows[:200], Source(missing=(*DASHES, *MISSING_CODES)))
+    except OperatorError as error:
+        return "set date" in error.detail or "set decimal" in error.detail  # only the notation is in doubt
+    return True
 
 
-def _likely_missing(column: Column, cells: Sequence[str]) -> tuple[str, ...]:
-    """REDCap's missing data codes, and dashes among numbers and dates."""
-    markers = {*MISSING_CODES, *(() if column.categories else DASHES)} - {*map(str.casefold, column.missing)}
+def _fits_categories(column: Column, cells: Sequence[str]) -> bool:
+    """Return whether every cell is a category of the column or missing, or can be guessed to be."""
+    if len(set(cells)) > _MAX_CODES:
+        return False
+    _, _, doubt = _suggest_codes(column, cells, {})
+    return not doubt
+
+
+def _standard_words(name: str) -> list[str]:
+    """Return the words of a name, with known ones in their standard form: Herzkrankheit gives heart and disease."""
+    words: list[str] = []
+    for word in re.findall(r"[^\W\d_]+", clean(name).casefold()):
+        if word in _STANDARD_WORD:
+            words.append(_STANDARD_WORD[word])
+            continue
+        # Split a compound into the known words in it. Of krank and krankheit, only the longer one counts.
+        parts = [known for known in _STANDARD_WORD if 4 <= len(known) < len(word) and known in word]
+        longest_parts = [part for part in parts if not any(part != other and part in other for other in parts)]
+        words += [_STANDARD_WORD[part] for part in longest_parts] or [word]
+    return words
+
+
+def _name_similarity(name: str, column: Column, header: str) -> float:
+    """Return how similar a header is to the column's name or its label, from 0 to 1."""
+    table_words = _standard_words(_BRACKETED.sub(" ", header))
+    return max(_word_similarity(_standard_words(text), table_words) for text in (name, column.label) if text)
+
+
+def _word_similarity(study_words: Sequence[str], table_words: Sequence[str]) -> float:
+    """Return 0.6 to 1 by the share of common words if there are any, or else 0 to 0.8 by similar spelling."""
+    if not study_words or not table_words:
+        return 0.0
+
+    def contained_study_word(table_word: str) -> str:  # Belastungsangina counts as angina
+        return next((word for word in study_words if len(word) > 4 and word in table_word), table_word)
+
+    table_words = [contained_study_word(word) for word in table_words]
+    common_words = set(study_words) & set(table_words)
+    if common_words:
+        all_words = set(study_words) | set(table_words)
+        return 0.6 + 0.4 * len(common_words) / len(all_words)
+    return 0.8 * difflib.SequenceMatcher(None, " ".join(study_words), " ".join(table_words)).ratio()
+
+
+def _likely_missing_codes(column: Column, cells: Sequence[str]) -> tuple[str, ...]:
+    """Return the cells that probably mean "not known" although the study doesn't say so.
+
+    These are REDCap's missing data codes, and dashes in a column without categories.
+    """
+    markers = set[str](MISSING_CODES)
+    if not column.categories:
+        markers.update(DASHES)
+    markers -= {code.casefold() for code in column.missing}
+
     categories = category_codes(column)
-    distinct = sorted({clean(cell) for cell in {*cells}})
-    return tuple(code for code in distinct if code.casefold() in markers and categories.get(code) is None)
+    distinct_cells = sorted({clean(cell) for cell in set(cells)})
+    return tuple(code for code in distinct_cells if code.casefold() in markers and categories.get(code) is None)
 
 
-def _codes(column: Column, cells: Sequence[str], labels: Lookup[str, str]) -> tuple[dict[str, str], str, str]:
-    """The study's value for each code that is spelled otherwise; what of that is a guess; what remains open.
+def _suggest_codes(
+    column: Column, cells: Sequence[str], file_labels: Lookup[str, str]
+) -> tuple[dict[str, str], str, str]:
+    """Translate the codes in a table's column to the study's categories.
 
-    labels: the file's own for its codes.
+    Args:
+        column: The study's column.
+        cells: The table's column.
+        file_labels: The file's own label for each code. A labelled code is translated by its label.
+
+    Returns:
+        The category for each code that needs an entry in the mapping's `values`; what was guessed, or ""; and a doubt
+        that lists the codes without a translation, or "".
     """
     if not column.categories:
         return {}, "", ""
+
     categories = category_codes(column)
-    missing = Codes({c: c for c in (*column.missing, *_likely_missing(column, cells))})
-    codes = [
-        code for code in sorted({clean(cell) for cell in {*cells}} | {*labels}) if code and missing.get(code) is None
-    ]
+    missing = Codes({code: code for code in (*column.missing, *_likely_missing_codes(column, cells))})
+    all_codes = {clean(cell) for cell in set(cells)} | set(file_labels)
+    codes = [code for code in sorted(all_codes) if code and missing.get(code) is None]
+
+    # `categories` ignores the study's labels if they look like codes, but the table may use exactly those.
     by_label = Codes({label: code for code, label in column.labels.items()})
-    if any(categories.get(code) is None and by_label.get(code) for code in codes) and all(map(by_label.get, codes)):
+    has_ignored_label = any(categories.get(code) is None and by_label.get(code) for code in codes)
+    if has_ignored_label and all(map(by_label.get, codes)):
         return {code: by_label.get(code) or "" for code in codes}, "the values look like labels, not codes", ""
-    sexes = {
-        _CODES.get(exact(text)): code for code in column.categories for text in (code, column.labels.get(code, ""))
-    }
+
     values = dict[str, str]()
-    guessed = list[str]()
-    unknown = list[str]()
+    guesses = list[str]()
+    unknown_codes = list[str]()
     for code in codes:
-        text = labels.get(code, code)
-        meant = by_label.get(text) if code in labels and text.isdigit() else categories.get(text)
-        if not meant and exact(text) in _CODES and (meant := sexes.get(_CODES[exact(text)])):
-            guessed.append(f"{text!r} may mean {column.labels.get(meant, meant)}")
-        if meant and (meant != categories.get(code) or categories.get(text) is None):
-            values[code] = meant
+        text = file_labels.get(code, code)
+        has_numeric_label = code in file_labels and text.isdigit()
+        category = by_label.get(text) if has_numeric_label else categories.get(text)
+        if not category:
+            category = _category_of_sex(column, text)
+            if category:
+                guesses.append(f"{text!r} may mean {column.labels.get(category, category)}")
+
+        is_read_without_entry = category == categories.get(code) and categories.get(text) is not None
+        if category and not is_read_without_entry:
+            values[code] = category
         elif categories.get(code) is None and code.casefold() not in MISSING:
-            unknown.append(code)
-    doubt = f"the study has no code {', '.join(map(repr, unknown[:5]))}: set values = {{ … }} or missing = […]"
-    return values, ", ".join(guessed), doubt if unknown else ""
+            unknown_codes.append(code)
+
+    doubt = ""
+    if unknown_codes:
+        listed = ", ".join(map(repr, unknown_codes[:5]))
+        doubt = f"the study has no code {listed}: set values = {{ … }} or missing = […]"
+    return values, ", ".join(guesses), doubt
 
 
-def _unit(name: str, column: Column, source: Source, there: str, table: Table) -> tuple[str, str, str]:
-    """The table's unit, if it is another than the study's; the reason for that guess; what remains open."""
+def _category_of_sex(column: Column, text: str) -> str | None:
+    """Return the category whose code or label names the same sex as `text`, in any known language, or None."""
+    sex = _SEX_BY_WORD.get(fold_name(text))
+    if sex is None:
+        return None
+    for code in reversed(column.categories):  # if several name it, the last one wins
+        spellings = (code, column.labels.get(code, ""))
+        if any(_SEX_BY_WORD.get(fold_name(spelling)) == sex for spelling in spellings):
+            return code
+    return None
+
+
+def _suggest_unit(name: str, column: Column, source: Source, header: str, table: Table) -> tuple[str, str, str]:
+    """Guess the unit of the table's column `header`: from what the table states, or else from the values' median.
+
+    Returns:
+        The unit if it differs from the study's, the reason for that guess, and a doubt. Each may be "".
+    """
     if not column.unit:
         return "", "", ""
-    about = f"{name} {column.label}"
-    words = re.split(r"[_ ]+", source.from_)[1:]
-    endings = [
-        unit for unit in ("/".join(words[-2:]), *words[-1:]) if unit[1:] and conversion(unit, column.unit, about)
-    ]
-    named = table.units.get(there) or in_name(there) or in_name(table.titles.get(there, "")) or "".join(endings[:1])
-    if named:
-        change = conversion(named, column.unit, about, source.from_)
-        if change and change.is_identity:
+    description = f"{name} {column.label}"
+
+    stated_unit = (
+        table.units.get(header)
+        or unit_in_name(header)
+        or unit_in_name(table.titles.get(header, ""))
+        or _unit_in_suffix(source.from_, column.unit, description)
+    )
+    if stated_unit:
+        conversion = find_conversion(stated_unit, column.unit, description, source.from_)
+        if conversion and conversion.is_identity:
             return "", "", ""
-        mass = f", converted with {change.grams:g} g/mol" if change and change.grams else ""
-        return named, f"the header suggests {named}{mass}", ""
-    likely = [one.unit for one in other_units(name, column, source, table.columns[there], table.rows)]
-    if len(likely) == 1:
-        return likely[0], f"is this in {likely[0]}? The values suggest it", ""
-    if likely:
-        return "", "", f"is this in {' or '.join(likely)}? Set unit = …"
-    return "", "", "" if column.usual or column.unit in CLEAR_UNITS else f"is this in {column.unit}? It has no unit"
+        guess = f"the header suggests {stated_unit}"
+        if conversion and conversion.grams:
+            guess += f", converted with {conversion.grams:g} g/mol"
+        return stated_unit, guess, ""
+
+    likely_units = [other.unit for other in other_units(name, column, source, table.columns[header], table.rows)]
+    if len(likely_units) == 1:
+        return likely_units[0], f"is this in {likely_units[0]}? The values suggest it", ""
+    if likely_units:
+        return "", "", f"is this in {' or '.join(likely_units)}? Set unit = …"
+    if column.usual or column.unit in CLEAR_UNITS:
+        return "", "", ""
+    return "", "", f"is this in {column.unit}? It has no unit"
+
+
+def _unit_in_suffix(header: str, study_unit: str, description: str) -> str:
+    """Return the unit at the end of a header such as `chol_mg_dl` or `weight_lb`, if it converts to the study's."""
+    later_words = re.split(r"[_ ]+", header)[1:]
+    for unit in ("/".join(later_words[-2:]), *later_words[-1:]):
+        if len(unit) > 1 and find_conversion(unit, study_unit, description):
+            return unit
+    return ""

@@ -1,13 +1,14 @@
-"""Converts a column's text to numbers, categories and dates. Ambiguous values are refused, with row and remedy."""
+"""A column's text as numbers, categories and dates. Ambiguous values are refused, with the row and a remedy."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
-from math import isfinite
+from math import inf, isfinite
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
@@ -15,18 +16,20 @@ from murmur.protocol.system import toml
 from .columns import YES_NO, Column, Source
 from .dates import read_dates
 from .grid import Written, clean
-from .units import Conversion, conversion
+from .units import Conversion, find_conversion
 
 Value = float | str | None
+Refuse = Callable[[str, str], OperatorError]  # makes the error from a cell and the reason
+
 AS_IN_STUDY = Source()
 MISSING = {"", "na", "n/a", "#n/a", "<na>", "nan", "null", "missing", "unknown", ".", "?"}  # these mean nothing else
 DASHES = ("-", "--", "–", "—")  # may also mean zero or negative, like "none" and "nil"
-_GROUPS = {
+_GROUPED_NUMBER = {  # by the thousands separator
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(,\d{3})+(\.\d*)?"),
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(\.\d{3})+(,\d*)?"),
 }
-_PLAIN = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?", re.IGNORECASE)
-_SPACED = re.compile(r"[+-]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")
+_PLAIN_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?", re.IGNORECASE)
+_SPACED_NUMBER = re.compile(r"[+-]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")
 
 
 class Codes:
@@ -34,212 +37,325 @@ class Codes:
 
     def __init__(self, meanings: Mapping[str, str]) -> None:
         self._exact = meanings
-        self._by_value = dict[str, str | None]()
+        self._normalized = dict[str, str | None]()
         for code, meaning in meanings.items():
-            if self._by_value.setdefault(_key(code), meaning) != meaning:
-                self._by_value[_key(code)] = None
+            key = _normalize_code(code)
+            if self._normalized.setdefault(key, meaning) != meaning:
+                self._normalized[key] = None  # two codes look alike but differ in meaning, so only the exact one counts
 
     def get(self, cell: str) -> str | None:
-        return self._exact.get(cell.strip(), self._by_value.get(_key(cell))) if self._exact else None
+        """Return the meaning of the code in a cell, or None if it has none."""
+        if not self._exact:
+            return None
+        return self._exact.get(cell.strip(), self._normalized.get(_normalize_code(cell)))
 
 
 def category_codes(column: Column) -> Codes:
-    """The category for its code and for words for yes and no; also for its label, unless labels look like codes."""
-    codes = {code: code for code in column.categories}
-    by_code = Codes(codes)
-    labels = [_key(label) for label in column.labels.values()]
-    names = {label: code for code, label in column.labels.items() if code in codes and labels.count(_key(label)) == 1}
-    if any(by_code.get(label) not in (None, code) for label, code in names.items()):
-        names = {}
-    answers = {_key(name): code for name, code in (names or codes).items()}
-    if len(codes) == 2 and {*answers} == {"no", "yes"}:
-        digits = not any(map(str.isdigit, (*codes, *column.codes)))  # next to `1, Yes | 2, No`, 0 is another coding
-        names |= {word: answers[answer] for word, answer in YES_NO.items() if digits or not word.isdigit()}
-    names |= column.codes
-    return Codes({name: code for name, code in names.items() if name and by_code.get(name) is None} | codes)
+    """Return the category for each way in which a table may write it.
+
+    A table may use the category's code, its label, or one of the column's further `codes`. If the two categories are
+    no and yes, it may also use words such as false and true. None of these can override a category's own code.
+    """
+    own_codes = {code: code for code in column.categories}
+    by_own_code = Codes(own_codes)
+
+    # A label must be unique. If one looks like another category's code, no label is trusted.
+    label_counts = Counter(map(_normalize_code, column.labels.values()))
+    aliases = dict[str, str]()
+    for code, label in column.labels.items():
+        if code in own_codes and label_counts[_normalize_code(label)] == 1:
+            aliases[label] = code
+    if any(by_own_code.get(label) not in (None, code) for label, code in aliases.items()):
+        aliases = {}
+
+    code_by_answer = {_normalize_code(name): code for name, code in (aliases or own_codes).items()}
+    if len(own_codes) == 2 and set(code_by_answer) == {"no", "yes"}:
+        # Next to `1, Yes | 2, No`, a 0 belongs to another coding, so 0 and 1 are not taken as no and yes.
+        has_digit_codes = any(code.isdigit() for code in (*own_codes, *column.codes))
+        for word, answer in YES_NO.items():
+            if not (has_digit_codes and word.isdigit()):
+                aliases[word] = code_by_answer[answer]
+
+    aliases |= column.codes
+    aliases = {alias: code for alias, code in aliases.items() if alias and by_own_code.get(alias) is None}
+    return Codes(aliases | own_codes)
 
 
 def to_study_unit(name: str, column: Column, source: Source) -> Conversion:
-    """The conversion of a site's numbers. Raises OperatorError if it is unknown."""
+    """Return the conversion of a site's numbers to the study's unit, including the site's own factor `times`.
+
+    Raises:
+        OperatorError: The units can't be converted, and the site has set no factor.
+    """
     if not source.unit or not column.unit:
         return Conversion(source.times)
-    change = conversion(source.unit, column.unit, f"{name} {column.label}", source.from_ if source.times == 1 else "")
-    if change is None and source.times == 1:
-        raise OperatorError(
-            f"{name}: Murmur can't convert {source.unit} to {column.unit}: set times = … to the factor instead of unit"
-        )
-    return replace(change, times=change.times * source.times) if change else Conversion(source.times)
+
+    has_own_factor = source.times != 1
+    header = "" if has_own_factor else source.from_
+    conversion = find_conversion(source.unit, column.unit, f"{name} {column.label}", header)
+    if conversion:
+        return replace(conversion, times=conversion.times * source.times)
+    if has_own_factor:
+        return Conversion(source.times)
+    raise OperatorError(
+        f"{name}: Murmur can't convert {source.unit} to {column.unit}: set times = … to the factor instead of unit"
+    )
 
 
 def convert(
     name: str, column: Column, cells: Sequence[str], rows: Sequence[int], source: Source = AS_IN_STUDY
 ) -> list[Value]:
-    """A column's values: floats, text, or None where nothing is known. Categories are spelled as in the study.
+    """Convert a column's cells to values in the study's unit and codes.
 
-    rows: each cell's row number, for messages. Raises OperatorError, which quotes the cell: it stays at the site.
+    Args:
+        name: The column's name in the study.
+        column: What the study expects of the column.
+        cells: The text of each cell.
+        rows: Each cell's row number, for messages.
+        source: How the site's table writes the values, if it differs from the study.
+
+    Returns:
+        A float or a text for each cell, or None where nothing is known. Categories are spelled as in the study.
+
+    Raises:
+        OperatorError: A value is wrong or ambiguous. The message quotes the cell, so it stays at the site.
     """
 
-    def refuse(cell: str, why: str) -> OperatorError:
-        return OperatorError(f"{name}, row {rows[cells.index(cell)]}: {why}")
+    def refuse(cell: str, reason: str) -> OperatorError:
+        return OperatorError(f"{name}, row {rows[cells.index(cell)]}: {reason}")
 
-    typed = dict.fromkeys(str(cell) for cell in cells if type(cell) is Written)  # in order, to report the first mistake
-    plain = dict.fromkeys(cell for cell in cells if type(cell) is not Written)
-    codes = Codes(source.values)
-    categories = category_codes(column)
-    missing = Codes({code: code for code in (*column.missing, *source.missing)})
-    exact = {*column.categories, *source.values} - {*column.missing, *source.missing}
-    own = Codes({code: code for code in column.categories})
-    has_codes = bool(column.labels) and any(map(own.get, (*plain, *typed)))  # then NA is no category's label
+    # Each distinct cell is read once, in order, to report the first mistake. `Written` cells were stored as numbers or
+    # dates and always have a decimal point, so they are read separately from cells that were stored as text.
+    written_cells = list(dict.fromkeys(str(cell) for cell in cells if type(cell) is Written))
+    text_cells = list(dict.fromkeys(cell for cell in cells if type(cell) is not Written))
+    replacements = Codes(source.values)
+    is_missing = _missing_value_test(column, source, [*text_cells, *written_cells])
 
-    def is_missing(cell: str) -> bool:
-        grouped = not column.categories and re.search(r"\d[.,]\d{3}$", cell)  # 9.000 is compared once it is a number
-        if missing.get(cell) is not None and cell.strip() not in exact and not grouped:
-            return True
-        is_marker = clean(cell).casefold() in MISSING
-        return is_marker and codes.get(cell) is None and (own if has_codes else categories).get(cell) is None
-
-    def read(found: Mapping[str, None], as_written: bool) -> Mapping[str, Value]:
-        there = [cell for cell in found if not is_missing(cell)]
-        for cell in there:
-            if re.fullmatch(r"#[A-Z][A-Z /0!?]+", cell):
+    def read(distinct_cells: list[str], *, as_written: bool) -> Mapping[str, Value]:
+        texts = dict[str, str]()
+        for cell in distinct_cells:
+            if is_missing(cell):
+                continue
+            if re.fullmatch(r"#[A-Z][A-Z /0!?]+", cell):  # a spreadsheet's error, such as #DIV/0!
                 raise refuse(cell, f"{cell}: open the file in a spreadsheet, correct the formula and save it")
-        given = {cell: cell if (meaning := codes.get(cell)) is None else meaning for cell in there}
-        return {cell: None for cell in found} | _READERS[column.type](name, column, source, given, as_written, refuse)
+            replacement = replacements.get(cell)
+            texts[cell] = cell if replacement is None else replacement
 
-    plain_values = read(plain, False)
-    typed_values = read(typed, True) if typed else {}
-    if not typed:
-        return [plain_values[cell] for cell in cells]
-    return [(typed_values if type(cell) is Written else plain_values)[cell] for cell in cells]
+        known_values = _READERS[column.type](name, column, source, texts, as_written, refuse)
+        return {cell: known_values.get(cell) for cell in distinct_cells}
+
+    text_values = read(text_cells, as_written=False)
+    if not written_cells:
+        return [text_values[cell] for cell in cells]
+    written_values = read(written_cells, as_written=True)
+    return [written_values[cell] if type(cell) is Written else text_values[cell] for cell in cells]
 
 
 def numbers_or_text(name: str, cells: Sequence[str], rows: Sequence[int]) -> list[Value]:
-    """Floats if every known value is a number, else the text as it is; for columns of which nothing is known.
+    """Convert a column that no study describes: to floats if every known value is a number, or else to stripped text.
 
-    Raises OperatorError for numbers that can be read in two ways.
+    Raises:
+        OperatorError: The numbers can be read in two ways.
     """
-    known = {cell for cell in cells if clean(cell).casefold() not in {*MISSING, *DASHES}}
-    unit = "1" if any(type(cell) is Written and cell.endswith("%") for cell in known) else ""  # as the sheet stores it
-    if not known or any(all(_number(cell, mark, unit) is None for mark in ".,") for cell in known):
-        return [cell.strip() for cell in cells]
-    return convert(name, Column(unit=unit, missing=DASHES), cells, rows)
+    markers = {*MISSING, *DASHES}
+    known_cells = {cell for cell in cells if clean(cell).casefold() not in markers}
+    has_percent_format = any(type(cell) is Written and cell.endswith("%") for cell in known_cells)
+    unit = "1" if has_percent_format else ""  # 55% becomes 0.55, as the sheet stores it
+
+    def is_numeric(cell: str) -> bool:
+        return any(_parse_number(cell, decimal_mark, unit) is not None for decimal_mark in ".,")
+
+    if known_cells and all(map(is_numeric, known_cells)):
+        return convert(name, Column(unit=unit, missing=DASHES), cells, rows)
+    return [cell.strip() for cell in cells]
 
 
-def _key(code: str) -> str:
-    """A code as it is compared: a number by its value, text without regard to case."""
+def _missing_value_test(column: Column, source: Source, distinct_cells: list[str]) -> Callable[[str], bool]:
+    """Return a function that tells whether a cell of this column means "not known".
+
+    That is so for the missing codes of the study and the site, unless the cell only resembles one and is exactly a
+    code with a meaning. It is also so for common markers such as NA, unless they have a meaning in this column.
+    """
+    declared = (*column.missing, *source.missing)
+    missing_codes = Codes({code: code for code in declared})
+    meaningful_codes = {*column.categories, *source.values} - set(declared)
+    replacements = Codes(source.values)
+
+    # In a table that uses the categories' codes, NA is not the label of a category.
+    own_codes = Codes({code: code for code in column.categories})
+    uses_codes = bool(column.labels) and any(map(own_codes.get, distinct_cells))
+    categories = own_codes if uses_codes else category_codes(column)
+
+    def is_missing(cell: str) -> bool:
+        # 9.000 may be 9 or 9000, so it is compared with the missing codes later, once it is a number.
+        may_be_thousands = not column.categories and re.search(r"\d[.,]\d{3}$", cell)
+        if missing_codes.get(cell) is not None and cell.strip() not in meaningful_codes and not may_be_thousands:
+            return True
+        is_marker = clean(cell).casefold() in MISSING
+        return is_marker and replacements.get(cell) is None and categories.get(cell) is None
+
+    return is_missing
+
+
+def _normalize_code(code: str) -> str:
+    """Return a code as it is compared: a number by its value, text without regard to case."""
     text = clean(code).casefold()
     number = text.replace("−", "-").replace(",", ".")
     is_number = re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)(e[+-]\d\d?)?", number) and len(number) < 25  # 1E5 may be a code
-    return f"{(Decimal(number) + 0).normalize():f}" if is_number else text
+    if not is_number:
+        return text
+    return f"{(Decimal(number) + 0).normalize():f}"  # adding 0 turns -0 into 0
 
 
-def _remedy(cell: str) -> str:
+def _unknown_code_remedy(cell: str) -> str:
     quoted = toml.value(cell.strip())
     return f"set missing = [{quoted}] if it means not known, or values = {{ {quoted} = … }}"
 
 
-Refuse = Callable[[str, str], OperatorError]
-
-
-def _numbers(
-    name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
+def _read_numbers(
+    name: str, column: Column, source: Source, texts: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
-    """Use the decimal mark with which every value is plausible."""
-    change = to_study_unit(name, column, source)
-    missing = {_number(code, ".", "") for code in (*column.missing, *source.missing)} - {None}
-    whole = column.type == "whole"
-    low, high = column.range or (float("-inf"), float("inf"))
-    marks = ["."] if as_written else [source.decimal] if source.decimal else [".", ","]
-    read = {
-        mark: {cell: _number(text, mark, source.unit or column.unit) for cell, text in given.items()} for mark in marks
-    }
+    """Return each cell's number in the study's unit. Cells whose number is a missing code are left out.
 
-    is_converted = not change.is_identity
+    `texts` has the text to parse for each cell. Unless the decimal mark is known, from the mapping or because the file
+    stored numbers (`as_written`), both marks are tried, and the one that makes every value possible is used.
 
-    def converted(value: float) -> float:
-        if not is_converted:
-            return value
-        return round(change(value), 0) if whole else change(value)
+    Raises the error of `refuse` if no mark does, or if both do and give different numbers.
+    """
+    conversion = to_study_unit(name, column, source)
+    needs_conversion = not conversion.is_identity
+    missing_numbers = {_parse_number(code, ".", "") for code in (*column.missing, *source.missing)} - {None}
+    must_be_whole = column.type == "whole"
+    low, high = column.range or (-inf, inf)
 
-    def possible(value: float | None) -> bool:
-        if value is None or value in missing:
-            return value is not None
-        value = converted(value)
-        return isfinite(value) and low <= value <= high and not (whole and value % 1)
+    def in_study_unit(number: float) -> float:
+        if not needs_conversion:
+            return number
+        return round(conversion(number), 0) if must_be_whole else conversion(number)
 
-    fitting = [mark for mark in marks if all(map(possible, read[mark].values()))]
-    if len(fitting) == 2 and read["."] != read[","]:
-        cell = next(cell for cell in given if read["."][cell] != read[","][cell])
+    def is_possible(number: float | None) -> bool:
+        if number is None:
+            return False
+        if number in missing_numbers:
+            return True
+        number = in_study_unit(number)
+        return isfinite(number) and low <= number <= high and not (must_be_whole and number % 1)
+
+    marks = _decimal_marks(source, as_written)
+    table_unit = source.unit or column.unit
+    numbers_by_mark = dict[str, dict[str, float | None]]()
+    for mark in marks:
+        numbers_by_mark[mark] = {cell: _parse_number(text, mark, table_unit) for cell, text in texts.items()}
+    fitting_marks = [mark for mark in marks if all(map(is_possible, numbers_by_mark[mark].values()))]
+
+    if len(fitting_marks) == 2 and numbers_by_mark["."] != numbers_by_mark[","]:
+        cell = next(cell for cell in texts if numbers_by_mark["."][cell] != numbers_by_mark[","][cell])
         raise refuse(cell, f'{cell} has a decimal mark or a thousands separator: set decimal = "," or decimal = "."')
-    if fitting:
-        numbers = read[fitting[0]].items()
-        return {cell: converted(value) for cell, value in numbers if value is not None and value not in missing}
-    best = max(marks, key=lambda mark: sum(map(possible, read[mark].values())))
-    cell = next(cell for cell, value in read[best].items() if not possible(value))
-    value = read[best][cell]
-    if value is None and any(read[mark][cell] is not None for mark in marks):
+    if fitting_marks:
+        return {
+            cell: in_study_unit(number)
+            for cell, number in numbers_by_mark[fitting_marks[0]].items()
+            if number is not None and number not in missing_numbers
+        }
+
+    # Report the first impossible cell under the mark that fits the most cells.
+    best_mark = max(marks, key=lambda mark: sum(map(is_possible, numbers_by_mark[mark].values())))
+    cell = next(cell for cell, number in numbers_by_mark[best_mark].items() if not is_possible(number))
+    number = numbers_by_mark[best_mark][cell]
+    if number is None and any(numbers_by_mark[mark][cell] is not None for mark in marks):
         raise refuse(cell, f"{cell}: decimal points and decimal commas are mixed in this column")
-    if value is None and cell.endswith("%") and not (source.unit or column.unit):
-        raise refuse(
-            cell, f'{cell} is a percentage: set unit = "%" to read 55% as 55, or unit = "1" to read it as 0.55'
-        )
-    if value is None or not isfinite(change(value)):
-        raise refuse(cell, f"{cell!r} is not a number: correct it, or {_remedy(cell)}")
-    if column.unit == "%" and not is_converted and 0 < value < 1 and not cell.endswith("%"):
-        raise refuse(cell, f'{cell} looks like a fraction: set unit = "1" if it means {value * 100:g} %, or correct it')
-    if low <= change(value) <= high:
-        raise refuse(cell, f"{cell} is not a whole number")
-    shown = f"{change(value):g}" + (f" {column.unit}" if column.unit else "")
-    raise refuse(cell, f"{shown} is outside {low:g} to {high:g}: correct it, or set the table's unit")
+    raise refuse(cell, _explain_impossible_number(cell, number, column, table_unit, conversion))
 
 
-def _number(text: str, mark: str, unit: str) -> float | None:
-    """A number with this decimal mark; None if it is not a number."""
+def _decimal_marks(source: Source, as_written: bool) -> list[str]:
+    """Return the decimal marks that a column's numbers may have."""
+    if as_written:
+        return ["."]
+    if source.decimal:
+        return [source.decimal]
+    return [".", ","]
+
+
+def _explain_impossible_number(
+    cell: str, number: float | None, column: Column, table_unit: str, conversion: Conversion
+) -> str:
+    """Return why a cell is not a possible value of a numeric column, with the remedy.
+
+    `number` is the cell's value before its `conversion` to the study's unit, or None if it could not be parsed.
+    """
+    if number is None and cell.endswith("%") and not table_unit:
+        return f'{cell} is a percentage: set unit = "%" to read 55% as 55, or unit = "1" to read it as 0.55'
+    if number is None or not isfinite(conversion(number)):
+        return f"{cell!r} is not a number: correct it, or {_unknown_code_remedy(cell)}"
+    if column.unit == "%" and conversion.is_identity and 0 < number < 1 and not cell.endswith("%"):
+        return f'{cell} looks like a fraction: set unit = "1" if it means {number * 100:g} %, or correct it'
+
+    low, high = column.range or (-inf, inf)
+    if low <= conversion(number) <= high:
+        return f"{cell} is not a whole number"
+
+    quantity = f"{conversion(number):g}"
+    if column.unit:
+        quantity += f" {column.unit}"
+    return f"{quantity} is outside {low:g} to {high:g}: correct it, or set the table's unit"
+
+
+def _parse_number(text: str, decimal_mark: str, unit: str) -> float | None:
+    """Parse a number with this decimal mark, or return None if the text is not one.
+
+    The number may have thousands separators, and `unit` after it. In the unit 1, the text 55% is 0.55.
+    """
     text = clean(text).replace("−", "-")
     if unit in ("1", "percent") and text.endswith("%"):
-        percent = _number(text, mark, "%")
-        return percent and Conversion(0.01 if unit == "1" else 1)(percent)
+        percent = _parse_number(text, decimal_mark, "%")
+        if percent and unit == "1":
+            return Conversion(0.01)(percent)
+        return percent
     if unit not in ("", "1") and text.casefold().endswith(unit.casefold()):
         text = text[: -len(unit)].rstrip()
-    if _SPACED.fullmatch(text):
+
+    if _SPACED_NUMBER.fullmatch(text):
         text = re.sub("[ '’]", "", text)
-    other = "," if mark == "." else "."
-    if other in text:
-        if not _GROUPS[other].fullmatch(text):
+    thousands_separator = "," if decimal_mark == "." else "."
+    if thousands_separator in text:
+        if not _GROUPED_NUMBER[thousands_separator].fullmatch(text):
             return None
-        text = text.replace(other, "")
-    text = text.replace(mark, ".")
-    return float(text) if _PLAIN.fullmatch(text) else None
+        text = text.replace(thousands_separator, "")
+
+    text = text.replace(decimal_mark, ".")
+    return float(text) if _PLAIN_NUMBER.fullmatch(text) else None
 
 
-def _categories(
-    name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
+def _read_categories(
+    name: str, column: Column, source: Source, texts: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
     categories = category_codes(column)
-    values: dict[str, Value] = {cell: categories.get(text) for cell, text in given.items()}
+    values: dict[str, Value] = {cell: categories.get(text) for cell, text in texts.items()}
     for cell, value in values.items():
         if value is None:
-            raise refuse(cell, f"{cell!r} is not one of {', '.join(column.categories)}: {_remedy(cell)}")
+            raise refuse(cell, f"{cell!r} is not one of {', '.join(column.categories)}: {_unknown_code_remedy(cell)}")
     return values
 
 
-def _dates(
-    name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
+def _read_dates(
+    name: str, column: Column, source: Source, texts: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
-    return dict(read_dates({cell: clean(text) for cell, text in given.items()}, source.date, refuse))
+    cleaned_texts = {cell: clean(text) for cell, text in texts.items()}
+    return dict(read_dates(cleaned_texts, source.date, refuse))
 
 
-def _texts(
-    name: str, column: Column, source: Source, given: Mapping[str, str], as_written: bool, refuse: Refuse
+def _read_texts(
+    name: str, column: Column, source: Source, texts: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
-    return {cell: unicodedata.normalize("NFC", text).strip() for cell, text in given.items()}
+    return {cell: unicodedata.normalize("NFC", text).strip() for cell, text in texts.items()}
 
 
+# The reader for each type of column. It takes the text of each cell that is not missing, and returns the values.
 _READERS = {
-    "number": _numbers,
-    "whole": _numbers,
-    "category": _categories,
-    "yes/no": _categories,
-    "date": _dates,
-    "text": _texts,
+    "number": _read_numbers,
+    "whole": _read_numbers,
+    "category": _read_categories,
+    "yes/no": _read_categories,
+    "date": _read_dates,
+    "text": _read_texts,
 }

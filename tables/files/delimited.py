@@ -8,12 +8,12 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, product
 
 from ..grid import TOP, Grid, Row, usual_width
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars", " ": "spaces"}
-_SAMPLE = 1 << 20  # characters in which quotes and escapes are looked for
+_SAMPLE_CHARACTERS = 1 << 20  # characters in which quotes and escapes are looked for
 csv.field_size_limit(1 << 30)
 
 
@@ -27,68 +27,88 @@ class Dialect:
 
     @property
     def described(self) -> str:
-        more = " quoted with '" if self.quote == "'" else ""
-        return f"cells separated by {SEPARATORS.get(self.separator, self.separator)}{more}"
+        """The dialect in words, for a person who checks how a file was read."""
+        separator_name = SEPARATORS.get(self.separator, self.separator)
+        quoting = " quoted with '" if self.quote == "'" else ""
+        return f"cells separated by {separator_name}{quoting}"
 
 
-def dialects(text: str, separator: str = "") -> list[Dialect]:
-    """The dialects that a text may be in, the usual ones first."""
-    top = text[:_SAMPLE]
-    quotes = ['"', *(["'"] if re.search(r"(^|[,;\t| ])'", top, re.MULTILINE) else [])]
-    escapes = ["\\", None] if '\\"' in top else [None]
-    separators = [separator] if separator else [s for s in SEPARATORS if s == "," or s in top]
-    return [Dialect(s, quote, escape) for s in separators for quote in quotes for escape in escapes]
+def candidate_dialects(text: str, separator: str = "") -> list[Dialect]:
+    """Return the dialects that a text may be in, the usual ones first. A given `separator` is the only one tried."""
+    sample = text[:_SAMPLE_CHARACTERS]
+
+    quotes = ['"']
+    if re.search(r"(^|[,;\t| ])'", sample, re.MULTILINE):  # a cell begins with a single quote
+        quotes.append("'")
+    escapes = ["\\", None] if '\\"' in sample else [None]
+    separators = [separator] if separator else [mark for mark in SEPARATORS if mark == "," or mark in sample]
+
+    return [Dialect(mark, quote, escape) for mark, quote, escape in product(separators, quotes, escapes)]
 
 
-def top_rows(text: str, dialect: Dialect, most: int = TOP) -> list[Row]:
-    """The first rows; fewer if the text can't be read further in this dialect."""
+def top_rows(text: str, dialect: Dialect, max_rows: int = TOP) -> list[Row]:
+    """Return the first `max_rows` rows, or fewer if the text can't be read further in this dialect."""
     rows: list[Row] = []
     with suppress(csv.Error):
-        rows.extend(islice(_rows(text, dialect), most))
+        rows.extend(islice(_parse_rows(text, dialect), max_rows))
     return rows
 
 
-def grid(text: str, dialect: Dialect) -> Grid | None:
-    """All rows in this dialect; None if a quoted cell never ends."""
-    valid = True
+def read_grid(text: str, dialect: Dialect) -> Grid | None:
+    """Return all rows of a text in this dialect, or None if a quoted cell never ends.
+
+    Text that is not strictly valid CSV is read leniently. If a missing quotation mark seems to have joined several
+    rows into one cell, the grid's `doubt` says so.
+    """
+    is_valid = True
     try:
-        rows = list(_rows(text, dialect, strict=True))
+        rows = list(_parse_rows(text, dialect, strict=True))
     except csv.Error as error:
         if "end of data" in str(error):
             return None
+        is_valid = False  # there is text after a closing quote, as in "5" tall"
         try:
-            rows, valid = list(_rows(text, dialect)), False  # text after a closing quote, as in "5" tall"
+            rows = list(_parse_rows(text, dialect))
         except csv.Error:
             return None
-    doubt = _swallowed(rows, dialect.separator, valid=valid) if len(rows) < text.count("\n") else ""
+
+    has_multiline_cells = len(rows) < text.count("\n")
+    doubt = _unclosed_quote_doubt(rows, dialect.separator, is_valid=is_valid) if has_multiline_cells else ""
     return Grid(rows=rows, described=dialect.described, doubt=doubt, separator=dialect.separator)
 
 
-def _swallowed(rows: list[Row], separator: str, *, valid: bool) -> str:
-    """A cell that contains the rows after it, because its quotation mark was never closed.
+def _unclosed_quote_doubt(rows: list[Row], separator: str, *, is_valid: bool) -> str:
+    """Describe the first cell that has swallowed the rows after it, because its quotation mark was never closed.
 
-    In a valid file, such a cell has exactly the separators of the rows that it spans, and is not prose.
+    Returns "" if there is no such cell. `is_valid` tells whether the file is strictly valid CSV. There, a cell of
+    several lines is probably meant, so it counts only if it has exactly the separators of the rows that it spans.
     """
     width = usual_width(rows)
-    for number, row in enumerate(rows, 1):
+    for row_number, row in enumerate(rows, 1):
         for cell in row:
             if "\n" not in cell or width <= 2:
                 continue
-            if valid and len(row) == width:
-                swallows = cell.count(separator) == cell.count("\n") * (width - 1) > cell.count(separator + " ")
+
+            line_breaks = cell.count("\n")
+            if is_valid and len(row) == width:
+                separators = cell.count(separator)
+                is_prose = separators <= cell.count(separator + " ")  # a space follows every separator
+                swallows_rows = separators == line_breaks * (width - 1) and not is_prose
             else:
-                swallows = cell.split("\n")[1].count(separator) >= width - 2
-            if swallows:
-                return f"row {number} has a cell of {cell.count(chr(10)) + 1} lines: is a quotation mark missing?"
+                second_line = cell.split("\n")[1]
+                swallows_rows = second_line.count(separator) >= width - 2
+
+            if swallows_rows:
+                return f"row {row_number} has a cell of {line_breaks + 1} lines: is a quotation mark missing?"
     return ""
 
 
-def _rows(text: str, dialect: Dialect, *, strict: bool = False) -> Iterator[Row]:
+def _parse_rows(text: str, dialect: Dialect, *, strict: bool = False) -> Iterator[Row]:
     return reader(io.StringIO(text, newline=""), dialect, strict=strict)
 
 
 def reader(lines: Iterable[str], dialect: Dialect, *, strict: bool = False) -> Iterator[Row]:
-    """The rows of a file that was opened with newline=""."""
+    """Return an iterator over the rows of a file that was opened with newline=""."""
     return csv.reader(
         lines,
         delimiter=dialect.separator,
@@ -99,9 +119,12 @@ def reader(lines: Iterable[str], dialect: Dialect, *, strict: bool = False) -> I
     )
 
 
-def plain_lines(text: str) -> tuple[str, str]:
-    """The text with one kind of line end; and the separator that Excel's first line `sep=;` names, emptied."""
+def normalize_lines(text: str) -> tuple[str, str]:
+    """Return the text with one kind of line end, and the separator that it declares, or "".
+
+    Excel declares the separator in a first line such as `sep=;`. That line is emptied, so rows keep their numbers.
+    """
     text = text.replace("\r\n", "\n").replace("\r", "\n")
-    if found := re.match(r'"?sep=(.)"?\n', text, re.IGNORECASE):
-        return text[found.end() - 1 :], found[1]
+    if declaration := re.match(r'"?sep=(.)"?\n', text, re.IGNORECASE):
+        return text[declaration.end() - 1 :], declaration[1]
     return text, ""

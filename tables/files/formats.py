@@ -14,23 +14,27 @@ from murmur.protocol.errors import OperatorError
 from ..grid import Grid, Row
 from .labelled import labelled_grids
 from .parquet import open_parquet, parquet_grids
-from .workbook import sheets
+from .workbook import read_sheets
 
 
 @dataclass(frozen=True, slots=True)
 class FileFormat:
-    """start: pattern of the first bytes. grids: reads a path and, if it is named, one sheet.
+    """A binary format of tables, and how to read it.
 
-    stream: yields the column names and then each row, if the format allows it.
+    Attributes:
+        name: The format's name.
+        signature: A regular expression that matches the first bytes of a file.
+        grids: Takes a path and the name of a sheet, and reads that sheet, or all sheets if the name is empty.
+        stream: Opens a file as an iterator over its rows, the column names first. None if it must be read at once.
     """
 
     name: str
-    start: bytes
+    signature: bytes
     grids: Callable[[Path, str], list[Grid]]
     stream: Callable[[Path], AbstractContextManager[Iterator[Row]]] | None = None
 
 
-WORKBOOK = FileFormat("workbook", rb"PK\x03\x04|\xd0\xcf\x11\xe0", sheets)
+WORKBOOK = FileFormat("workbook", rb"PK\x03\x04|\xd0\xcf\x11\xe0", read_sheets)
 FORMATS = (
     WORKBOOK,
     FileFormat("Parquet", rb"PAR1", parquet_grids, open_parquet),
@@ -42,10 +46,10 @@ FORMATS = (
 
 
 def format_of(path: Path) -> FileFormat | None:
-    """None for text. Raises OperatorError if the file can't be opened."""
+    """Return a file's format, or None for text. Raises OperatorError if the file can't be opened."""
     try:
         with path.open("rb") as file:
-            start = file.read(64)
+            signature = file.read(64)
     except OSError as error:
         raise OperatorError(f"cannot read {path}: {error.strerror}") from None
-    return next((one for one in FORMATS if re.match(one.start, start)), None)
+    return next((file_format for file_format in FORMATS if re.match(file_format.signature, signature)), None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -10,55 +11,95 @@ from murmur.protocol.errors import OperatorError
 
 from ..grid import Grid
 from .limits import check_shape
-from .workbook import text
+from .workbook import cell_text
 
 
-def labelled_grids(program: str, reader: str, path: Path, _sheet: str) -> list[Grid]:
-    """The file's one table; values that it declares as missing are empty. reader: the function of pyreadstat."""
-    try:
-        pyreadstat = import_module("pyreadstat")
-    except ImportError:
-        raise OperatorError(f"reading {program} files needs pyreadstat: pip install pyreadstat") from None
-    read = getattr(pyreadstat, reader)
-    options = {} if reader == "read_xport" else {"user_missing": True}
-    try:
-        _, about = read(path, metadataonly=True, output_format="dict")
-        check_shape(path.name, about.number_rows or 0, about.number_columns or 0)
-        data, about = read(path, output_format="dict", **options)
-    except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
-        raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
+def labelled_grids(program: str, reader_name: str, path: Path, _sheet: str) -> list[Grid]:
+    """Read the one table of an SPSS, Stata or SAS file. Values that the file declares as missing become empty cells.
+
+    Args:
+        program: The program's name, for messages.
+        reader_name: The function of pyreadstat that reads this format.
+        path: The file.
+        _sheet: Not used, because these files have no sheets.
+
+    Raises:
+        OperatorError: pyreadstat is not installed, or the file is damaged or too large.
+    """
+    values_by_column, metadata = _read_file(program, reader_name, path)
+
     columns = list[list[str]]()
     labels = dict[str, dict[str, str]]()
     notes = list[str]()
     missing = dict[str, list[str]]()
-    for name, values in data.items():
-        cells = {value: _cell(about, name, value) for value in {*values}}
-        columns.append([cells[value] or "" for value in values])
-        if declared := sum(cells[value] is None for value in values):
-            notes.append(f"{name}: the file declares {declared} values as missing")
-        named = about.variable_value_labels.get(name, {})
-        labels[name] = {code: str(label) for value, label in named.items() if (code := _cell(about, name, value))}
-        ends = [span["lo"] for span in about.missing_ranges.get(name, ()) if span["lo"] == span["hi"]]
-        is_text = about.readstat_variable_types.get(name) == "string"
-        codes = (value for value in (*ends, *named, *cells) if isinstance(value, str) == is_text)  # not .a to .z
-        missing[name] = sorted({text(value) for value in codes if _cell(about, name, value) is None})
-    titles = {name: title for name, title in about.column_names_to_labels.items() if title}
-    rows = [[*data], *map(list, zip(*columns, strict=True))]
+    for name, values in values_by_column.items():
+        text_by_value = {value: _value_text(metadata, name, value) for value in set(values)}
+        columns.append([text_by_value[value] or "" for value in values])
+
+        missing_count = sum(text_by_value[value] is None for value in values)
+        if missing_count:
+            notes.append(f"{name}: the file declares {missing_count} values as missing")
+        labels[name] = _code_labels(metadata, name)
+        missing[name] = _missing_codes(metadata, name, text_by_value.keys())
+
+    titles = {name: title for name, title in metadata.column_names_to_labels.items() if title}
+    header = list(values_by_column)
+    rows = [header, *map(list, zip(*columns, strict=True))]
     return [Grid(rows=rows, described=program, header=0, labels=labels, titles=titles, missing=missing, notes=notes)]
 
 
-def _cell(about: Any, name: str, value: Any) -> str | None:
-    """None for a value that the file declares as missing."""
-    kind = about.readstat_variable_types.get(name)
-    if value is None or value != value:
+def _read_file(program: str, reader_name: str, path: Path) -> tuple[dict[str, Any], Any]:
+    """Return the values of each column and pyreadstat's metadata. The size is checked before values are read."""
+    try:
+        pyreadstat = import_module("pyreadstat")
+    except ImportError:
+        raise OperatorError(f"reading {program} files needs pyreadstat: pip install pyreadstat") from None
+
+    read = getattr(pyreadstat, reader_name)
+    options = {} if reader_name == "read_xport" else {"user_missing": True}
+    try:
+        _, metadata = read(path, metadataonly=True, output_format="dict")
+        check_shape(path.name, metadata.number_rows or 0, metadata.number_columns or 0)
+        return read(path, output_format="dict", **options)
+    except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
+        raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
+
+
+def _code_labels(metadata: Any, name: str) -> dict[str, str]:
+    """Return the file's label for each code of a column, except for codes that it declares as missing."""
+    labels = dict[str, str]()
+    for value, label in metadata.variable_value_labels.get(name, {}).items():
+        if code := _value_text(metadata, name, value):
+            labels[code] = str(label)
+    return labels
+
+
+def _missing_codes(metadata: Any, name: str, distinct_values: Iterable[Any]) -> list[str]:
+    """Return the codes that the file declares as missing in a column. Of a range, only known values are listed."""
+    single_codes = [span["lo"] for span in metadata.missing_ranges.get(name, ()) if span["lo"] == span["hi"]]
+    labelled_codes = metadata.variable_value_labels.get(name, {})
+    known_values = (*single_codes, *labelled_codes, *distinct_values)
+
+    # This leaves out .a to .z, which are text in a numeric column.
+    is_text_column = metadata.readstat_variable_types.get(name) == "string"
+    codes = (value for value in known_values if isinstance(value, str) == is_text_column)
+    return sorted({cell_text(value) for value in codes if _value_text(metadata, name, value) is None})
+
+
+def _value_text(metadata: Any, name: str, value: Any) -> str | None:
+    """Return a value of the column `name` as text: "" if it is empty, None if the file declares it as missing."""
+    column_type = metadata.readstat_variable_types.get(name)
+    if value is None or value != value:  # only NaN differs from itself
         return ""
-    if isinstance(value, str) and kind != "string":  # .a to .z in a numeric column
+
+    if isinstance(value, str) and column_type != "string":  # .a to .z in a numeric column
         return None
-    for span in about.missing_ranges.get(name, ()):
+    for span in metadata.missing_ranges.get(name, ()):
         if isinstance(value, type(span["lo"])) and span["lo"] <= value <= span["hi"]:
             return None
-    if kind == "float" and isinstance(value, float):  # four bytes: 99.9, not 99.90000153
+
+    if column_type == "float" and isinstance(value, float):  # four bytes: 99.9, not 99.90000153
         import numpy as np
 
         value = float(str(np.float32(value)))
-    return text(value)
+    return cell_text(value)

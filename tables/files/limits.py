@@ -15,7 +15,8 @@ CELLS = 200_000_000  # of a table that is read at once
 
 def check_bytes(name: str, size: int, limit: int = 0) -> None:
     """Raise OperatorError for a file above the limit, by default that of a table."""
-    if size > (limit := limit or FILE_BYTES):
+    limit = limit or FILE_BYTES
+    if size > limit:
         raise OperatorError(f"{name} has {size >> 20:,} MB, the limit is {limit >> 20:,} MB: export only what you need")
 
 
@@ -32,7 +33,8 @@ def check_shape(name: str, rows: int, columns: int) -> None:
 def check_lines(path: Path) -> None:
     """Raise OperatorError if a text file has a line above the limit. Little of the file is in memory at a time."""
     with path.open(encoding="latin-1", newline="") as file:
-        for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES), ""), 1):
+        lines = iter(lambda: file.readline(LINE_BYTES), "")
+        for number, line in enumerate(lines, 1):
             if len(line) == LINE_BYTES:
                 raise OperatorError(
                     f"{path.name}, line {number} exceeds the limit of {LINE_BYTES >> 20} MB: is it a table?"

@@ -1,4 +1,4 @@
-"""Decodes text files from any program."""
+"""The decoding of text files from any program."""
 
 from __future__ import annotations
 
@@ -6,60 +6,77 @@ import re
 
 from murmur.protocol.errors import OperatorError
 
-_C1 = re.compile("[\x80-\x9f]")  # control characters that no program writes on purpose
+_C1_CONTROLS = re.compile("[\x80-\x9f]")  # control characters that no program writes on purpose
 
 
-def decode(data: bytes, encoding: str = "") -> tuple[str, str]:
-    """A file's text and the name of its encoding. encoding: the one to use; empty: found from the bytes.
+def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
+    """Return a file's text, without a byte order mark, and the name of its encoding.
 
-    Raises OperatorError, with the line, for text in which two encodings are mixed or whose encoding is ambiguous.
+    Args:
+        data: The file's bytes.
+        encoding: The encoding to use. If it is empty, it is detected from the bytes.
+
+    Raises:
+        OperatorError: The encoding is unknown or ambiguous, or two are mixed. The message names the line, if any.
     """
-    name = encoding or _encoding(data)
+    name = encoding or _detect_encoding(content)
     try:
-        text = data.decode(name)
+        text = content.decode(name)
     except LookupError:
         raise OperatorError(f"unknown encoding {name!r}; examples: utf-8, cp1252, gb18030") from None
     except UnicodeDecodeError as error:
-        line = _line(data, error.start)
+        line = _line_number(content, error.start)
         raise OperatorError(f"line {line} has bytes that are not {name}: save the file as UTF-8") from None
-    if found := _C1.search(text):
-        line = text.count("\n", 0, found.start()) + 1
+
+    if control_character := _C1_CONTROLS.search(text):
+        line = text.count("\n", 0, control_character.start()) + 1
         raise OperatorError(
             f"line {line} has control characters, so the text was once saved in a wrong encoding: export it again"
         )
     return text.removeprefix("\ufeff"), name
 
 
-def _encoding(data: bytes) -> str:
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+def _detect_encoding(content: bytes) -> str:
+    """Return the encoding of a file's bytes: UTF-16, UTF-8 or Windows-1252. Raises OperatorError for anything else."""
+    if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         return "utf-16"
-    if data.startswith(b"\xef\xbb\xbf"):
+    if content.startswith(b"\xef\xbb\xbf"):
         return "utf-8"
-    sample = data[:400]
-    for name, zeros in (("utf-16-le", sample[1::2]), ("utf-16-be", sample[::2])):
-        if len(sample) > 3 and zeros.count(0) > 0.7 * len(zeros):
+
+    sample = content[:400]
+    # In UTF-16 without a byte order mark, every second byte of Latin text is zero.
+    for name, high_bytes in (("utf-16-le", sample[1::2]), ("utf-16-be", sample[::2])):
+        if len(sample) > 3 and high_bytes.count(0) > 0.7 * len(high_bytes):
             return name
-    if b"\0" in data:
+    if b"\0" in content:
         raise OperatorError("this is not a text file: it contains zero bytes")
+
     try:
-        data.decode("utf-8")
+        content.decode("utf-8")
     except UnicodeDecodeError as error:
-        return _one_byte_encoding(data, error.start)
+        return _one_byte_encoding(content, error.start)
     return "utf-8"
 
 
-def _one_byte_encoding(data: bytes, at: int) -> str:
-    """Windows-1252, where accented letters stand between plain ones; raises OperatorError for other alphabets."""
-    runs = re.findall(rb"[\x80-\xff]+", data)
-    whole = sum(1 for run in runs if _is_utf8(run))
-    if whole > len(runs) / 2:
+def _one_byte_encoding(content: bytes, error_offset: int) -> str:
+    """Return "cp1252" for text that is not UTF-8, if its accented letters mostly stand alone between ASCII ones.
+
+    Raises OperatorError if most of the text is UTF-8 after all, or seems to be in another alphabet. The message names
+    the line of `error_offset`, the first byte that is not UTF-8.
+    """
+    line = _line_number(content, error_offset)
+    non_ascii_runs = re.findall(rb"[\x80-\xff]+", content)
+
+    utf8_runs = sum(_is_utf8(run) for run in non_ascii_runs)
+    if utf8_runs > len(non_ascii_runs) / 2:
         raise OperatorError(
-            f"line {_line(data, at)} has bytes that are not UTF-8, unlike the rest: were two files joined? Save it "
-            "as UTF-8"
+            f"line {line} has bytes that are not UTF-8, unlike the rest: were two files joined? Save it as UTF-8"
         )
-    if sum(len(run) > 1 for run in runs) > len(runs) / 2:
+
+    long_runs = sum(len(run) > 1 for run in non_ascii_runs)
+    if long_runs > len(non_ascii_runs) / 2:
         raise OperatorError(
-            f"line {_line(data, at)} has letters in an unknown encoding: save the file as UTF-8, or name "
+            f"line {line} has letters in an unknown encoding: save the file as UTF-8, or name "
             'the encoding, for example encoding = "gb18030" or "cp1251"'
         )
     return "cp1252"
@@ -73,5 +90,5 @@ def _is_utf8(run: bytes) -> bool:
     return True
 
 
-def _line(data: bytes, at: int) -> int:
-    return data.count(b"\n", 0, at) + 1
+def _line_number(content: bytes, offset: int) -> int:
+    return content.count(b"\n", 0, offset) + 1
