@@ -25,7 +25,15 @@ FILE = re.compile(r"model[\w-]*\.safetensors|\w[\w.-]*\.(json|txt|jinja|model|md
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Base:
-    """A verified base. sha256: of its files' names and hashes. public: it came from a model hub or a coordinator."""
+    """An installed base whose files have been verified.
+
+    Attributes:
+        name: Its name, as in "owner/name".
+        folder: The folder with its files.
+        sha256: The hash of its files' names and hashes.
+        licence: The name of its licence.
+        public: Whether it came from a model hub or a coordinator.
+    """
 
     name: str
     folder: Path
@@ -35,7 +43,10 @@ class Base:
 
 
 def folder_of(name: str, bases: str | Path | None = None) -> Path:
-    """Where a base belongs. bases: the folder of all bases; by default MURMUR_BASES, or ~/.cache/murmur/bases."""
+    """Return the folder where a base belongs, whether or not it is installed.
+
+    `bases` is the folder of all bases. The default is MURMUR_BASES, or else ~/.cache/murmur/bases.
+    """
     if not NAME.fullmatch(name):
         raise OperatorError(f'{name!r} is not the name of a base: write base = "owner/name" in the recipe\'s [model]')
     root = bases or os.environ.get("MURMUR_BASES") or "~/.cache/murmur/bases"
@@ -43,14 +54,28 @@ def folder_of(name: str, bases: str | Path | None = None) -> Path:
 
 
 def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> Base:
-    """An installed base; raises OperatorError if it is missing, was changed, or has another hash than `sha256`."""
+    """Return an installed base, after checking its files against its manifest.
+
+    Args:
+        name: The base's name.
+        sha256: The expected hash of the base, or its beginning. If it is empty, any hash will do.
+        bases: The folder of all bases, if it is not the default one.
+
+    Raises:
+        OperatorError: The base is missing, was changed, or has another hash.
+    """
     folder = folder_of(name, bases)
     if not (folder / MANIFEST).is_file():
         raise OperatorError(f"the base {name} is not installed: run `murmur base get {name}`").without_data()
-    manifest = _manifest(folder)
-    hashes = _hashes(folder)
-    if changed := sorted(dict(hashes.items() ^ manifest["files"].items())):
-        raise OperatorError(f"{changed[0]} of the base {name} was changed: delete {folder}, and get the base again")
+
+    manifest = _read_manifest(folder)
+    hashes = _hash_files(folder)
+    changed_files = sorted(file for file, _ in hashes.items() ^ manifest["files"].items())  # also added or removed
+    if changed_files:
+        raise OperatorError(
+            f"{changed_files[0]} of the base {name} was changed: delete {folder}, and get the base again"
+        )
+
     digest = hashlib.sha256(canonical_json(hashes)).hexdigest()
     if not digest.startswith(sha256):
         raise OperatorError(
@@ -60,37 +85,57 @@ def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> B
 
 
 def register(folder: Path, name: str, *, licence: str, public: bool = False) -> None:
-    """Make a folder from `save_pretrained` a base. Raises OperatorError if it can't be loaded safely."""
-    hashes = _hashes(folder)
+    """Make a folder from `save_pretrained` a base, by writing its manifest.
+
+    Raises:
+        OperatorError: The folder can't be loaded safely, or `licence` is empty.
+    """
+    hashes = _hash_files(folder)
     if "config.json" not in hashes or not any(file.endswith(".safetensors") for file in hashes):
         raise OperatorError(f"{name} needs config.json and model.safetensors: other formats can contain code")
     if not licence:
         raise OperatorError(f"{name} states no licence: find out its terms, and name them with --license")
+
     manifest = {"name": name, "licence": licence, "public": public, "files": hashes}
     (folder / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n")
 
 
 def get_base(name: str, bases: Path | None = None, *, source: Path | None = None, licence: str = "") -> Base:
-    """Install a base from the Hugging Face Hub, or from the folder `source`. An installed one is only verified."""
+    """Install a base from the Hugging Face Hub, or from the folder `source`, and return it.
+
+    Without `source`, a base that is already installed is only verified. `licence` overrides that of the model card.
+    """
     if source or not folder_of(name, bases).exists():
         with _installing(name, bases) as folder:
-            for file in source.iterdir() if source else _download(name, folder.parent / "download"):
+            files = source.iterdir() if source else _download(name, folder.parent / "download")
+            for file in files:
                 if FILE.fullmatch(file.name):
                     shutil.copyfile(file, folder / file.name)
-            card = (folder / "README.md").read_text(errors="replace") if (folder / "README.md").exists() else ""
-            stated = re.search(r"^license:\s*(?:- )?(\S+)", card, re.MULTILINE)
-            register(folder, name, licence=licence or (stated[1] if stated else ""), public=not source)
+
+            card_licence = _licence_in_card(folder / "README.md")
+            register(folder, name, licence=licence or card_licence, public=not source)
     return find_base(name, bases=bases)
 
 
 def receive_base(name: str, bases: Path | None, download: Callable[[str, Path], None]) -> Base:
-    """Install a base from a coordinator. download: writes the file of this name from the base's folder there."""
+    """Install a base from a coordinator, and return it.
+
+    Args:
+        name: The base's name.
+        bases: The folder of all bases, or None for the default one.
+        download: Takes the name of the base's folder and a local path. Writes the coordinator's file of the same name
+            to that path.
+
+    Raises:
+        OperatorError: The base is already installed, or its files don't match its manifest.
+    """
     with _installing(name, bases) as folder:
         download(folder.name, folder / MANIFEST)
-        manifest = _manifest(folder)
+        manifest = _read_manifest(folder)
         for file in filter(FILE.fullmatch, manifest["files"]):
             download(folder.name, folder / file)
-        if _hashes(folder) != manifest["files"]:
+
+        if _hash_files(folder) != manifest["files"]:
             raise OperatorError(f"the files of {name} don't have their hashes: ask an admin to get the base again")
         register(folder, name, licence=manifest["licence"], public=True)
     return find_base(name, bases=bases)
@@ -98,18 +143,21 @@ def receive_base(name: str, bases: Path | None, download: Callable[[str, Path], 
 
 @contextmanager
 def _installing(name: str, bases: Path | None) -> Generator[Path]:
-    """A temporary folder that becomes the base's if the block succeeds."""
+    """Yield a temporary folder that becomes the base's folder if the block succeeds."""
     final = folder_of(name, bases)
     if final.exists():
         raise OperatorError(f"{final} already exists: delete it first if no model needs it")
+
     final.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=final.parent, prefix=".") as temporary:
-        (folder := Path(temporary) / final.name).mkdir()
+        folder = Path(temporary) / final.name
+        folder.mkdir()
         yield folder
         folder.rename(final)
 
 
 def _download(name: str, folder: Path) -> list[Path]:
+    """Download the files that a base may have from the Hugging Face Hub into `folder`, and return their paths."""
     from .options import library
 
     hub = library("huggingface_hub")
@@ -121,9 +169,17 @@ def _download(name: str, folder: Path) -> list[Path]:
         raise OperatorError(f"cannot download {name}: {reason}. Check the name, or use --from FOLDER") from error
 
 
-def _manifest(folder: Path) -> dict[str, Any]:
+def _licence_in_card(card: Path) -> str:
+    """Return the licence that a model card states, or "" if there is no card or it states none."""
+    text = card.read_text(errors="replace") if card.exists() else ""
+    statement = re.search(r"^license:\s*(?:- )?(\S+)", text, re.MULTILINE)
+    return statement[1] if statement else ""
+
+
+def _read_manifest(folder: Path) -> dict[str, Any]:
     with suppress(ValueError):
-        match manifest := json.loads((folder / MANIFEST).read_bytes()):
+        manifest = json.loads((folder / MANIFEST).read_bytes())
+        match manifest:
             case {"files": dict(), "licence": str(), "public": bool()}:
                 return manifest
             case _:
@@ -131,7 +187,8 @@ def _manifest(folder: Path) -> dict[str, Any]:
     raise OperatorError(f"{MANIFEST} of {folder.name} is damaged: delete the base, and get it again")
 
 
-def _hashes(folder: Path) -> dict[str, str]:
+def _hash_files(folder: Path) -> dict[str, str]:
+    """Return the SHA-256 of each file of a base, by name. Raises OperatorError for a file that a base must not have."""
     hashes: dict[str, str] = {}
     for path in sorted(folder.iterdir()):
         if path.name == MANIFEST or path.name.startswith("."):

@@ -30,15 +30,21 @@ IGNORE = -100  # the target of tokens that are not trained
 
 
 class Example(NamedTuple):
+    """A conversation as tokens, with the number of its row. Each target is the token itself, or IGNORE."""
+
     row: int
     tokens_T: Tensor
     targets_T: Tensor
 
 
 class Chat(Pretrained, RowFiles):
-    """question_column, answer_column: for rows without messages. Several columns of a question are joined.
+    """A task that tunes a language model on a site's conversations.
 
-    length: most tokens of a conversation. system: the system prompt of conversations that have none.
+    Attributes:
+        question_column: The question, in rows without messages. Several columns are joined.
+        answer_column: The answer, in rows without messages.
+        length: The maximum number of tokens in a conversation.
+        system: The system prompt of conversations that have none.
     """
 
     shared_options: ClassVar[tuple[str, ...]] = (*Pretrained.shared_options, "length", "system")
@@ -60,11 +66,12 @@ class Chat(Pretrained, RowFiles):
     @cached_property
     def end_tokens(self) -> list[int]:
         """The tokens at which the base stops writing."""
-        configured = (self.base_folder / "generation_config.json").exists()
-        ends = self.from_base("GenerationConfig").eos_token_id if configured else None
-        return [
-            n for n in (*(ends if isinstance(ends, list) else [ends]), self.tokenizer.eos_token_id) if n is not None
-        ]
+        configured_ids = None
+        if (self.base_folder / "generation_config.json").exists():
+            configured_ids = self.from_base("GenerationConfig").eos_token_id
+        if not isinstance(configured_ids, list):
+            configured_ids = [configured_ids]
+        return [token for token in (*configured_ids, self.tokenizer.eos_token_id) if token is not None]
 
     def model(self) -> nn.Module:
         network, missing = self.load()
@@ -73,7 +80,7 @@ class Chat(Pretrained, RowFiles):
         return self.stamped(Logits(self.with_adapters(network), use_cache=False))
 
     def columns(self) -> tuple[str, ...]:
-        return *self._questions, self.answer_column
+        return *self._question_columns, self.answer_column
 
     def text_of(self, number: int, row: dict[str, Any]) -> str:
         return " ".join(turn.content for turn in self._turns(number, row) if turn.role == "user")
@@ -82,14 +89,20 @@ class Chat(Pretrained, RowFiles):
         examples, too_long = self._examples(split)
         if too_long:
             log.warning("conversations above the length are left out", extra={"split": split, "left_out": too_long})
+        # The target at each position is the next token.
         return [(tokens_T[:-1], targets_T[1:]) for _, tokens_T, targets_T in examples] or None
 
     def groups(self, split: str) -> list[str]:
         people = self.people(split)
-        return [people[example.row] for example in self._examples(split)[0]]
+        examples, _ = self._examples(split)
+        return [people[example.row] for example in examples]
 
     def collate(self, items: list[tuple[Tensor, Tensor]]) -> tuple[dict[str, Tensor], Tensor]:
-        """Padding is ignored by position, because its token is often the end token. No token attends to later ones."""
+        """Pad conversations at the end to one length.
+
+        Padding is ignored by its position, because its token is often the end token. It needs no attention mask,
+        because no token attends to later ones.
+        """
         tokens_BT = pad_sequence([tokens_T for tokens_T, _ in items], batch_first=True)
         targets_BT = pad_sequence([targets_T for _, targets_T in items], batch_first=True, padding_value=IGNORE)
         return {"input_ids": tokens_BT}, targets_BT
@@ -108,98 +121,140 @@ class Chat(Pretrained, RowFiles):
         return "tokens", output, target
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
+        """Yield the lines of `murmur client check`: the size of each split, and one example, quoted only if `show`."""
         yield from super().findings(show)
         for split in ("train", "test"):
             examples, too_long = self._examples(split)
-            trained = sum(int(self.count(example.targets_T)) for example in examples)
-            yield CheckResult(f"chats {split}", "green", f"{len(examples):,} with {trained:,} tokens in answers")
+            trained_tokens = sum(int(self.count(example.targets_T)) for example in examples)
+            yield CheckResult(f"chats {split}", "green", f"{len(examples):,} with {trained_tokens:,} tokens in answers")
             if too_long:
                 problem = f"{too_long:,} more have over {self.length} tokens and are left out"
                 yield CheckResult(f"chats {split}", "yellow", problem, "raise length in the recipe's [model]")
             if examples and split == "train":
-                text = f"trained tokens in «»: {self._marked(examples[0])}"
+                text = f"trained tokens in «»: {self._highlight_trained(examples[0])}"
                 yield CheckResult("example", "green", text if show else "--show-values shows one")
 
     def answer(self, model: Any, question: str, tokens: int) -> dict[str, str]:
+        """Return the answers of the base and of the tuned model to one question, each of at most `tokens` tokens."""
         turns = [Turn("user", question)]
         with model.inner.disable_adapter():
-            before = self._generate(model, turns, tokens)
-        return {"base": before, "tuned": self._generate(model, turns, tokens)}
+            base_answer = self._generate(model, turns, tokens)
+        return {"base": base_answer, "tuned": self._generate(model, turns, tokens)}
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
-        rows = read_rows(source, self._questions)
-        prompts = [prompt(number, row, self._questions) for number, row in rows.items()]
-        answers = chain(["prediction"], (self._generate(model, turns, self.length) for turns in prompts))
+        """Write the rows of `source` to `out` with the model's answer in a new column, and return a summary."""
+        rows = read_rows(source, self._question_columns)
+        prompts = [prompt(number, row, self._question_columns) for number, row in rows.items()]
+        answers = (self._generate(model, turns, self.length) for turns in prompts)
+        new_column = chain(["prediction"], answers)
         with out.open("w", encoding="utf-8", newline="") as file:
-            write_rows(file, ((*cells, answer) for cells, answer in zip(as_table(rows), answers, strict=True)))
+            write_rows(file, ((*cells, answer) for cells, answer in zip(as_table(rows), new_column, strict=True)))
         return f"{out} has {len(rows):,} answers"
 
     def save_pretrained(self, model: Any, folder: Path, merged: bool = False) -> str:
         usage = super().save_pretrained(model, folder, merged)
-        return usage + f"\nBegin conversations with this system prompt: {self.system}\n" * bool(self.system)
+        if self.system:
+            usage += f"\nBegin conversations with this system prompt: {self.system}\n"
+        return usage
 
     @property
-    def _questions(self) -> tuple[str, ...]:
+    def _question_columns(self) -> tuple[str, ...]:
         return (self.question_column,) if isinstance(self.question_column, str) else self.question_column
 
     def _render(self, turns: Sequence[Turn]) -> list[int]:
-        """The tokens; after a question, with the beginning of an answer."""
-        system = [Turn("system", self.system)] * bool(self.system and turns[0].role != "system")
-        messages = [{"role": turn.role, "content": turn.content} for turn in (*system, *turns)]
-        asks = turns[-1].role != "assistant"
+        """Return the tokens of the turns in the base's chat template. After a question, they open an answer."""
+        if self.system and turns[0].role != "system":
+            turns = [Turn("system", self.system), *turns]
+        messages = [{"role": turn.role, "content": turn.content} for turn in turns]
+        awaits_answer = turns[-1].role != "assistant"
         try:
-            return self.tokenizer.apply_chat_template(messages, add_generation_prompt=asks, return_dict=False)
+            return self.tokenizer.apply_chat_template(messages, add_generation_prompt=awaits_answer, return_dict=False)
         except TemplateError as error:
             remedy = "correct the roles, remove system from the recipe's [model], or use another base"
             raise OperatorError(f"the base's chat template refuses a conversation ({error}): {remedy}") from None
 
     def _encode(self, number: int, turns: list[Turn]) -> list[Example]:
-        """One example; or several if the template changes earlier turns, as those of reasoning models do.
+        """Return the conversation of row `number` as examples whose targets are its trained answers.
 
-        An answer is what it adds to its prompt: a marker's tokens would depend on their context.
+        Usually each prompt continues the tokens before it, and all answers share one example. If the template changes
+        earlier turns, as those of reasoning models do, the next answer starts a new example.
         """
         if any(token in turn.content for turn in turns for token in self.tokenizer.all_special_tokens):
             raise OperatorError(f"row {number} contains a special token of the base: remove the chat template from it")
-        examples: list[tuple[list[int], list[int]]] = []
-        for at in (at for at, turn in enumerate(turns) if turn.trained):
-            asked = self._render(turns[:at])
-            answered = self._render(turns[: at + 1])
-            if answered[: len(asked)] != asked:
-                raise OperatorError(f"the chat template changes the prompt of row {number} if an answer follows it")
-            ends = [n + 1 for n in range(len(asked), len(answered)) if answered[n] in self.end_tokens]
-            if not ends:
-                raise OperatorError(
-                    f"the chat template ends no answer with {self.tokenizer.decode(self.end_tokens[:1])}, at which the "
-                    "base stops: choose an instruction-tuned model, or correct eos_token_id in generation_config.json"
-                ).without_data()
-            continues = examples and asked[: len(examples[-1][0])] == examples[-1][0]
-            earlier = examples.pop()[1] if continues else []
-            targets = [*earlier, *[IGNORE] * (len(asked) - len(earlier)), *answered[len(asked) : ends[0]]]
-            examples.append((answered[: ends[0]], targets))
-        return [Example(number, torch.tensor(tokens), torch.tensor(targets)) for tokens, targets in examples]
+
+        sequences: list[tuple[list[int], list[int]]] = []  # tokens and targets
+        for index, turn in enumerate(turns):
+            if not turn.trained:
+                continue
+            prompt_tokens, answer_tokens = self._split_answer(number, turns[: index + 1])
+
+            targets = [IGNORE] * len(prompt_tokens)
+            if sequences:
+                earlier_tokens, earlier_targets = sequences[-1]
+                if prompt_tokens[: len(earlier_tokens)] == earlier_tokens:
+                    targets[: len(earlier_targets)] = earlier_targets
+                    sequences.pop()  # the new sequence contains it
+            sequences.append((prompt_tokens + answer_tokens, targets + answer_tokens))
+        return [Example(number, torch.tensor(tokens), torch.tensor(targets)) for tokens, targets in sequences]
+
+    def _split_answer(self, number: int, turns: list[Turn]) -> tuple[list[int], list[int]]:
+        """Return the tokens before the last turn, which is an answer, and its own tokens up to the first end token.
+
+        The answer is what the turn adds to its prompt. Searching for a marker would not work, because a marker's
+        tokens depend on their context.
+        """
+        prompt_tokens = self._render(turns[:-1])
+        all_tokens = self._render(turns)
+        if all_tokens[: len(prompt_tokens)] != prompt_tokens:
+            raise OperatorError(f"the chat template changes the prompt of row {number} if an answer follows it")
+
+        answer_tokens = all_tokens[len(prompt_tokens) :]
+        for position, token in enumerate(answer_tokens):
+            if token in self.end_tokens:
+                return prompt_tokens, answer_tokens[: position + 1]
+        raise OperatorError(
+            f"the chat template ends no answer with {self.tokenizer.decode(self.end_tokens[:1])}, at which the "
+            "base stops: choose an instruction-tuned model, or correct eos_token_id in generation_config.json"
+        ).without_data()
 
     def _examples(self, split: str) -> tuple[list[Example], int]:
-        """Those that fit, and how many don't. Cutting them would teach the model never to stop."""
-        examples = [one for n, row in self.rows(split).items() for one in self._encode(n, self._turns(n, row))]
+        """Return the examples that fit into `length`, and how many don't.
+
+        Those are left out, because cutting them would teach the model never to stop.
+        """
+        examples = list[Example]()
+        for number, row in self.rows(split).items():
+            examples += self._encode(number, self._turns(number, row))
+
         fitting = [example for example in examples if len(example.tokens_T) <= self.length]
         if examples and not fitting:
             raise OperatorError(f"all {split} conversations are too long: raise length in the recipe's [model]")
         return fitting, len(examples) - len(fitting)
 
     def _turns(self, number: int, row: dict[str, Any]) -> list[Turn]:
-        return conversation(number, row, self._questions, self.answer_column)
+        return conversation(number, row, self._question_columns, self.answer_column)
 
-    def _marked(self, example: Example) -> str:
-        _, tokens_T, targets_T = example
-        parts = groupby(zip(tokens_T.tolist(), (targets_T != IGNORE).tolist(), strict=True), key=lambda pair: pair[1])
-        texts = ((trained, self.tokenizer.decode([token for token, _ in pairs])) for trained, pairs in parts)
-        return "".join(f"«{text}»" if trained else text for trained, text in texts)
+    def _highlight_trained(self, example: Example) -> str:
+        """Return an example as text, with its trained tokens in «»."""
+        trained_flags = (example.targets_T != IGNORE).tolist()
+        flagged_tokens = zip(example.tokens_T.tolist(), trained_flags, strict=True)
+        pieces = list[str]()
+        for is_trained, run in groupby(flagged_tokens, key=lambda pair: pair[1]):
+            text = self.tokenizer.decode([token for token, _ in run])
+            pieces.append(f"«{text}»" if is_trained else text)
+        return "".join(pieces)
 
-    def _generate(self, model: Any, turns: Sequence[Turn], most: int) -> str:
-        """The most likely answer; it ends with … if it has more than `most` tokens."""
+    def _generate(self, model: Any, turns: Sequence[Turn], max_tokens: int) -> str:
+        """Return the model's answer by greedy decoding. It ends with … if it was cut at `max_tokens`."""
         device = "cuda" if torch.cuda.is_available() else "cpu"
-        asked = torch.tensor([self._render(turns)], device=device)
-        settings = {"do_sample": False, "use_cache": True, "eos_token_id": self.end_tokens, "max_new_tokens": most}
-        written = model.to(device).inner.generate(input_ids=asked, attention_mask=torch.ones_like(asked), **settings)
-        answer = written[0, asked.shape[1] :].tolist()
-        return self.tokenizer.decode(answer, skip_special_tokens=True) + " …" * (answer[-1] not in self.end_tokens)
+        prompt_BT = torch.tensor([self._render(turns)], device=device)
+        settings = {"do_sample": False, "use_cache": True, "eos_token_id": self.end_tokens}
+        output_BT = model.to(device).inner.generate(
+            input_ids=prompt_BT, attention_mask=torch.ones_like(prompt_BT), max_new_tokens=max_tokens, **settings
+        )
+
+        answer_tokens = output_BT[0, prompt_BT.shape[1] :].tolist()
+        answer = self.tokenizer.decode(answer_tokens, skip_special_tokens=True)
+        if answer_tokens[-1] not in self.end_tokens:
+            answer += " …"
+        return answer

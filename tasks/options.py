@@ -30,11 +30,11 @@ class Options(BaseModel):
             raise OperatorError("the task's options: " + "; ".join(map(str, mistakes(error, type(self))))) from None
 
     def agreed(self) -> dict[str, Any]:
-        """Everything that sites must agree on."""
+        """Return the options that all sites must agree on, as JSON values."""
         return self.model_dump(mode="json", include=set(self.shared_options))
 
     def stamped(self, module: M) -> M:
-        """The module with the hash of `agreed` as a frozen tensor, so that its versions load only with the same."""
+        """Add the hash of `agreed()` to a module as a frozen tensor, so that its versions need the same options."""
         digest = hashlib.sha256(canonical_json(self.agreed())).digest()
         module.register_parameter("terms", nn.Parameter(torch.tensor([*digest]).float(), requires_grad=False))
         return module

@@ -24,7 +24,13 @@ log = logging.getLogger(__name__)
 
 
 class Texts(Classifier, RowFiles):
-    """text, label: the columns. length: tokens that the model reads of each text."""
+    """A task that classifies the texts in a site's table.
+
+    Attributes:
+        text: The column with the text.
+        label: The column with the class.
+        length: The number of tokens that the model reads of each text.
+    """
 
     shared_options: ClassVar[tuple[str, ...]] = (*Classifier.shared_options, "length")
     auto_class: ClassVar[str] = "AutoModelForSequenceClassification"
@@ -39,8 +45,8 @@ class Texts(Classifier, RowFiles):
         if tokenizer.pad_token_id is None:
             raise OperatorError("the base has no padding token: choose an encoder such as BERT").without_data()
         if self.length > tokenizer.model_max_length:
-            most = tokenizer.model_max_length
-            raise OperatorError(f"the base reads {most} tokens: lower length in the recipe's [model]").without_data()
+            limit = tokenizer.model_max_length
+            raise OperatorError(f"the base reads {limit} tokens: lower length in the recipe's [model]").without_data()
         return tokenizer
 
     def columns(self) -> tuple[str, ...]:
@@ -51,9 +57,9 @@ class Texts(Classifier, RowFiles):
 
     def examples(self, split: str) -> tuple[list[Tensor], list[int]]:
         rows = self.rows(split)
-        tokens, cut = self._tokens(rows)
-        if cut:
-            log.warning("texts are cut to the recipe's length", extra={"split": split, "texts": cut})
+        tokens, cut_count = self._tokenize(rows)
+        if cut_count:
+            log.warning("texts are cut to the recipe's length", extra={"split": split, "texts": cut_count})
         return tokens, self._targets(rows)
 
     def groups(self, split: str) -> list[str]:
@@ -66,30 +72,36 @@ class Texts(Classifier, RowFiles):
         }
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
+        """Yield the lines of `murmur client check`: the size of each class, and how many texts are cut."""
         yield from super().findings(show)
         for split in ("train", "test"):
             rows = self.rows(split)
             counts = Counter(self._targets(rows))
-            cut = self._tokens(rows)[1]
+            _, cut_count = self._tokenize(rows)
             classes = ", ".join(f"{name} {counts[number]:,}" for number, name in enumerate(self.classes))
             yield CheckResult(f"classes {split}", "green", classes)
-            if cut:
-                problem = f"{cut:,} of {len(rows):,} are cut to {self.length} tokens"
+            if cut_count:
+                problem = f"{cut_count:,} of {len(rows):,} are cut to {self.length} tokens"
                 yield CheckResult(f"texts {split}", "yellow", problem, "raise length in the recipe's [model]")
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
+        """Write the rows of `source` to `out` with their likeliest class and probabilities, and return a summary."""
         rows = read_rows(source, [self.text])
-        tokens, cut = self._tokens(rows)
+        tokens, cut_count = self._tokenize(rows)
         self.write_predictions(model, tokens, as_table(rows), out)
-        return f"{out} has {len(rows):,} rows" + (f"; {cut:,} texts were cut to {self.length} tokens" if cut else "")
+        summary = f"{out} has {len(rows):,} rows"
+        if cut_count:
+            summary += f"; {cut_count:,} texts were cut to {self.length} tokens"
+        return summary
 
     def _targets(self, rows: Rows) -> list[int]:
         return [self.class_number(cell(number, row, self.label)) for number, row in rows.items()]
 
-    def _tokens(self, rows: Rows) -> tuple[list[Tensor], int]:
-        """The tokens of each text, and how many texts were cut."""
+    def _tokenize(self, rows: Rows) -> tuple[list[Tensor], int]:
+        """Return the tokens of each text, cut to `length`, and how many texts were cut."""
         texts = [self.text_of(number, row) for number, row in rows.items()]
         if not texts:
             return [], 0
-        cut = sum(len(tokens) > self.length for tokens in self.tokenizer(texts)["input_ids"])
-        return [*map(torch.tensor, self.tokenizer(texts, truncation=True, max_length=self.length)["input_ids"])], cut
+        cut_count = sum(len(tokens) > self.length for tokens in self.tokenizer(texts)["input_ids"])
+        truncated = self.tokenizer(texts, truncation=True, max_length=self.length)["input_ids"]
+        return [torch.tensor(tokens) for tokens in truncated], cut_count

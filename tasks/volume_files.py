@@ -26,14 +26,21 @@ from murmur.protocol.errors import OperatorError
 from .scan_files import TILE, Array, Case, Problems, Unusable, files_in, person_of, reading, split_of
 
 RAS = orientations.axcodes2ornt("RAS")
-MILLIMETERS = {"meter": 1000.0, "micron": 0.001}
-SAME_PLACE = 0.1  # of a voxel: headers are rounded to float32
+MILLIMETERS = {"meter": 1000.0, "micron": 0.001}  # in one unit of a NIfTI header
+SAME_PLACE = 0.1  # the tolerance for positions, in voxels: headers are rounded to float32
 COLORS = np.array([(230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167)])
+SIDE_LETTERS = ("APS", "RLS", "RLA")  # the body's side at the left, right and top of a slice across each axis
 
 
 @dataclass(frozen=True, slots=True)
 class Volume:
-    """values_CXYZ: float32 in RAS order. affine: from the file's own voxels to millimeters. header: the file's."""
+    """A 3D scan with its geometry.
+
+    Attributes:
+        values_CXYZ: The voxels as float32, in RAS order.
+        affine: The transform from the file's own voxel indices to millimeters.
+        header: The file's header.
+    """
 
     values_CXYZ: Array
     affine: Array
@@ -41,27 +48,31 @@ class Volume:
 
     @staticmethod
     def read(files: Sequence[Path]) -> Volume:
-        """The files as channels of one volume. Raises Unusable."""
-        first, *others = map(_read, files)
+        """Read the files as the channels of one volume. Raises Unusable if one can't be used or they don't align."""
+        first, *others = map(_read_nifti, files)
         for other in others:
             first.require_fit(other, "the channels of a case differ in size or position")
-        return Volume(np.concatenate([one.values_CXYZ for one in (first, *others)]), first.affine, first.header)
+        values_CXYZ = np.concatenate([volume.values_CXYZ for volume in (first, *others)])
+        return Volume(values_CXYZ, first.affine, first.header)
 
     @property
     def spacing(self) -> Array:
-        """(3,): millimeters between voxels."""
-        return np.linalg.norm(self.affine[:3, :3], axis=0)[orientations.io_orientation(self.affine)[:, 0].argsort()]
+        """The millimeters between voxels along X, Y and Z."""
+        spacing_in_file = np.linalg.norm(self.affine[:3, :3], axis=0)
+        ras_axis_of_file_axis = orientations.io_orientation(self.affine)[:, 0]
+        return spacing_in_file[ras_axis_of_file_axis.argsort()]
 
     @property
     def size(self) -> Array:
-        """(3,): millimeters."""
+        """The extent in millimeters along X, Y and Z."""
         return self.spacing * self.values_CXYZ.shape[1:]
 
     @property
     def tilt(self) -> float:
-        """Degrees by which an axis differs from the body's. Resampling leaves them."""
-        columns = self.affine[:3, :3] / np.linalg.norm(self.affine[:3, :3], axis=0)
-        return float(np.degrees(np.arccos(min(1.0, np.abs(columns).max(0).min()))))
+        """The largest angle in degrees between an axis and the body's. Resampling doesn't remove it."""
+        directions = self.affine[:3, :3] / np.linalg.norm(self.affine[:3, :3], axis=0)
+        cosines = np.abs(directions).max(0)  # between each axis and the closest axis of the body
+        return float(np.degrees(np.arccos(min(1.0, cosines.min()))))
 
     def require_fit(self, other: Volume, rule: str) -> None:
         """Raise Unusable unless the voxels of both are at the same places, in whatever order they are stored."""
@@ -72,35 +83,50 @@ class Volume:
             raise Unusable(rule, "export both on the same grid")
 
     def mask(self, file: Path, numbers: dict[int, int]) -> Array:
-        """(X, Y, Z) uint8: this volume's mask. numbers: the model's class for each label of the site."""
-        mask = _read(file)
+        """Read this volume's mask, and return the model's class of each voxel as (X, Y, Z) uint8.
+
+        Args:
+            file: The mask.
+            numbers: The model's class for each label of the site.
+
+        Raises:
+            Unusable: The mask can't be read, is on another grid, or has a value that is not one of the labels.
+        """
+        mask = _read_nifti(file)
         self.require_fit(mask, "a mask differs from its image in size, spacing or position")
+
         labels_CXYZ = np.rint(mask.values_CXYZ)
         if np.abs(labels_CXYZ - mask.values_CXYZ).max() > 1e-3:  # scaled files have small errors
             raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
         if len(labels_CXYZ) > 1 or not np.isin(labels_CXYZ, [*numbers]).all():
             raise Unusable("a mask has a label that dataset.json does not name", "correct the mask or dataset.json")
+
         classes_XYZ = np.zeros(mask.values_CXYZ.shape[1:], np.uint8)
         for label, number in numbers.items():
             classes_XYZ[labels_CXYZ[0] == label] = number
         return classes_XYZ
 
     def resampled(self, values_CXYZ: Array, spacing: Sequence[float], mode: str = "trilinear") -> Array:
-        """Values on this volume's grid at another spacing. Masks need the mode nearest-exact."""
+        """Resample values on this volume's grid to another spacing in millimeters. Masks need `nearest-exact`."""
         shape = np.maximum(1, np.rint(self.size / spacing)).astype(int).tolist()
         return F.interpolate(torch.from_numpy(values_CXYZ)[None], shape, mode=mode)[0].numpy()
 
     def write_mask(self, logits_KXYZ: Tensor, file: Path) -> None:
-        """Write the likeliest classes on the grid of the original file. Of its header, only the geometry is copied."""
+        """Write the likeliest class of each voxel as a NIfTI file, on the grid of this volume's original file.
+
+        The logits may have any spacing. Of the original header, only the geometry is copied.
+        """
         shape = self.values_CXYZ.shape[1:]
+
         best_XYZ = torch.full(shape, -torch.inf)
         classes_XYZ = np.zeros(shape, np.uint8)
         for number, logits_XYZ in enumerate(logits_KXYZ):  # all classes of a CT at once would take gigabytes
             logits_XYZ = F.interpolate(logits_XYZ[None, None], shape, mode="trilinear")[0, 0]
             classes_XYZ[(logits_XYZ > best_XYZ).numpy()] = number
             best_XYZ = best_XYZ.maximum(logits_XYZ)
-        back = orientations.ornt_transform(RAS, orientations.io_orientation(self.affine))
-        image = nib.Nifti1Image(orientations.apply_orientation(classes_XYZ, back), None)
+
+        to_file_order = orientations.ornt_transform(RAS, orientations.io_orientation(self.affine))
+        image = nib.Nifti1Image(orientations.apply_orientation(classes_XYZ, to_file_order), None)
         image.header.set_zooms(self.header.get_zooms()[:3])
         image.header.set_xyzt_units(self.header.get_xyzt_units()[0])
         image.set_qform(*self.header.get_qform(coded=True))
@@ -108,100 +134,170 @@ class Volume:
         nib.save(image, file)
 
     def _corners(self) -> Array:
-        shape = self.header.get_data_shape()[:3]
-        affine = self.affine @ orientations.inv_ornt_aff(orientations.io_orientation(self.affine), shape)
-        return affines.apply_affine(affine, np.array([*np.ndindex(2, 2, 2)]) * self.values_CXYZ.shape[1:])
+        """Return the positions of the volume's eight corners in millimeters, in RAS order, with the shape (8, 3)."""
+        file_shape = self.header.get_data_shape()[:3]
+        ras_affine = self.affine @ orientations.inv_ornt_aff(orientations.io_orientation(self.affine), file_shape)
+        corner_voxels = np.array(list(np.ndindex(2, 2, 2))) * self.values_CXYZ.shape[1:]
+        return affines.apply_affine(ras_affine, corner_voxels)
 
 
-def labelled_cases(folder: Path, person: str, problems: Problems) -> list[Case]:
-    """The cases of imagesTr and labelsTr. The test data is imagesTs if there is labelsTs, or else a part of them."""
-    parts = {"Tr": "train", "Ts": "test"} if (folder / "labelsTs").is_dir() else {"Tr": ""}
+def labelled_cases(folder: Path, person_pattern: str, problems: Problems) -> list[Case]:
+    """Return the cases of an nnU-Net folder, each with the path of its mask as its label.
+
+    If there is labelsTs, then imagesTr is the training data and imagesTs the test data. Otherwise, imagesTr is split
+    by person. Unusable files, such as an image without a mask, are added to `problems`.
+    """
+    split_by_suffix = {"Tr": "train", "Ts": "test"} if (folder / "labelsTs").is_dir() else {"Tr": ""}
     cases: list[Case] = []
-    for part, split in parts.items():
-        masks = _by_name(folder / f"labels{part}", problems)
-        images = image_cases(folder / f"images{part}", problems, masks=[*masks])
+    for suffix, split in split_by_suffix.items():
+        masks = _nifti_files(folder / f"labels{suffix}", problems)
+        images = image_cases(folder / f"images{suffix}", problems, mask_names=list(masks))
         for name in sorted({*images, *masks}):
-            with problems.of(f"images{part}/{name}"):
+            case_name = f"images{suffix}/{name}"
+            with problems.catching(case_name):
                 if name not in images or name not in masks:
                     raise Unusable("an image has no mask, or a mask no image", "add the other file or remove this one")
-                who = person_of(name, person)
-                cases.append(Case(f"images{part}/{name}", images[name], masks[name], split or split_of(who), who))
+                person = person_of(name, person_pattern)
+                cases.append(Case(case_name, images[name], masks[name], split or split_of(person), person))
     return cases
 
 
-def image_cases(folder: Path, problems: Problems, masks: Sequence[str] = ()) -> dict[str, tuple[Path, ...]]:
-    """The files of each case: NAME_0000, NAME_0001 and so on, or NAME alone."""
-    files = _by_name(folder, problems)
+def image_cases(folder: Path, problems: Problems, mask_names: Sequence[str] = ()) -> dict[str, tuple[Path, ...]]:
+    """Return the files of each case by its name: the channels NAME_0000, NAME_0001 and so on, or NAME alone.
+
+    A numbered file is a case by itself if a mask has its full name, or if an earlier channel is missing.
+    """
+    files = _nifti_files(folder, problems)
     cases = defaultdict[str, tuple[Path, ...]](tuple)
     for name, file in files.items():
-        case = re.sub(r"_\d{4}$", "", name)
-        is_channel = name not in masks and f"{case}_0000" in files and name == f"{case}_{len(cases[case]):04}"
-        cases[case if is_channel else name] += (file,)
+        stem = re.sub(r"_\d{4}$", "", name)
+        may_be_channel = name not in mask_names and f"{stem}_0000" in files
+        is_next_channel = may_be_channel and name == f"{stem}_{len(cases[stem]):04}"
+        cases[stem if is_next_channel else name] += (file,)
     return dict(cases)
 
 
 def class_numbers(folder: Path, classes: Sequence[str], channels: Sequence[str]) -> dict[int, int]:
-    """The model's class for each label of the site's masks, matched by the names in its dataset.json."""
+    """Return the model's class for each label of the site's masks, matched by the names in its dataset.json.
+
+    Args:
+        folder: The site's nnU-Net folder.
+        classes: The recipe's classes, without the background, which is class 0.
+        channels: The recipe's channels.
+
+    Raises:
+        OperatorError: dataset.json is missing or malformed, or has other labels or channels than the recipe.
+    """
     try:
-        about = json.loads((folder / "dataset.json").read_text("utf-8-sig"))
-        pairs = [(k, v) if isinstance(v, str) and k.isdecimal() else (v, k) for k, v in about["labels"].items()]
-        names = {int(label): name.casefold() for label, name in pairs}
-        own = about.get("channel_names") or about["modality"]
-        own_channels = [own[str(number)].casefold() for number in range(len(own))]
+        dataset = json.loads((folder / "dataset.json").read_text("utf-8-sig"))
+        site_labels = dataset["labels"]
+        site_classes = _class_names_by_label(site_labels)
+        channel_names = dataset.get("channel_names") or dataset["modality"]
+        site_channels = [channel_names[str(number)].casefold() for number in range(len(channel_names))]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         labels = {name: number for number, name in enumerate(("background", *classes))}
         example = json.dumps({"channel_names": dict(enumerate(channels)), "labels": labels}, ensure_ascii=False)
         raise OperatorError(f"the site's folder needs a dataset.json such as {example}").without_data() from None
-    wanted = [name.casefold() for name in ("background", *classes)]
-    if {*names.values()} != {*wanted} or len(names) != len(pairs):  # an organ that was never drawn is not background
-        raise OperatorError(f"the labels of dataset.json must be the recipe's: {', '.join(wanted)}").without_data()
-    if own_channels != [name.casefold() for name in channels]:
+
+    # The site must have every class, because an organ that was never drawn is not background.
+    recipe_classes = [name.casefold() for name in ("background", *classes)]
+    has_repeated_label = len(site_classes) != len(site_labels)
+    if set(site_classes.values()) != set(recipe_classes) or has_repeated_label:
+        listed = ", ".join(recipe_classes)
+        raise OperatorError(f"the labels of dataset.json must be the recipe's: {listed}").without_data()
+    if site_channels != [name.casefold() for name in channels]:
         raise OperatorError(f"the channels of dataset.json must be, in order: {', '.join(channels)}").without_data()
-    return {label: wanted.index(name) for label, name in names.items()}
+    return {label: recipe_classes.index(name) for label, name in site_classes.items()}
 
 
 def slices(image_XYZ: Array, mask_XYZ: Array, spacing: Sequence[float]) -> list[Image.Image]:
-    """The sagittal, coronal and axial slice with most of the mask, as radiologists view them, with the sides marked."""
+    """Draw the sagittal, coronal and axial slice with most of the mask, or the middle ones if the mask is empty.
+
+    The slices are oriented as radiologists view them, with the mask in color and letters for the sides of the body.
+    `spacing` is the size of a voxel in millimeters, which gives them their true proportions.
+    """
     low, high = np.percentile(image_XYZ, (0.5, 99.5))
     tiles: list[Image.Image] = []
-    for axis, (left, right, top) in enumerate(("APS", "RLS", "RLA")):
-        area = (mask_XYZ > 0).sum(tuple({0, 1, 2} - {axis}))
-        at = int(area.argmax()) if area.any() else len(area) // 2
-        gray, mask = (values.take(at, axis).T[::-1, ::-1, None] for values in (image_XYZ, mask_XYZ))
+    for axis, side_letters in enumerate(SIDE_LETTERS):
+        other_axes = tuple({0, 1, 2} - {axis})
+        mask_areas = (mask_XYZ > 0).sum(other_axes)
+        index = int(mask_areas.argmax()) if mask_areas.any() else len(mask_areas) // 2
+
+        gray = _viewed_slice(image_XYZ, index, axis)
         gray = 255 * ((gray - low) / (high - low or 1)).clip(0, 1)
-        colored = np.where(mask > 0, 0.6 * gray + 0.4 * COLORS[(mask[..., 0] - 1) % len(COLORS)], gray)
-        size = np.delete(np.multiply(image_XYZ.shape, spacing), axis)
-        width, height = np.ceil(size / size.max() * TILE).astype(int).tolist()
-        tiles.append(Image.fromarray(colored.astype(np.uint8)).resize((width, height), Image.Resampling.NEAREST))
-        for letter, place in ((left, (8, height / 2)), (right, (width - 8, height / 2)), (top, (width / 2, 9))):
-            ImageDraw.Draw(tiles[-1]).text(
-                place, letter, anchor="mm", font_size=14, stroke_width=2, stroke_fill="black"
-            )
+        mask = _viewed_slice(mask_XYZ, index, axis)
+        class_colors = COLORS[(mask[..., 0] - 1) % len(COLORS)]
+        colored = np.where(mask > 0, 0.6 * gray + 0.4 * class_colors, gray)
+
+        size_mm = np.delete(np.multiply(image_XYZ.shape, spacing), axis)
+        width, height = np.ceil(size_mm / size_mm.max() * TILE).astype(int).tolist()
+        tile = Image.fromarray(colored.astype(np.uint8)).resize((width, height), Image.Resampling.NEAREST)
+        _mark_sides(tile, side_letters)
+        tiles.append(tile)
     return tiles
 
 
-def _by_name(folder: Path, problems: Problems) -> dict[str, Path]:
+def _viewed_slice(values_XYZ: Array, index: int, axis: int) -> Array:
+    """Return one slice as (rows, columns, 1). Both axes are reversed, so that the patient's right is on the left."""
+    return values_XYZ.take(index, axis).T[::-1, ::-1, None]
+
+
+def _mark_sides(tile: Image.Image, letters: str) -> None:
+    """Write three letters on a picture: at its left, its right and its top."""
+    width, height = tile.size
+    positions = ((8, height / 2), (width - 8, height / 2), (width / 2, 9))
+    for letter, position in zip(letters, positions, strict=True):
+        ImageDraw.Draw(tile).text(position, letter, anchor="mm", font_size=14, stroke_width=2, stroke_fill="black")
+
+
+def _class_names_by_label(labels: dict[str, Any]) -> dict[int, str]:
+    """Return each label's name in lowercase, from either form of dataset.json: {"1": "liver"} or {"liver": 1}."""
+    names = dict[int, str]()
+    for key, value in labels.items():
+        if isinstance(value, str) and key.isdecimal():
+            names[int(key)] = value.casefold()
+        else:
+            names[int(value)] = key.casefold()
+    return names
+
+
+def _nifti_files(folder: Path, problems: Problems) -> dict[str, Path]:
+    """Return the NIfTI files of a folder, or the one file given, by name without the suffix. Others are problems."""
     files: dict[str, Path] = {}
-    for file in [folder] if folder.is_file() else files_in(folder):
-        with problems.of(file.name):
+    paths = [folder] if folder.is_file() else files_in(folder)
+    for file in paths:
+        with problems.catching(file.name):
             name, is_nifti = re.subn(r"\.nii(\.gz)?$", "", file.name, flags=re.IGNORECASE)
-            if file.suffix != ".json" and not is_nifti:  # dcm2niix writes a .json beside each volume
+            if file.suffix != ".json" and not is_nifti:  # dcm2niix writes a .json next to each volume
                 raise Unusable("a file is not NIfTI", "remove it, or convert a DICOM series with dcm2niix")
             if is_nifti and files.setdefault(name, file) != file:
                 raise Unusable("two files have the same name", "remove or rename one")
     return files
 
 
-def _read(file: Path) -> Volume:
+def _read_nifti(file: Path) -> Volume:
+    """Read a NIfTI file in RAS order, with its affine in millimeters. A fourth axis becomes the channels.
+
+    Raises Unusable if the file can't be read, has no clear orientation, or is not a volume of finite values.
+    """
     with reading("export it again as NIfTI"):
         image: Any = nib.load(file)
         header = image.header
         values = image.get_fdata(dtype=np.float32, caching="unchanged")
-        forms = [form for form, code in (header.get_sform(coded=True), header.get_qform(coded=True)) if code]
-        if len({orientations.aff2axcodes(form) for form in forms}) != 1 or None in orientations.aff2axcodes(forms[0]):
+
+        # A header has up to two affines, sform and qform. The code 0 means that one is not set.
+        coded_affines = (header.get_sform(coded=True), header.get_qform(coded=True))
+        stated_affines = [affine for affine, code in coded_affines if code]
+        axis_codes = {orientations.aff2axcodes(affine) for affine in stated_affines}
+        if len(axis_codes) != 1 or None in orientations.aff2axcodes(stated_affines[0]):
             raise Unusable("a header has no orientation, or two that disagree", "convert it again with dcm2niix")
         if values.ndim not in (3, 4) or not np.isfinite(values).all():
             raise Unusable("a volume is not 3D, or contains NaN or infinity", "correct it or remove it")
-        affine = np.diag([*[MILLIMETERS.get(header.get_xyzt_units()[0], 1.0)] * 3, 1.0]) @ forms[0]
-    values = orientations.apply_orientation(values.reshape(*values.shape[:3], -1), orientations.io_orientation(affine))
-    return Volume(np.moveaxis(values, 3, 0).copy(), affine, header)
+
+        spatial_unit, _ = header.get_xyzt_units()
+        scale = MILLIMETERS.get(spatial_unit, 1.0)
+        affine = np.diag([scale, scale, scale, 1.0]) @ stated_affines[0]
+
+    values_XYZC = values.reshape(*values.shape[:3], -1)
+    values_XYZC = orientations.apply_orientation(values_XYZC, orientations.io_orientation(affine))
+    return Volume(np.moveaxis(values_XYZC, 3, 0).copy(), affine, header)
