@@ -18,13 +18,20 @@ from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 from murmur.tables.columns import Column
 
-# K = columns, B = bins
+# N = rows, K = columns, B = bins
 
 
 class Curves(RiskModel):
-    """rate: share of a Newton step; columns move together, so correlated ones would overshoot with a whole step.
+    """A risk model with one curve for each column.
 
-    ridge, smooth: weights of the penalties on a curve's size and on its curvature.
+    The model's `curve` (K, B) has what each bin adds to the log-odds, and `cover` (K, B) its rounded number of people.
+
+    Attributes:
+        rounds: The number of steps.
+        rate: The share of a Newton step to take. Columns move together, so correlated ones would overshoot with a whole
+            step.
+        ridge: The weight of the penalty on a curve's size.
+        smooth: The weight of the penalty on its curvature.
     """
 
     kind = "curves"
@@ -46,70 +53,105 @@ class Curves(RiskModel):
         return {"sums": (len(self.columns), BINS, 3), "loss": ()}
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
+        """Return a site's loss, and its (K, B, 3) sums of gradients, Hessians and people in each bin."""
         log_odds = self.log_odds(model, rows.bins)
-        each = rows.derivatives(log_odds)
+        derivatives_N3 = rows.derivatives(log_odds)
+        by_column = [derivatives_N3.new_zeros(BINS, 3).index_add_(0, bins, derivatives_N3) for bins in rows.bins.T]
         return Tensors(
-            sums=torch.stack([each.new_zeros(BINS, 3).index_add_(0, bins, each) for bins in rows.bins.T]),
+            sums=torch.stack(by_column),
             loss=torch.nn.functional.binary_cross_entropy_with_logits(log_odds, rows.outcomes, reduction="sum"),
         )
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
+        """Take a damped Newton step from the best model so far. The last step returns to that model and rounds it."""
         model = server.model
         state = server.state
+        _, hessian_KB, people_KB = total["sums"].unbind(2)
         penalty_KBB = torch.stack([*map(self._penalty, self.columns.values(), sizes(model["edges"]))])
-        pull_KB = torch.einsum("kab,kb->ka", penalty_KBB, model["curve"])
-        loss = float(total["loss"] + (model["curve"] * pull_KB).sum() / 2)
+        penalty_gradient_KB = torch.einsum("kab,kb->ka", penalty_KBB, model["curve"])
+
+        loss = float(total["loss"] + (model["curve"] * penalty_gradient_KB).sum() / 2)
         if loss > state.get("loss", loss):  # the last step overshot: repeat it at half the length
             state["rate"] /= 2
         else:
-            state["loss"], state["best"] = loss, Tensors(base=model["base"], curve=model["curve"])
-            state["direction"] = self._direction(total["sums"], penalty_KBB, pull_KB, self.fewest_people(model))
-        model |= state["best"] + state["direction"] * (state["rate"] if step + 1 < self.steps else 0)
-        model["cover"] = rounded(total["sums"][..., 2])
-        if step + 1 == self.steps:  # a number's neighbouring bins blur each other, so two decimals are coarse enough
-            steps_KB = blurred(model["curve"], total["sums"][..., 1] + self.ridge, limit_of(model))
-            model["curve"] = torch.where(_separate(penalty_KBB), steps_KB, model["curve"].round(decimals=2)) + 0.0
+            state["loss"] = loss
+            state["best"] = Tensors(base=model["base"], curve=model["curve"])
+            fewest = self.fewest_people(model)
+            state["direction"] = _newton_direction(total["sums"], penalty_KBB, penalty_gradient_KB, fewest)
+
+        is_last_step = step + 1 == self.steps
+        rate = 0 if is_last_step else state["rate"]
+        model |= state["best"] + state["direction"] * rate
+        model["cover"] = rounded(people_KB)
+
+        if is_last_step:
+            # With all digits, a bin's value would give away its rows and events. A number's neighbouring bins blur
+            # each other, so two decimals are coarse enough for them.
+            blurred_KB = blurred(model["curve"], hessian_KB + self.ridge, limit_of(model))
+            curve_KB = torch.where(_untied_bins(penalty_KBB), blurred_KB, model["curve"].round(decimals=2))
+            model["curve"] = curve_KB + 0.0  # turns -0.0 into 0.0
 
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
         return model["base"] + model["curve"].T.gather(0, bins).sum(1)
 
     def findings(self, server: Server) -> dict[str, Any]:
-        """curves: for each column, pairs of a bin's name and what it adds to the log-odds."""
+        """Return each column's importance, and its curve as pairs of a bin's label and what it adds to the log-odds."""
         model = server.model
-        curves = dict[str, list[tuple[str, float]]]()
-        for at, (name, column) in enumerate(self.columns.items()):
-            if model["used"][at]:
-                curve = model["curve"][at].tolist()
-                labels = _labels(column, model["edges"][at])
-                curves[name] = [(label, curve[min(n, MISSING - 1)]) for n, label in enumerate(labels)]
-                curves[name] += [("missing", curve[MISSING])] if curve[MISSING] else []
-        return {"importance": self.shares((model["curve"].abs() * model["cover"]).sum(1)), "curves": curves}
+        curves: dict[str, list[tuple[str, float]]] = {}
+        for index, (name, column) in enumerate(self.columns.items()):
+            if model["used"][index]:
+                curves[name] = _labelled_curve(column, model["edges"][index], model["curve"][index].tolist())
 
-    def _direction(self, sums: Tensor, penalty_KBB: Tensor, pull_KB: Tensor, fewest: int) -> Tensors:
-        """Newton's step for the constant, then for each curve. Rare categories and rare missing values stay at 0."""
-        gradient_KB, hessian_KB, people_KB = sums.unbind(2)
-        base = -gradient_KB[0].sum() / hessian_KB[0].sum()
-        gradient_KB = (gradient_KB + base * hessian_KB) * ~(_separate(penalty_KBB) & (people_KB < fewest))
-        curve_KB = -torch.linalg.solve(hessian_KB.diag_embed() + penalty_KBB, gradient_KB + pull_KB)
-        return Tensors(base=base - (curve_KB * hessian_KB).sum() / hessian_KB[0].sum(), curve=curve_KB)
+        importance_K = (model["curve"].abs() * model["cover"]).sum(1)
+        return {"importance": self.shares(importance_K), "curves": curves}
 
     def _penalty(self, column: Column, size: int) -> Tensor:
-        """(B, B), scaled so that it does not depend on the number of bins."""
+        """Return the (B, B) penalty of a column with `size` bins. A number's is scaled so that it suits any size."""
         penalty = self.ridge * torch.eye(BINS, dtype=torch.float64)
         if not column.categories and size > 2:
-            bends = torch.eye(size, dtype=torch.float64).diff(n=2, dim=0)
-            penalty[:size, :size] = penalty[:size, :size] * 2 / size + self.smooth * size**3 * bends.T @ bends
+            second_differences = torch.eye(size, dtype=torch.float64).diff(n=2, dim=0)
+            curvature = self.smooth * size**3 * second_differences.T @ second_differences
+            penalty[:size, :size] = penalty[:size, :size] * 2 / size + curvature
         return penalty
 
 
-def _separate(penalty_KBB: Tensor) -> Tensor:
-    """(K, B): the bins that are not tied to a neighbour."""
+def _newton_direction(sums_KB3: Tensor, penalty_KBB: Tensor, penalty_gradient_KB: Tensor, fewest: int) -> Tensors:
+    """Return Newton's step for the intercept, and then for each curve on its own.
+
+    Categories and missing values with fewer than `fewest` people stay at 0.
+    """
+    gradient_KB, hessian_KB, people_KB = sums_KB3.unbind(2)
+    total_hessian = hessian_KB[0].sum()  # the bins of any one column have all rows
+    base_step = -gradient_KB[0].sum() / total_hessian
+
+    is_rare_KB = _untied_bins(penalty_KBB) & (people_KB < fewest)
+    gradient_KB = (gradient_KB + base_step * hessian_KB) * ~is_rare_KB
+    curve_step_KB = -torch.linalg.solve(hessian_KB.diag_embed() + penalty_KBB, gradient_KB + penalty_gradient_KB)
+
+    # The intercept makes up for the curves' mean shift of the log-odds.
+    mean_shift = (curve_step_KB * hessian_KB).sum() / total_hessian
+    return Tensors(base=base_step - mean_shift, curve=curve_step_KB)
+
+
+def _untied_bins(penalty_KBB: Tensor) -> Tensor:
+    """Return the (K, B) mask of the bins that the penalty does not tie to a neighbour, such as categories."""
     return (penalty_KBB != 0).sum(2) == 1
 
 
-def _labels(column: Column, edges: Tensor) -> list[str]:
+def _labelled_curve(column: Column, edges: Tensor, curve: list[float]) -> list[tuple[str, float]]:
+    """Return each bin's label with its value. Missing values are listed only if they have an effect."""
+    last_bin = MISSING - 1  # further categories share it
+    points = [(label, curve[min(index, last_bin)]) for index, label in enumerate(_bin_labels(column, edges))]
+    if curve[MISSING]:
+        points.append(("missing", curve[MISSING]))
+    return points
+
+
+def _bin_labels(column: Column, edges: Tensor) -> list[str]:
     if column.categories:
         return [column.labels.get(category, category) for category in column.categories]
-    if not (starts := [f"{edge:g}" for edge in edges[edges < NEVER].tolist()]):
+    starts = [f"{edge:g}" for edge in edges[edges < NEVER].tolist()]
+    if not starts:
         return ["any value"]
-    return [f"< {starts[0]}", *(f"{low} to < {high}" for low, high in pairwise(starts)), f"≥ {starts[-1]}"]
+    inner = [f"{low} to < {high}" for low, high in pairwise(starts)]
+    return [f"< {starts[0]}", *inner, f"≥ {starts[-1]}"]

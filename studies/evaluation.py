@@ -1,16 +1,22 @@
-"""Measures a model at the sites, in three sums, with the studies' rules for small groups.
+"""The measurement of a model at the sites, in three sums, with the studies' rules for small groups.
 
-    describe    the kind of predictions, the sites' limits, and which sites would share their results
-    histograms  for classifiers: curves and confusion matrices
-    moments     the metrics, and a place for the results of each site that shares them
+    describe     the kind of predictions, the sites' limits, and which sites would share their results
+    histograms   curves and confusion matrices; only for classifiers, and only if some sites are pooled
+    moments      the metrics, and a place for the results of each site that shares them
 
+Each phase has a `_declare_…` for what leaves a site, a `_sum_…` that computes it, and a `_step_…` for the server.
 The engine puts each site's predictions into its state. Exact sums stay in the server's state, which is cleared.
+
+A site is *pooled* if its test data is part of the pooled figures, and *named* if its own results are published. A
+pooled site that is not named is *silent*: its results must not follow from the others.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum, auto
 from itertools import chain
 from typing import Any, get_args
 
@@ -21,216 +27,411 @@ from torch import Tensor
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation import pooling
-from murmur.protocol.evaluation.curves import CELLS
+from murmur.protocol.evaluation.curves import CELLS, HISTOGRAM_SHAPE, Array
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import FINDINGS, MODELS, Question
 from murmur.protocol.evaluation.results import Estimate, Findings, Kind, Scores
 from murmur.protocol.studies import ENOUGH_PEOPLE, FEWEST_SITES, MOST_MIN_PEOPLE
 from murmur.studies import precise_sums
-from murmur.studies.disclosure.cells import CELL_SITES, Counts, SiteData
+from murmur.studies.disclosure.cells import COUNT_FIELDS, Counts, SiteData
+from murmur.studies.disclosure.confusion import suppress_small_cells
 
 # M = models, S = sites
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
-MAIN = {"regression": ("r2", "rmse", "mae"), "segmentation": ("dice",), "tokens": ("loss",)}  # what a site shares
-CLASSIFIERS = ("auc", "accuracy", "brier")
-MOST_ROWS, MOST = 2.0**26, 2.0**50  # at a site: examples, and any other value
+MOST_ROWS = 2.0**26  # examples at a site
+MOST = 2.0**50  # any other value at a site
+
+# The metrics that a named site shares, the main one first.
+SHARED_METRICS = {"regression": ("r2", "rmse", "mae"), "segmentation": ("dice",), "tokens": ("loss",)}
+CLASSIFIER_METRICS = ("auc", "accuracy", "brier")
+
+# The columns of the sum "tasks", in which each site fills its own row.
+KIND, WIDTH, WILLING = range(3)
+
+# The rows of the sum "limits". In each, a site puts a 1 at the index of its value.
+MIN_PEOPLE, MIN_CLIENTS = range(2)
+
+# In the sum "named", each site fills its own block. It has a row (is defined, value, low, high) for each of up to three
+# shared metrics, and then a row (examples, people, 0, 0).
+NAMED_BLOCK = (4, 4)
+SIZES_ROW = 3
+
+# The server's steps add these tensors to the model. Sites need their values, and their presence marks the phase.
+SCALES = "scales"
+PLACEMENTS = "placements"
+
+
+class Phase(StrEnum):
+    """The phases of an evaluation, in their order. The module's docstring describes them."""
+
+    DESCRIBE = auto()
+    HISTOGRAMS = auto()
+    MOMENTS = auto()
+    FINISHED = auto()
+
+
+def phase_of(model: Mapping[str, Tensor]) -> Phase:
+    """Return the phase of the round that starts from this model."""
+    if FINDINGS in model:
+        return Phase.FINISHED
+    if SCALES not in model:
+        return Phase.DESCRIBE
+    if PLACEMENTS not in model:
+        return Phase.HISTOGRAMS
+    return Phase.MOMENTS
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Participant:
+    """A site with its predictions and its part in the evaluation.
+
+    Attributes:
+        name: The site's name.
+        index: Its position in the question's cohort.
+        predictions: Those of the model, and of the one to compare it with, if any.
+        is_pooled: Whether its test data is part of the pooled figures.
+        min_people: Its minimum cell size.
+        min_clients: The fewest sites that it allows in a sum.
+        shares: Whether its policy allows publishing its own results.
+    """
+
+    name: str
+    index: int
+    predictions: list[Predictions]
+    is_pooled: bool
+    min_people: int
+    min_clients: int
+    shares: bool
+
+    @property
+    def people(self) -> Array:
+        """The number of each test example's person, from 0."""
+        return self.predictions[0].people
+
+    @property
+    def fewest_people(self) -> int:
+        """The fewest people behind a result that is published under the site's name."""
+        return max(ENOUGH_PEOPLE, self.min_people)
+
+    @property
+    def is_willing(self) -> bool:
+        """Whether the site would share its own results, and has enough people for that."""
+        return self.shares and bool(self.people.max() + 1 >= self.fewest_people)
 
 
 class Evaluation(Algorithm):
-    """question: a `Question` as JSON."""
+    """The algorithm that measures a model at the sites.
+
+    Attributes:
+        question: A `Question` as JSON.
+    """
 
     question: str = ""
     weighting = "sum"
 
     @property
-    def asked(self) -> Question:
+    def parsed_question(self) -> Question:
         return Question.model_validate_json(self.question)
 
     def ask(self, server: Server) -> Ask | None:
-        if server.round > 1:  # no other run has the same files, so they can be deleted when this one ends
+        if server.round > 1:
+            # Random bytes ensure that no other run has the same files, so they can be deleted when this run ends.
             server.model["unique"] = torch.tensor([*secrets.token_bytes(16)], dtype=torch.uint8)
             server.state["unique"] = secrets.token_hex(16)
-        return None if FINDINGS in server.model else Ask()
+        return None if phase_of(server.model) is Phase.FINISHED else Ask()
 
     def sends(self, model: Tensors) -> Mapping[str, Sent]:
-        m = 1 + bool(self.asked.against)
-        s = len(self.asked.cohort)
-        if "scales" not in model:
-            shapes = {"tasks": (s, 3), "limits": (2, MOST_MIN_PEOPLE + 1), "location": (m, *pooling.LOCATION)}
-            return precise_sums.declare(shapes, MOST) | {"people": Counts.sent(1)}
-        blank = Predictions.none(KINDS[len(model["kind"])], len(model["width"]))
-        if "placements" not in model:
-            cells = Sent((m, len(blank.curves), 3, 2, CELLS), MOST_ROWS)
-            return {"cells": cells, "confusion": Counts.sent(m * len([*_masks(blank)]))}
-        frame = pooling.Frame(np.ones(model["scales"].shape), np.zeros(model["placements"].shape))
-        shapes = {"moments": pooling.moments([blank] * m, frame).shape, "named": (s, 4, 4), "mean": (4,)}
-        return precise_sums.declare(shapes, MOST)
+        match phase_of(model):
+            case Phase.DESCRIBE:
+                return self._declare_describe()
+            case Phase.HISTOGRAMS:
+                return self._declare_histograms(model)
+            case Phase.MOMENTS | Phase.FINISHED:
+                return self._declare_moments(model)
 
     def work(self, site: Site) -> Tensors:
-        asked = self.asked
-        verdict = site.before.to("cpu")
-        state = site.state
-        if "kind" not in state:
-            raise OperatorError("this site has no predictions for the run: start it with murmur model evaluate")
-        predicted, actual, people = (state[name].cpu().numpy() for name in ("predicted", "actual", "people"))
-        models = [Predictions(state["kind"], *pair, people) for pair in zip(predicted, actual, strict=True)]
-        data = SiteData({}, people)
-        me = asked.cohort.index(site.client)
-        declared = self.sends(verdict)
-        sums = {name: torch.zeros(sent.shape, dtype=torch.float64) for name, sent in declared.items()}
-        pooled = bool(asked.pooled([site.client]))
-        least = max(ENOUGH_PEOPLE, state["min_people"])
-        willing = state["shares"] and people.max() + 1 >= least
-        if "scales" not in verdict:
-            sums["tasks"][me] = torch.tensor([KINDS.index(models[0].kind), models[0].width, bool(willing)])
-            sums["limits"][[0, 1], [state["min_people"], min(state["min_clients"], MOST_MIN_PEOPLE)]] = 1
-            if pooled:
-                sums["people"] = data.count([data.known()])
-                sums |= precise_sums.split(location=torch.from_numpy(pooling.locate(models)))
-        elif "placements" not in verdict:
-            if pooled:
-                sums["cells"] = torch.from_numpy(pooling.histograms(models, verdict["scales"].numpy()))
-                sums["confusion"] = data.count(chain(*map(_masks, models)))
-        else:
-            shared = pooling.measure(models[0], limit=least)
-            names = MAIN.get(shared.kind, CLASSIFIERS)
-            named = bool(verdict["released"][me])
-            if named and not willing:
-                raise OperatorError("this site no longer shares its results: evaluate again").without_data()
-            if named:
-                sums["named"][me, 3, :2] = torch.tensor([shared.examples, shared.people])
-                for at, one in enumerate(map(shared.metric, names)):
-                    if one:
-                        sums["named"][me, at] = torch.tensor([1, one.value, one.low, one.high], dtype=torch.float64)
-            if pooled:
-                frame = pooling.Frame(verdict["scales"].numpy(), verdict["placements"].numpy())
-                sums["moments"] = torch.from_numpy(pooling.moments(models, frame))
-                if own := pooling.measure(models[0]).metric(names[0]):
-                    silent = not ((named or site.client in asked.named) and shared.metric(names[0]))
-                    sums["mean"] += torch.tensor([own.value * len(people), len(people), 1, silent], dtype=torch.float64)
-            sums |= precise_sums.split(**{name: sums[name] for name in ("named", "moments", "mean")})
-            state.clear()
-        return Tensors(sums)
+        """Return a site's sums for the current phase, with zeros for those to which it adds nothing."""
+        model = site.before.to("cpu")
+        participant = self._participant(site)
+        sums = Tensors({name: torch.zeros(sent.shape, dtype=torch.float64) for name, sent in self.sends(model).items()})
+        match phase_of(model):
+            case Phase.DESCRIBE:
+                sums |= self._sum_describe(participant)
+            case Phase.HISTOGRAMS:
+                sums |= self._sum_histograms(participant, model)
+            case Phase.MOMENTS | Phase.FINISHED:
+                sums |= self._sum_moments(participant, model)
+                site.state.clear()  # the predictions are no longer needed
+        return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
         total = precise_sums.join(mean)
-        model = server.model
-        if "tasks" in total:
-            self._begin(server, total)
-        elif "cells" in total:
-            server.state |= total
-            model["placements"] = torch.from_numpy(pooling.placements_of(total["cells"].numpy(), server.state["limit"]))
-        else:
-            findings = self._findings(model, server.state, total).model_dump_json()
-            model[FINDINGS] = torch.frombuffer(bytearray(findings.encode()), dtype=torch.uint8)
-            server.state.clear()
+        match phase_of(server.model):
+            case Phase.DESCRIBE:
+                self._step_describe(server, total)
+            case Phase.HISTOGRAMS:
+                self._step_histograms(server, total)
+            case Phase.MOMENTS | Phase.FINISHED:
+                self._step_moments(server, total)
 
-    def _begin(self, server: Server, total: Tensors) -> None:
-        asked = self.asked
+    def _participant(self, site: Site) -> _Participant:
+        """Read the predictions and the policy that the engine has put into a site's state."""
+        question = self.parsed_question
+        state = site.state
+        if "kind" not in state:
+            raise OperatorError("this site has no predictions for the run: start it with murmur model evaluate")
+
+        predicted, actual, people = (state[name].cpu().numpy() for name in ("predicted", "actual", "people"))
+        by_model = zip(predicted, actual, strict=True)
+        return _Participant(
+            name=site.client,
+            index=question.cohort.index(site.client),
+            predictions=[Predictions(state["kind"], outputs, targets, people) for outputs, targets in by_model],
+            is_pooled=bool(question.pooled([site.client])),
+            min_people=state["min_people"],
+            min_clients=state["min_clients"],
+            shares=bool(state["shares"]),
+        )
+
+    @property
+    def _model_count(self) -> int:
+        return 2 if self.parsed_question.against else 1
+
+    # Phase.DESCRIBE
+
+    def _declare_describe(self) -> dict[str, Sent]:
+        shapes = {
+            "tasks": (len(self.parsed_question.cohort), 3),
+            "limits": (2, MOST_MIN_PEOPLE + 1),
+            "location": (self._model_count, *pooling.LOCATION),
+        }
+        return precise_sums.declare(shapes, MOST) | {"people": Counts.sent(1)}
+
+    def _sum_describe(self, participant: _Participant) -> Tensors:
+        """Return a site's task and limits, and if it is pooled, its number of people and where its predictions lie."""
+        declared = self._declare_describe()
+        first = participant.predictions[0]
+
+        tasks = torch.zeros(declared["tasks"].shape, dtype=torch.float64)
+        tasks[participant.index, KIND] = KINDS.index(first.kind)
+        tasks[participant.index, WIDTH] = first.width
+        tasks[participant.index, WILLING] = participant.is_willing
+
+        limits = torch.zeros(declared["limits"].shape, dtype=torch.float64)
+        limits[MIN_PEOPLE, participant.min_people] = 1
+        limits[MIN_CLIENTS, min(participant.min_clients, MOST_MIN_PEOPLE)] = 1
+
+        sums = Tensors(tasks=tasks, limits=limits)
+        if participant.is_pooled:
+            data = SiteData({}, participant.people)
+            sums["people"] = data.count([data.known()])
+            sums |= precise_sums.split(location=torch.from_numpy(pooling.locate(participant.predictions)))
+        return sums
+
+    def _step_describe(self, server: Server, total: Tensors) -> None:
+        """Take the strictest limits, choose the sites to name, and tell the sites the scales for their histograms.
+
+        Raises:
+            OperatorError: The sites' tasks differ, or the pooled test data has too few people.
+        """
+        question = self.parsed_question
+        model = server.model
         tasks = total["tasks"].long()
-        if (tasks[:, :2] != tasks[0, :2]).any():
+        predictions_by_site = tasks[:, [KIND, WIDTH]]
+        if (predictions_by_site != predictions_by_site[0]).any():
             raise OperatorError("the sites' tasks make different kinds of predictions: install the same task at all")
-        limit, fewest = (int(row.nonzero().max()) for row in total["limits"])
-        fewest = max(fewest, FEWEST_SITES)
-        (kind, width, _) = tasks[0].tolist()
-        if asked.sites and not Counts(total["people"], limit).widespread:
+        kind_index, width = predictions_by_site[0].tolist()
+
+        limit = int(total["limits"][MIN_PEOPLE].nonzero().max())
+        min_clients = int(total["limits"][MIN_CLIENTS].nonzero().max())
+        fewest_sites = max(min_clients, FEWEST_SITES)
+        if question.sites and not Counts(total["people"], limit).widespread:
             raise OperatorError(
                 f"fewer than {FEWEST_SITES} sites have {ENOUGH_PEOPLE} or more people in their test data, or they are "
                 f"fewer than {limit} in all: use more test data"
             )
-        willing = [site for site, shares in zip(asked.cohort, tasks[:, 2], strict=True) if shares]
-        outside = [
-            site for site in willing if site in asked.named or site not in chain(asked.sites or (), *asked.groups)
-        ]
-        named = outside if asked.reveals(willing, fewest) else willing
-        server.state |= {"limit": limit, "fewest": fewest, "withheld": sorted({*willing} - {*named})}
-        server.model |= {name: torch.zeros(0, dtype=torch.uint8) for name in MODELS if name in server.model}
-        server.model |= {"kind": torch.zeros(kind), "width": torch.zeros(width)}  # `sends` may only read shapes
-        server.model["released"] = torch.tensor([site in named for site in asked.cohort]).long()
-        server.model["scales"] = torch.from_numpy(pooling.scales_of(total["location"].numpy(), KINDS[kind]))
-        curves = len(Predictions.none(KINDS[kind], width).curves)
-        if not curves or not asked.sites:
-            server.model["placements"] = torch.zeros(len(total["location"]), curves, 2, CELLS, dtype=torch.float64)
+
+        willing = [site for site, is_willing in zip(question.cohort, tasks[:, WILLING], strict=True) if is_willing]
+        named = _sites_to_name(question, willing, fewest_sites)
+        server.state |= {"limit": limit, "fewest": fewest_sites, "withheld": sorted({*willing} - {*named})}
+
+        # The sites have their predictions now, so later versions don't need the models' files.
+        model |= {name: torch.zeros(0, dtype=torch.uint8) for name in MODELS if name in model}
+        # `sends` may only read shapes, so these two numbers are stored as lengths.
+        model["kind"] = torch.zeros(kind_index)
+        model["width"] = torch.zeros(width)
+        model["released"] = torch.tensor([site in named for site in question.cohort]).long()
+        model[SCALES] = torch.from_numpy(pooling.scales_of(total["location"].numpy(), KINDS[kind_index]))
+
+        curve_count = len(_blank_predictions(model).curves)
+        if not curve_count or not question.sites:  # skip the phase "histograms"
+            model[PLACEMENTS] = torch.zeros(len(total["location"]), curve_count, 2, CELLS, dtype=torch.float64)
+
+    # Phase.HISTOGRAMS
+
+    def _declare_histograms(self, model: Tensors) -> dict[str, Sent]:
+        blank = _blank_predictions(model)
+        confusion_cells = len([*_confusion_masks(blank)])
+        return {
+            "cells": Sent((self._model_count, len(blank.curves), *HISTOGRAM_SHAPE), MOST_ROWS),
+            "confusion": Counts.sent(self._model_count * confusion_cells),
+        }
+
+    def _sum_histograms(self, participant: _Participant, model: Tensors) -> Tensors:
+        if not participant.is_pooled:
+            return Tensors()
+        histograms = pooling.histograms(participant.predictions, model[SCALES].numpy())
+        masks = chain(*map(_confusion_masks, participant.predictions))
+        return Tensors(cells=torch.from_numpy(histograms), confusion=SiteData({}, participant.people).count(masks))
+
+    def _step_histograms(self, server: Server, total: Tensors) -> None:
+        """Keep the exact counts at the server. Sites get only the placements, in steps of the minimum cell size."""
+        server.state |= total
+        placements = pooling.placements_of(total["cells"].numpy(), server.state["limit"])
+        server.model[PLACEMENTS] = torch.from_numpy(placements)
+
+    # Phase.MOMENTS
+
+    def _declare_moments(self, model: Tensors) -> dict[str, Sent]:
+        return precise_sums.declare(self._moment_shapes(model), MOST)
+
+    def _sum_moments(self, participant: _Participant, model: Tensors) -> Tensors:
+        """Return a named site's own results, and a pooled site's part of the pooled metrics and the mean over sites.
+
+        Raises:
+            OperatorError: The server has named the site, but the site no longer shares its results.
+        """
+        sums = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in self._moment_shapes(model).items()}
+        first = participant.predictions[0]
+        shareable = pooling.measure(first, limit=participant.fewest_people)
+
+        is_named = bool(model["released"][participant.index])
+        if is_named:
+            if not participant.is_willing:
+                raise OperatorError("this site no longer shares its results: evaluate again").without_data()
+            sums["named"][participant.index] = _pack_scores(shareable)
+
+        if participant.is_pooled:
+            sums["moments"] = torch.from_numpy(pooling.moments(participant.predictions, _frame(model)))
+            main_metric = _shared_metrics(first.kind)[0]
+            if estimate := pooling.measure(first).metric(main_metric):
+                is_ever_named = is_named or participant.name in self.parsed_question.named
+                is_silent = not (is_ever_named and shareable.metric(main_metric))
+                examples = len(participant.people)
+                sums["mean"] += torch.tensor([estimate.value * examples, examples, 1, is_silent], dtype=torch.float64)
+        return precise_sums.split(**sums)
+
+    def _step_moments(self, server: Server, total: Tensors) -> None:
+        findings = self._findings(server.model, server.state, total).model_dump_json()
+        server.model[FINDINGS] = torch.frombuffer(bytearray(findings.encode()), dtype=torch.uint8)
+        server.state.clear()
+
+    def _moment_shapes(self, model: Tensors) -> dict[str, tuple[int, ...]]:
+        blank_frame = pooling.Frame(np.ones(model[SCALES].shape), np.zeros(model[PLACEMENTS].shape))
+        blank_models = [_blank_predictions(model)] * self._model_count
+        return {
+            "moments": pooling.moments(blank_models, blank_frame).shape,
+            "named": (len(self.parsed_question.cohort), *NAMED_BLOCK),
+            "mean": (4,),  # a site's main metric times its examples, its examples, 1, and 1 if it is silent
+        }
 
     def _findings(self, model: Tensors, state: Mapping[str, Any], total: Tensors) -> Findings:
-        blank = Predictions.none(KINDS[len(model["kind"])], len(model["width"]))
+        """Return what is published: the named sites' results, and the pooled figures that show no small group."""
+        question = self.parsed_question
+        blank = _blank_predictions(model)
         limit = state["limit"]
-        names = MAIN.get(blank.kind, CLASSIFIERS)
-        by_site = dict[str, Scores]()
-        for site, (*rows, (examples, people, *_)) in zip(self.asked.cohort, total["named"].tolist(), strict=True):
-            metrics = [
-                Estimate(name=name, value=value, low=low, high=high)
-                for name, (defined, value, low, high) in zip(names, rows, strict=False)
-                if defined
-            ]
-            if examples:
-                by_site[site] = Scores(kind=blank.kind, examples=examples, people=people, metrics=metrics)
+
+        by_site: dict[str, Scores] = {}
+        for site, block in zip(question.cohort, total["named"], strict=True):
+            if scores := _unpack_scores(block, blank.kind):
+                by_site[site] = scores
         findings = Findings(by_site=by_site, withheld=state["withheld"], min_people=limit)
-        if not self.asked.sites:
+        if not question.sites:
             return findings
-        frame = pooling.Frame(model["scales"].numpy(), model["placements"].numpy())
-        cells = state["cells"].numpy() if "cells" in state else np.zeros((len(frame.scales), 0, 3, 2, CELLS))
-        whole = pooling.summarize(blank, frame, cells, total["moments"].numpy(), 0)
-        pooled = pooling.summarize(blank, frame, cells, total["moments"].numpy(), limit)
+
+        frame = _frame(model)
+        model_count = len(frame.scales)
+        no_histograms = np.zeros((model_count, 0, *HISTOGRAM_SHAPE))
+        histograms = state["cells"].numpy() if "cells" in state else no_histograms
+        moments = total["moments"].numpy()
+        unsuppressed = pooling.summarize(blank, frame, histograms, moments, limit=0)
+        pooled = pooling.summarize(blank, frame, histograms, moments, limit)
         if tables := pooling.confusion(blank):
-            counts = state["confusion"].reshape(len(cells), len(tables), len(tables[0]), len(tables[0]), 4)
-            pooled = _without_small_cells(pooled, Counts(counts, limit, pooled.examples - pooled.people))
-        weighted, weight, sites, silent = total["mean"].tolist()
-        shown = pooled.metric(names[0]) and sites >= state["fewest"] and not 0 < silent < state["fewest"]
-        means = {names[0]: weighted / weight} if shown and blank.kind not in ("segmentation", "tokens") else {}
-        hidden = len(pooled.metrics) + len(pooled.against) < len(whole.metrics) + len(whole.against)
-        hidden |= None in chain(*pooled.confusion)
-        return findings.model_copy(update={"pooled": pooled, "site_means": means, "hidden": hidden})
+            class_count = len(tables[0])
+            confusion = state["confusion"].reshape(model_count, len(tables), class_count, class_count, COUNT_FIELDS)
+            pooled = suppress_small_cells(pooled, Counts(confusion, limit, repeated=pooled.examples - pooled.people))
+
+        site_means = _site_means(pooled, total["mean"], state["fewest"])
+        hidden = _metric_count(pooled) < _metric_count(unsuppressed) or None in chain(*pooled.confusion)
+        return findings.model_copy(update={"pooled": pooled, "site_means": site_means, "hidden": hidden})
 
 
-def _masks(model: Predictions) -> Iterator[Any]:
-    return (mask for table in pooling.confusion(model) for row in table for mask in row)
+def _blank_predictions(model: Tensors) -> Predictions:
+    """Return predictions without examples, of the kind and width that the phase "describe" has found."""
+    return Predictions.none(KINDS[len(model["kind"])], len(model["width"]))
 
 
-def _without_small_cells(scores: Scores, counts: Counts) -> Scores:
-    """With the confusion matrix, without metrics that reveal a hidden cell. counts: (M, tables, true, predicted)."""
-    hidden = torch.stack(
-        [torch.stack([_hidden(counts[m, t]) for t in range(len(own))]) for m, own in enumerate(counts.rows)]
-    )
-
-    def shown(one: Estimate, m: int) -> bool:
-        right = hidden[m].diagonal(dim1=1, dim2=2)
-        if one.name == "accuracy":
-            wrong = ((counts.people[m].sum(2) - counts.people[m].diagonal(dim1=1, dim2=2)) * right).sum()
-            return not right.any() or bool(right.sum() > 1 and wrong >= counts.limit)
-        cell = (0, one.of) if scores.kind == "classes" else (one.of or 0, int(one.name != "specificity"))
-        return one.name in ("auc", "brier") or not right[cell]
-
-    table = counts.rows[0, 0].masked_fill(hidden[0, 0], -1).long().tolist() if len(hidden[0]) == 1 else []
-    update: dict[str, Any] = {
-        "metrics": [one for one in scores.metrics if shown(one, 0)],
-        "against": [one for one in scores.against if shown(one, 1)],
-        "differences": [one for one in scores.differences if shown(one, 0) and shown(one, 1)],
-        "confusion": [[None if n < 0 else n for n in row] for row in table],
-    }
-    if scores.outcomes and counts.sites[0, 0].amax(1).min() < CELL_SITES:  # they would count one site's patients
-        update |= {"outcomes": [], "calibration": [], "roc": []}
-    return scores.model_copy(update=update)
+def _frame(model: Tensors) -> pooling.Frame:
+    return pooling.Frame(model[SCALES].numpy(), model[PLACEMENTS].numpy())
 
 
-def _hidden(table: Counts) -> Tensor:
-    """The small cells, and those that would reveal them with the total of their row or column."""
-    hidden = table.small()
-    before = -1
-    while before < (before := int(hidden.sum())):
-        for at in range(len(hidden)):
-            for line, own in ((table[at], hidden[at]), (table[:, at], hidden[:, at])):
-                own |= line.with_complements(own)
-                if own.sum() == 1 and (others := ~own & (line.people > 0)).any():  # the total would give it
-                    own[line.people.masked_fill(~others, MOST).argmin()] = True
-    return hidden | bool((table.small() & _solvable(table, hidden)).any())
+def _shared_metrics(kind: Kind) -> tuple[str, ...]:
+    return SHARED_METRICS.get(kind, CLASSIFIER_METRICS)
 
 
-def _solvable(table: Counts, hidden: Tensor) -> Tensor:
-    """The hidden cells that follow from the others, the totals of recall and precision, and a run's accuracy."""
-    diagonal = torch.eye(len(hidden), dtype=torch.float64)
-    rows = diagonal[:, :, None].expand(-1, -1, len(hidden))
-    known = [rows[table.people.sum(1) >= table.limit], rows.mT[~hidden.diagonal()], diagonal[None], rows.sum(0)[None]]
-    sums = torch.cat(known)[:, hidden]
-    return hidden.masked_scatter(hidden, (torch.linalg.pinv(sums) @ sums).diagonal() > 1 - 1e-6)
+def _metric_count(scores: Scores) -> int:
+    return len(scores.metrics) + len(scores.against)
+
+
+def _confusion_masks(predictions: Predictions) -> Iterator[Array]:
+    """Yield the mask of examples in each cell of each confusion matrix, row by row."""
+    for table in pooling.confusion(predictions):
+        for row in table:
+            yield from row
+
+
+def _sites_to_name(question: Question, willing: list[str], fewest_sites: int) -> list[str]:
+    """Return all willing sites, unless subtracting their results would reveal a group of too few silent sites.
+
+    Then only those are named whose results are known already, or that are in none of the model's pooled figures.
+    """
+    if not question.reveals(willing, fewest_sites):
+        return willing
+    ever_pooled = {*chain(question.sites or (), *question.groups)}
+    return [site for site in willing if site in question.named or site not in ever_pooled]
+
+
+def _pack_scores(scores: Scores) -> Tensor:
+    """Return a site's block of the sum "named"."""
+    block = torch.zeros(NAMED_BLOCK, dtype=torch.float64)
+    block[SIZES_ROW] = torch.tensor([scores.examples, scores.people, 0, 0])
+    for row, name in enumerate(_shared_metrics(scores.kind)):
+        if estimate := scores.metric(name):
+            block[row] = torch.tensor([1, estimate.value, estimate.low, estimate.high], dtype=torch.float64)
+    return block
+
+
+def _unpack_scores(block: Tensor, kind: Kind) -> Scores | None:
+    """Return the scores in a site's block of the sum "named", or None if the site has left it empty."""
+    rows = block.tolist()
+    examples, people, *_ = rows[SIZES_ROW]
+    metrics: list[Estimate] = []
+    for name, (is_defined, value, low, high) in zip(_shared_metrics(kind), rows, strict=False):
+        if is_defined:
+            metrics.append(Estimate(name=name, value=value, low=low, high=high))
+    return Scores(kind=kind, examples=examples, people=people, metrics=metrics) if examples else None
+
+
+def _site_means(pooled: Scores, mean_sums: Tensor, fewest_sites: int) -> dict[str, float]:
+    """Return the mean of the sites' own main metric, weighted by their examples, if it may be published.
+
+    It needs enough sites, and either enough silent ones or none. Segmentations and tokens have no such mean.
+    """
+    weighted_sum, examples, site_count, silent_count = mean_sums.tolist()
+    main_metric = _shared_metrics(pooled.kind)[0]
+    if pooled.kind in ("segmentation", "tokens") or not pooled.metric(main_metric):
+        return {}
+    if site_count < fewest_sites or 0 < silent_count < fewest_sites:
+        return {}
+    return {main_metric: weighted_sum / examples}

@@ -20,15 +20,24 @@ from murmur.protocol.sections import Train
 from murmur.studies.bins import MISSING, sizes
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 
-# N = rows, F = inputs of the network
+# N = rows, K = columns, F = inputs of the network
 
 WEIGHTS = "network/"  # prefix of the network's tensors in a version
-BATCH, FEWEST_BATCHES, MOST_BATCHES = 32, 10, 200  # rows of a batch; batches at a site in one round
+BATCH = 32  # rows of a batch
+FEWEST_BATCHES = 10  # at a site in one round
+MOST_BATCHES = 200
 SPREAD = 12**0.5  # gives evenly distributed ranks a variance of 1
 
 
 class Network(RiskModel):
-    """One hidden layer, trained by FedAvg with a falling learning rate. ridge: weight decay times the rows."""
+    """A network with one hidden layer, trained by FedAvg with a falling learning rate.
+
+    Attributes:
+        rounds: The number of rounds of FedAvg.
+        hidden: The width of the hidden layer.
+        rate: The learning rate in the first round.
+        ridge: The weight decay times the number of rows.
+    """
 
     kind = "network"
     rounds: int = 30
@@ -41,9 +50,11 @@ class Network(RiskModel):
         return self.rounds
 
     def initial(self, server: Server) -> Tensors:
+        """Return random weights whose output starts at the base risk, and the numbers of rows and sites."""
         no_rows = torch.zeros(0, len(self.columns), dtype=torch.int64)
-        weights = Tensors(_layers(self.hidden, self._inputs(server.model, no_rows).shape[1]).state_dict())
-        weights["2.bias"].fill_(server.model["base"])
+        input_count = self._inputs(server.model, no_rows).shape[1]
+        weights = Tensors(_new_network(self.hidden, input_count).state_dict())
+        weights["2.bias"].fill_(server.model["base"])  # of the output layer
         counts = Tensors(rows=torch.tensor(server.state["rows"]), sites=torch.tensor(len(server.asked)))
         return weights.prefixed(WEIGHTS) | counts
 
@@ -51,18 +62,23 @@ class Network(RiskModel):
         return {name: tuple(tensor.shape) for name, tensor in model.under(WEIGHTS).items()}
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
-        """The change of the weights, times this site's share of all rows."""
+        """Train on a site's rows, and return the change of its weights times the site's share of all rows."""
         if not len(rows.outcomes):
             return model.under(WEIGHTS) * 0
+
+        # All sites take the same number of steps. With epochs, a large site would count twice: by steps and by share.
+        mean_batches = model["rows"] / model["sites"] / BATCH
+        all_rows = int(model["rows"])
         train = Train(
-            # The same number at all sites: with epochs, a large site would count twice, by its steps and its share.
-            steps=int((model["rows"] / model["sites"] / BATCH).clamp(FEWEST_BATCHES, MOST_BATCHES)),
+            steps=int(mean_batches.clamp(FEWEST_BATCHES, MOST_BATCHES)),
             batch_size=BATCH,
             lr=self.rate * (1 - step / self.rounds),
-            optimizer_options={"weight_decay": self.ridge / int(model["rows"])},
+            optimizer_options={"weight_decay": self.ridge / all_rows},
         )
-        task = _Task(_network(model), TensorDataset(self._inputs(model, rows.bins), rows.outcomes.float()[:, None]))
-        return task.change(train, rows.seed, step + 1) * (len(rows.outcomes) / int(model["rows"]))
+
+        dataset = TensorDataset(self._inputs(model, rows.bins), rows.outcomes.float()[:, None])
+        change = _Task(_load_network(model), dataset).train_round(train, rows.seed, step + 1)
+        return change * (len(rows.outcomes) / all_rows)
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
         for name, change in total.items():
@@ -70,15 +86,19 @@ class Network(RiskModel):
 
     @torch.no_grad()
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
-        return _network(model)(self._inputs(model, bins))[:, 0].double()
+        return _load_network(model)(self._inputs(model, bins))[:, 0].double()
 
     def _inputs(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
-        """(N, F): a flag for each category and for missing values; numbers by their rank, which tames outliers."""
-        found = [(bins == MISSING).float()]
-        for column, size, own in zip(self.columns.values(), sizes(model["edges"]), bins.T[:, :, None], strict=True):
-            rank = torch.where(own == MISSING, 0, ((own + 0.5) / size - 0.5) * SPREAD)
-            found.append((own == torch.arange(size)).float() if column.categories else rank)
-        return torch.cat(found, 1)
+        """Return the (N, F) inputs: flags for missing values and categories, and ranks of numbers to tame outliers."""
+        inputs = [(bins == MISSING).float()]
+        bins_KN1 = bins.T[:, :, None]
+        for column, bin_count, bins_N1 in zip(self.columns.values(), sizes(model["edges"]), bins_KN1, strict=True):
+            if column.categories:
+                inputs.append((bins_N1 == torch.arange(bin_count)).float())
+            else:
+                standardized_rank = ((bins_N1 + 0.5) / bin_count - 0.5) * SPREAD
+                inputs.append(torch.where(bins_N1 == MISSING, 0, standardized_rank))
+        return torch.cat(inputs, 1)
 
 
 @dataclass(frozen=True)
@@ -95,25 +115,35 @@ class _Task:
     def data(self, split: str) -> TensorDataset | None:
         return self.rows if split == "train" else None
 
-    def change(self, train: Train, seed: int, round: int) -> Tensors:
+    def train_round(self, train: Train, seed: int, round: int) -> Tensors:
+        """Run one training job of the engine, which reads and writes files, and return the change of the weights."""
         with TemporaryDirectory() as folder:
-            model = Path(folder, "model")
-            update = Path(folder, "update")
-            write_model(self.network, model)
+            model_path = Path(folder, "model")
+            update_path = Path(folder, "update")
+            write_model(self.network, model_path)
             job = Job(
-                id="network", kind="train", model=model, update=update, train=train, mu=0.0, metrics=(), seed=seed,
-                round=round, client="",
-            )  # fmt: skip
+                id="network",
+                kind="train",
+                model=model_path,
+                update=update_path,
+                train=train,
+                mu=0.0,
+                metrics=(),
+                seed=seed,
+                round=round,
+                client="",
+            )
             run_job(self, job)
-            return Tensors(load(update.read_bytes()))
+            return Tensors(load(update_path.read_bytes()))
 
 
-def _layers(hidden: int, inputs: int) -> nn.Module:
+def _new_network(hidden: int, inputs: int) -> nn.Module:
     return nn.Sequential(nn.Linear(inputs, hidden), nn.ReLU(), nn.Linear(hidden, 1))
 
 
-def _network(model: Mapping[str, Tensor]) -> nn.Module:
+def _load_network(model: Mapping[str, Tensor]) -> nn.Module:
     weights = Tensors(model).under(WEIGHTS)
-    network = _layers(*weights["0.weight"].shape)
+    hidden, inputs = weights["0.weight"].shape
+    network = _new_network(hidden, inputs)
     network.load_state_dict(weights)
     return network

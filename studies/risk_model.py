@@ -1,10 +1,25 @@
-"""What curves, trees and networks share: a first sum for the bins, their own steps, a last sum for the test."""
+"""What curves, trees and networks share: the bins of their columns, the held-out people, and the test.
+
+    bins       One sum: a fine histogram of each number, from which the server chooses its bins.
+    training   One sum for each of the model's own steps.
+    test       One sum: the model's performance on the held-out people.
+
+Each phase has a `_declare_…` for what leaves a site, a `_sum_…` that computes it, and a `_step_…` for the server.
+Besides a subclass's own tensors, the model has:
+
+    base     the log-odds of the event among the training rows
+    used     (K,) 1 for each column that is known for enough people
+    merged   (K, BINS) the bin that replaces each bin in training
+    tested   1 if enough held-out people have each outcome
+    edges    (K, BINS - 2) where each bin after the first starts
+"""
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import StrEnum, auto
 from typing import Any
 
 import numpy as np
@@ -20,7 +35,7 @@ from murmur.tables.columns import Column
 from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, binned, cells_of, edges_of, sizes
 from .design import Array
 from .disclosure.analysis import Analysis, Census, limit_of
-from .disclosure.cells import SiteData
+from .disclosure.cells import Counts, SiteData
 from .inference import performance
 from .result import modelled_event, outcome_fields
 
@@ -29,17 +44,42 @@ from .result import modelled_event, outcome_fields
 HELD_OUT = 0.2  # share of a site's people
 FEWEST = 20  # people behind any value of a model, by default
 DONE = "step/"  # prefix of empty tensors, one for each sum so far: `declare` may only depend on names and shapes
+MIDDLE_BIN = -1  # in `merged`, stands for a number's middle bin until its bins are chosen
+
+# The row sets.
 TRAINING = "training"
 TEST = "test"
 
 Shapes = dict[str, tuple[int, ...]]
 
 
+class Phase(StrEnum):
+    """The phases of a risk model, in their order. The module's docstring describes them."""
+
+    BINS = auto()
+    TRAINING = auto()
+    TEST = auto()
+
+
+def phase_of(model: Mapping[str, Tensor], training_steps: int) -> Phase:
+    """Return the phase of the round that starts from this model, if the training has this number of steps."""
+    sums_done = _sums_done(model)
+    if sums_done == 0:
+        return Phase.BINS
+    if sums_done <= training_steps:
+        return Phase.TRAINING
+    return Phase.TEST
+
+
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """A site's training rows.
+    """A site's training or test rows.
 
-    bins: (N, K). outcomes: (N,) of 0 and 1. shares: (N,), see `SiteData.shares`. seed: the same in every round.
+    Attributes:
+        bins: (N, K) the bin of each value.
+        outcomes: (N,) 1 for the event, otherwise 0.
+        shares: (N,) each row's share of its person. A person's shares add up to 1.
+        seed: The site's seed, which is the same in every round.
     """
 
     bins: Tensor
@@ -48,16 +88,20 @@ class Rows:
     seed: int
 
     def derivatives(self, log_odds: Tensor) -> Tensor:
-        """(N, 3): gradient and Hessian of each row's logistic loss, and its share of a person."""
+        """Return (N, 3): the gradient and the Hessian of each row's logistic loss, and its share of a person."""
         risk = log_odds.sigmoid()
         return torch.stack([risk - self.outcomes, risk * (1 - risk), self.shares], 1)
 
 
 class RiskModel(Analysis):
-    """Learn the risk of an outcome with two categories, also from rows with missing values.
+    """A model of the risk of an outcome with two categories, which also learns from rows with missing values.
 
-    hold_out: test the model on a fifth of the people. fewest: people behind any value of the model, unless the sites'
-    limit is higher. In training, small categories and few missing values join a column's most common or middle bin.
+    In training, small categories and few missing values join a column's most common or middle bin.
+
+    Attributes:
+        hold_out: Whether the model is tested on a fifth of the people.
+        fewest: The fewest people behind any value of the model, unless the sites' minimum cell size is higher.
+        most: A bound on a site's sums.
     """
 
     hold_out: bool = True
@@ -72,19 +116,19 @@ class RiskModel(Analysis):
     @property
     @abstractmethod
     def steps(self) -> int:
-        """The number of sums between the first and the last."""
+        """The number of sums in the phase "training"."""
 
     @abstractmethod
     def initial(self, server: Server) -> Tensors:
-        """The tensors that the steps change."""
+        """Return the tensors that the training steps change."""
 
     @abstractmethod
     def shapes(self, model: Tensors, step: int) -> Shapes:
-        """The shapes of `sums`. Steps count from 0."""
+        """Return the shapes of `sums`. Steps count from 0."""
 
     @abstractmethod
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
-        """What a site sends in a step."""
+        """Return what a site sends in a training step."""
 
     @abstractmethod
     def improve(self, server: Server, total: Tensors, step: int) -> None:
@@ -92,22 +136,26 @@ class RiskModel(Analysis):
 
     @abstractmethod
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
-        """(N,) predictions for (N, K) bins."""
+        """Return the (N,) predictions for (N, K) bins."""
 
     def findings(self, server: Server) -> dict[str, Any]:
-        """What this kind of model adds to the result."""
+        """Return the fields that this kind of model adds to the result."""
         return {}
 
     def shares(self, importance: Tensor) -> dict[str, float]:
-        """(K,) as each column's share of the total."""
-        return dict(zip(self.columns, (importance / importance.sum().clamp(min=1e-12)).tolist(), strict=True))
+        """Return each column's share of a (K,) measure of importance."""
+        shares = importance / importance.sum().clamp(min=1e-12)
+        return dict(zip(self.columns, shares.tolist(), strict=True))
 
     def fewest_people(self, model: Tensors) -> int:
+        """Return the fewest people behind any value of the model."""
         return max(self.fewest, limit_of(model))
 
     @property
     def most_sums(self) -> int:
         return self.steps + 2
+
+    # Disclosure control, before the first phase
 
     def check_options(self, min_people: int) -> None:
         if self.fewest < min(min_people, FEWEST):
@@ -116,101 +164,151 @@ class RiskModel(Analysis):
 
     def rows(self, data: SiteData) -> dict[str, Array]:
         known = data.known(self.about.outcome)
-        held_out = drawn(len(known), HELD_OUT * self.hold_out, data.seed)[data.people]
+        person_is_held_out = random_mask(len(known), HELD_OUT if self.hold_out else 0.0, data.seed)
+        held_out = person_is_held_out[data.people]
         return {TRAINING: known & ~held_out, TEST: known & held_out}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        rows = data.rows[TRAINING]
-        events = self._events(data)
+        """Return both outcomes of each row set, and each column's categories, missing and known values in training."""
+        training_rows = data.rows[TRAINING]
+        events = self._event_mask(data)
         cells: dict[Hashable, list[Array]] = {}
-        for part in (TRAINING, TEST):
-            cells[part] = [data.rows[part] & ~events, data.rows[part] & events]
+        for row_set in (TRAINING, TEST):
+            cells[row_set] = [data.rows[row_set] & ~events, data.rows[row_set] & events]
+
         for name, column in self.columns.items():
-            bins = np.minimum(data.columns[name], MISSING - 1)
-            categories = (rows & (bins == at) for at in range(min(len(column.categories), MISSING)))
-            cells["bins", name] = [*categories, rows & np.isnan(bins)]
-            cells["known", name] = [rows & data.known(name)]
+            bins = np.minimum(data.columns[name], MISSING - 1)  # further categories share the last bin
+            bin_count = min(len(column.categories), MISSING)
+            categories = [training_rows & (bins == index) for index in range(bin_count)]
+            cells["bins", name] = [*categories, training_rows & np.isnan(bins)]
+            cells["known", name] = [training_rows & data.known(name)]
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
+        """Refuse a rare outcome. Otherwise decide which columns are used, which bins merge, and whether to test."""
         training = census.require(TRAINING, f"a value of {self.about.outcome}", "use another outcome")
-        used = torch.cat([census.cells["known", name].widespread for name in self.columns])
-        if not used.any():
+        used_K = torch.cat([census.cells["known", name].widespread for name in self.columns])
+        if not used_K.any():
             raise OperatorError(
                 f"no column is known, with the outcome, for {FEWEST_SITES * ENOUGH_PEOPLE} or more people, counting at "
                 f"most {ENOUGH_PEOPLE} at each site"
             )
-        outcomes = census.cells[TRAINING]
-        test = census.cells[TEST]
+
+        training_outcomes = census.cells[TRAINING]
+        test_outcomes = census.cells[TEST]
         fewest = self.fewest_people(server.model)
-        if outcomes.people.min() < fewest:
+        if training_outcomes.people.min() < fewest:
             raise OperatorError(f"the rarer outcome has fewer than {fewest} people, too few for a model")
-        outcomes.require("the rarer outcome", "use another outcome")
-        merged = torch.arange(BINS).repeat(len(used), 1)
-        for bins, name in zip(merged, self.columns, strict=True):
-            counts = census.cells["bins", name]
-            small = torch.tensor([*range(len(counts.people) - 1), MISSING])[counts.small()]
-            common = (counts.people * ~counts.small())[:-1]
-            bins[small] = int(common.argmax()) if len(common) else -1  # the middle of a number, once it has bins
+        training_outcomes.require("the rarer outcome", "use another outcome")
+
         rows = int(training.rows)
-        events = int(outcomes.rows[1])
+        events = int(training_outcomes.rows[1])
         server.state |= {"rows": rows, "events": events, "people": int(training.people), "sites": int(training.sites)}
         server.model |= Tensors(
             base=torch.tensor(events / rows, dtype=torch.float64).logit(),
-            used=used.long(),
-            merged=merged,
-            tested=(test.people.min() >= test.limit).long(),
+            used=used_K.long(),
+            merged=torch.stack([_merge_small_bins(census.cells["bins", name]) for name in self.columns]),
+            tested=(test_outcomes.people.min() >= test_outcomes.limit).long(),
         )
+
+    # Each round goes to the functions of its phase
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
-        if (step := _step(model)) < 0:
-            shapes: Shapes = {"cells": (len(self.columns), CELLS)}
-        elif step < self.steps:
-            shapes = self.shapes(model, step)
-        else:
-            return performance.POOLED
-        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+        match phase_of(model, self.steps):
+            case Phase.BINS:
+                return self._declare_bins()
+            case Phase.TRAINING:
+                return self._declare_training(model)
+            case Phase.TEST:
+                return self._declare_test()
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
-        step = _step(model)
-        rows = data.rows[TRAINING] if step < self.steps else data.rows[TEST] & bool(model["tested"])
-        outcomes = torch.from_numpy(self._events(data)[rows]).double()
-        shares = data.shares(rows)
-        values = [data.columns[name][rows] for name in self.columns]
-        if step < 0:
-            cells = [cells_of(column, own, shares) for column, own in zip(self.columns.values(), values, strict=True)]
-            return Tensors(cells=torch.stack(cells) * model["used"][:, None])
-        bins = binned(model, values)
-        if step < self.steps:
-            bins = model["merged"].T.gather(0, bins)
-            return self.sums(model, Rows(bins, outcomes, torch.from_numpy(shares), data.seed), step)
-        return performance.pooled_sums(self.log_odds(model, bins).sigmoid(), outcomes, torch.from_numpy(shares))
+        match phase_of(model, self.steps):
+            case Phase.BINS:
+                return self._sum_bins(model, data)
+            case Phase.TRAINING:
+                return self._sum_training(model, data)
+            case Phase.TEST:
+                return self._sum_test(model, data)
 
     def advance(self, server: Server, total: Tensors) -> RiskFit | None:
+        match phase_of(server.model, self.steps):
+            case Phase.BINS:
+                return self._step_bins(server, total)
+            case Phase.TRAINING:
+                return self._step_training(server, total)
+            case Phase.TEST:
+                return self._step_test(server, total)
+
+    # Phase.BINS
+
+    def _declare_bins(self) -> dict[str, Sent]:
+        return {"cells": Sent((len(self.columns), CELLS), self.most)}
+
+    def _sum_bins(self, model: Tensors, data: SiteData) -> Tensors:
+        """Return a site's people in the fine cells of each number. A column that is not used has zeros."""
+        rows = data.rows[TRAINING]
+        shares = data.shares(rows)
+        histograms = [cells_of(column, data.columns[name][rows], shares) for name, column in self.columns.items()]
+        return Tensors(cells=torch.stack(histograms) * model["used"][:, None])
+
+    def _step_bins(self, server: Server, total: Tensors) -> None:
+        """Choose the edges of each column's bins, and add the subclass's initial tensors to the model."""
         model = server.model
-        step = _step(server.model)
-        model[f"{DONE}{step + 1}"] = torch.zeros(0)
-        if step >= self.steps:
-            return self._result(server, total)
-        if step >= 0:
-            return self.improve(server, total, step)
+        _mark_sum_done(model)
+
         fewest = max(FEWEST_PEOPLE, limit_of(model))
-        cells = zip(self.columns.values(), total["cells"], strict=True)
-        model["edges"] = torch.stack([edges_of(column, own, fewest) for column, own in cells])
-        middle = torch.tensor(sizes(model["edges"]))[:, None] // 2
-        model["merged"] = torch.where(model["merged"] < 0, middle, model["merged"])
+        histograms = zip(self.columns.values(), total["cells"], strict=True)
+        model["edges"] = torch.stack([edges_of(column, histogram, fewest) for column, histogram in histograms])
+
+        middle_bins = torch.tensor(sizes(model["edges"]))[:, None] // 2
+        model["merged"] = torch.where(model["merged"] == MIDDLE_BIN, middle_bins, model["merged"])
         server.model |= self.initial(server)
-        return None
 
-    def _events(self, data: SiteData) -> Array:
-        outcome = self.about.outcome
-        return data.columns[outcome] == self.about.columns[outcome].categories.index(
-            modelled_event(self.about, outcome)
-        )
+    # Phase.TRAINING
 
-    def _result(self, server: Server, total: Tensors) -> RiskFit:
-        tested = round(float(total["totals"][0]))
-        test = performance.performance(total, limit_of(server.model)) if tested else None
+    def _declare_training(self, model: Tensors) -> dict[str, Sent]:
+        shapes = self.shapes(model, _training_step(model))
+        return {name: Sent(shape, self.most) for name, shape in shapes.items()}
+
+    def _sum_training(self, model: Tensors, data: SiteData) -> Tensors:
+        rows = self._binned_rows(model, data, data.rows[TRAINING])
+        rows = replace(rows, bins=model["merged"].T.gather(0, rows.bins))
+        return self.sums(model, rows, _training_step(model))
+
+    def _step_training(self, server: Server, total: Tensors) -> None:
+        step = _training_step(server.model)
+        _mark_sum_done(server.model)
+        self.improve(server, total, step)
+
+    # Phase.TEST
+
+    def _declare_test(self) -> dict[str, Sent]:
+        return performance.POOLED
+
+    def _sum_test(self, model: Tensors, data: SiteData) -> Tensors:
+        """Return a site's sums for the performance, over no rows if the held-out people are too few."""
+        rows = self._binned_rows(model, data, data.rows[TEST] & bool(model["tested"]))
+        risks = self.log_odds(model, rows.bins).sigmoid()
+        return performance.pooled_sums(risks, rows.outcomes, rows.shares)
+
+    def _step_test(self, server: Server, total: Tensors) -> RiskFit:
+        """Return the result, with the performance on the held-out people if the sites have measured it."""
+        model = server.model
+        _mark_sum_done(model)
+
+        row_total, *_ = total["totals"].tolist()
+        tested_rows = round(row_total)
+        test = performance.performance(total, limit_of(model)) if tested_rows else None
+
+        left_out: list[str] = []
+        merged: list[str] = []
+        for name, used, bins in zip(self.columns, model["used"], model["merged"], strict=True):
+            if not used:
+                left_out.append(name)
+            elif not bins.equal(torch.arange(BINS)):
+                merged.append(name)
+
         return RiskFit(
             kind=self.kind,
             study=self.study,
@@ -219,24 +317,62 @@ class RiskModel(Analysis):
             empty_sites=len(server.asked) - server.state["sites"],
             auc=test and test.auc,
             performance=test,
-            tested=tested,
-            untested=self.hold_out and not tested,
-            left_out=[name for name, used in zip(self.columns, server.model["used"], strict=True) if not used],
-            merged=[
-                name
-                for name, bins, used in zip(self.columns, server.model["merged"], server.model["used"], strict=True)
-                if used and not bins.equal(torch.arange(BINS))
-            ],
+            tested=tested_rows,
+            untested=self.hold_out and not tested_rows,
+            left_out=left_out,
+            merged=merged,
             **outcome_fields(self.about, self.about.outcome),
             **self.findings(server),
         )
 
+    # Used in several phases
 
-def drawn(rows: int, share: float, *seed: int) -> Array:
-    """(N,): a mask for this share of the rows, the same for the same seed."""
-    return np.random.default_rng(seed).random(rows) < share
+    def _event_mask(self, data: SiteData) -> Array:
+        outcome = self.about.outcome
+        event = modelled_event(self.about, outcome)
+        return data.columns[outcome] == self.about.columns[outcome].categories.index(event)
+
+    def _binned_rows(self, model: Tensors, data: SiteData, mask: Array) -> Rows:
+        return Rows(
+            bins=binned(model, [data.columns[name][mask] for name in self.columns]),
+            outcomes=torch.from_numpy(self._event_mask(data)[mask]).double(),
+            shares=torch.from_numpy(data.shares(mask)),
+            seed=data.seed,
+        )
 
 
-def _step(model: Tensors) -> int:
-    """-1 for the first sum."""
-    return sum(name.startswith(DONE) for name in model) - 1
+def random_mask(size: int, share: float, *seed: int) -> Array:
+    """Return a mask in which each entry is true with the probability `share`, the same for the same seed."""
+    return np.random.default_rng(seed).random(size) < share
+
+
+def _merge_small_bins(counts: Counts) -> Tensor:
+    """Return the (BINS,) bin that replaces each of a column's bins in training.
+
+    `counts` has the column's categories, if any, and then its missing values. Those that are small join the most common
+    category that is not small, or a number's middle bin. All other bins stay as they are.
+    """
+    category_count = len(counts.people) - 1
+    small = counts.small()
+    small_bins = torch.tensor([*range(category_count), MISSING])[small]
+
+    merged = torch.arange(BINS)
+    if category_count:
+        people_by_category = counts.people.masked_fill(small, 0)[:-1]
+        merged[small_bins] = int(people_by_category.argmax())
+    else:
+        merged[small_bins] = MIDDLE_BIN
+    return merged
+
+
+def _sums_done(model: Mapping[str, Tensor]) -> int:
+    return sum(name.startswith(DONE) for name in model)
+
+
+def _mark_sum_done(model: Tensors) -> None:
+    model[f"{DONE}{_sums_done(model)}"] = torch.zeros(0)
+
+
+def _training_step(model: Tensors) -> int:
+    """Return the number of the current training step, from 0. The sum for the bins came before it."""
+    return _sums_done(model) - 1

@@ -1,10 +1,14 @@
-"""Kaplan-Meier curves from rounded counts on a fixed grid of times, and the log-rank test stratified by site."""
+"""Kaplan-Meier curves from rounded counts on a fixed grid of times, and the log-rank test stratified by site.
+
+After disclosure control, the analysis takes a single sum.
+"""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Hashable
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,24 +22,36 @@ from murmur.protocol.survival import Curve, LogRank, Point
 from murmur.studies import precise_sums
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census, limit_of
-from murmur.studies.disclosure.cells import MOST, SiteData
+from murmur.studies.disclosure.cells import MOST, ONE_SITE, SiteData
 from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.formula import Formula, parse_formula
 from murmur.studies.formulas.selection import Filtered
 from murmur.tables.columns import Column
 
-# N = rows, G = groups, T = times of the grid
+# N = rows, G = groups, T = times of the grid, E = distinct times of events
 
-COMPLETE = "complete"
+COMPLETE = "complete"  # the row set: selected rows that have all values
 STEPS = {"days": (1, 7, 30, 90, 365), "months": (1, 3, 12)}  # of the grid; other units have decimal ones
 MULTIPLES = 24  # of each step
-REACH = 1.959963984540054  # standard errors in a 95 % interval
+LONGEST_MULTIPLES = 119  # of the longest step
+REACH = 1.959963984540054  # standard errors on each side of a 95 % interval
+
+
+class _GridCounts(NamedTuple):
+    """A group's cumulative counts at each time of the grid: its three (T,) lines in the sum "counts"."""
+
+    events_until: Array  # including those at the time itself
+    events_before: Array
+    censored_before: Array
 
 
 class Survival(Filtered):
-    """formula: as in "Surv(days, died) ~ arm". event: the outcome's category. times: to report, as a JSON list.
+    """A survival curve for each group. No option changes the grid: two grids would reveal the events between them.
 
-    No option changes the grid, because two grids would reveal the events between them.
+    Attributes:
+        formula: The time, the outcome and the groups, as in "Surv(days, died) ~ arm".
+        event: The outcome's category that counts as the event.
+        times: The times to report, as a JSON list.
     """
 
     kind = "survival"
@@ -62,64 +78,78 @@ class Survival(Filtered):
         return 1
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        known = [~np.isnan(one.values(data.columns)) for one in self.parsed.everything]
-        return {COMPLETE: np.logical_and.reduce([self.selected(data), *known])}
+        has_value = [~np.isnan(variable.values(data.columns)) for variable in self.parsed.everything]
+        return {COMPLETE: np.logical_and.reduce([self.selected(data), *has_value])}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        groups = self._groups(data)
-        events = self._events(data)
-        cells: dict[Hashable, list[Array]] = {"groups": groups, "events": [rows & events for rows in groups]}
-        cells["censored"] = [rows & ~events for rows in groups]
+        groups = self._group_masks(data)
+        events = self._event_mask(data)
+        cells: dict[Hashable, list[Array]] = {
+            "groups": groups,
+            "events": [rows & events for rows in groups],
+            "censored": [rows & ~events for rows in groups],
+        }
         return cells | self.exclusion_cells(data, data.rows[COMPLETE])
 
     def begin(self, server: Server, census: Census) -> None:
+        """Refuse repeated people and small groups. Otherwise keep each group's numbers of rows and events."""
         complete = census.require(COMPLETE, "complete rows", "use other columns")
-        remedy = "merge groups or use others"
         if complete.rows > complete.people:
             raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
-        for at, (_, label) in enumerate(self._labels()):
-            census.cells["groups"][at].require(f"the group {label}", remedy)
-        for cell in ("events", "censored"):
-            census.cells[cell].require("a group, with or without the event,", remedy, 1)
+
+        remedy = "merge groups or use others"
+        for index, (_, label) in enumerate(self._codes_and_labels()):
+            census.cells["groups"][index].require(f"the group {label}", remedy)
+        for key in ("events", "censored"):
+            census.cells[key].require("a group, with or without the event,", remedy, ONE_SITE)
         if not census.cells["events"].rows.any():
             raise OperatorError("nobody has the event: check --event and --where")
+
         self.record_exclusions(server, census)
-        server.state |= {cell: census.cells[cell].rows for cell in ("groups", "events")}
+        server.state["groups"] = census.cells["groups"].rows
+        server.state["events"] = census.cells["events"].rows
         server.state["sites"] = int(complete.sites)
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
-        size = len(self._labels())
-        test = precise_sums.declare({"excess": (size,), "variance": (size, size)}, MOST)
-        return test | {"counts": Sent((size, 3, len(self.grid)), MOST), "comparing": Sent((), 1)}
+        group_count = len(self._codes_and_labels())
+        log_rank = precise_sums.declare({"excess": (group_count,), "variance": (group_count, group_count)}, MOST)
+        return log_rank | {
+            "counts": Sent((group_count, len(_GridCounts._fields), len(self.grid)), MOST),
+            "comparing": Sent((), 1),  # 1 if the site has something to add to the log-rank test
+        }
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
-        time = self.time
-        times = time.values(data.columns)
-        events = self._events(data)
-        groups = self._groups(data)
+        """Return a site's cumulative counts on the grid for each group, and its sums for the log-rank test."""
+        times = self.time.values(data.columns)
+        events = self._event_mask(data)
+        groups = self._group_masks(data)
         grid = self.grid
         if (times[data.rows[COMPLETE]] < 0).any():
-            raise OperatorError(f"{time.name} has negative times: correct them, or declare them as missing codes")
-        ended, censored = ([np.sort(times[rows & kind]) for rows in groups] for kind in (events, ~events))
+            raise OperatorError(f"{self.time.name} has negative times: correct them, or declare them as missing codes")
+
+        all_times = [np.sort(times[rows]) for rows in groups]
+        event_times = [np.sort(times[rows & events]) for rows in groups]
+        censoring_times = [np.sort(times[rows & ~events]) for rows in groups]
         counts = [
-            [own.searchsorted(grid, "right"), own.searchsorted(grid), others.searchsorted(grid)]
-            for own, others in zip(ended, censored, strict=True)
+            _GridCounts(
+                events_until=group_events.searchsorted(grid, "right"),
+                events_before=group_events.searchsorted(grid),
+                censored_before=group_censorings.searchsorted(grid),
+            )
+            for group_events, group_censorings in zip(event_times, censoring_times, strict=True)
         ]
-        excess, variance = _log_rank_sums([np.sort(times[rows]) for rows in groups], ended)
+
+        excess, variance = _log_rank_sums(all_times, event_times)
         sums = Tensors(counts=torch.from_numpy(np.array(counts, np.float64)), comparing=variance.any().double())
         return sums | precise_sums.split(excess=excess, variance=variance)
 
     def advance(self, server: Server, total: Tensors) -> SurvivalCurves:
+        """Return the curves, and the log-rank test if enough sites have contributed to it."""
         total = precise_sums.join(total)
-        limit = limit_of(server.model)
         state = server.state
         formula = self.parsed
-        rounded = _rounded(total["counts"].round().long().numpy(), limit)
-        curves = list[Curve]()
-        for at, (code, label) in enumerate(self._labels()):
-            if rows := int(state["groups"][at]):
-                points = _points(self.grid, rounded[at], rows, limit)
-                curves.append(Curve(code=code, label=label, rows=rows, events=int(state["events"][at]), points=points))
+        curves = self._curves(server, total["counts"])
+        log_rank = _log_rank_test(total["excess"], total["variance"]) if total["comparing"] >= FEWEST_SITES else None
         return SurvivalCurves(
             kind=self.kind,
             study=self.study,
@@ -139,97 +169,163 @@ class Survival(Filtered):
             by=formula.variables[0].name if formula.variables else "",
             times=json.loads(self.times),
             curves=curves,
-            log_rank=_log_rank(total["excess"], total["variance"]) if total["comparing"] >= FEWEST_SITES else None,
+            log_rank=log_rank,
         )
 
-    def _labels(self) -> list[tuple[str, str]]:
-        """Each group's code and label."""
-        columns = [one.column for one in self.parsed.variables]
-        return [(code, by.labels.get(code, code)) for by in columns for code in by.categories] or [("", "All")]
+    def _curves(self, server: Server, counts_G3T: Tensor) -> list[Curve]:
+        """Return the curve of each group that has rows, from counts that are rounded to the minimum cell size."""
+        limit = limit_of(server.model)
+        rounded_G3T = _round_to_limit(counts_G3T.round().long().numpy(), limit)
+        curves: list[Curve] = []
+        for index, (code, label) in enumerate(self._codes_and_labels()):
+            if rows := int(server.state["groups"][index]):
+                events = int(server.state["events"][index])
+                points = _curve_points(self.grid, rounded_G3T[index], rows, limit)
+                curves.append(Curve(code=code, label=label, rows=rows, events=events, points=points))
+        return curves
 
-    def _groups(self, data: SiteData) -> list[Array]:
-        codes = next((one.values(data.columns) for one in self.parsed.variables), 0)
-        return [data.rows[COMPLETE] & (codes == at) for at in range(len(self._labels()))]
+    def _codes_and_labels(self) -> list[tuple[str, str]]:
+        """Return each group's code and label. Without a grouping variable, everyone is one group."""
+        groups: list[tuple[str, str]] = []
+        for variable in self.parsed.variables:
+            groups += [(code, variable.column.labels.get(code, code)) for code in variable.column.categories]
+        return groups or [("", "All")]
 
-    def _events(self, data: SiteData) -> Array:
+    def _group_masks(self, data: SiteData) -> list[Array]:
+        variables = self.parsed.variables
+        group_of_row = variables[0].values(data.columns) if variables else 0
+        return [data.rows[COMPLETE] & (group_of_row == index) for index in range(len(self._codes_and_labels()))]
+
+    def _event_mask(self, data: SiteData) -> Array:
         outcome = self.parsed.outcome
         return outcome.values(data.columns) == outcome.column.categories.index(self.event)
 
 
 def grid_of(time: Column) -> list[float]:
-    """The times at which sites count, from 0. It is coarser towards the end, where people are few."""
+    """Return the times at which sites count, from 0. The grid is coarser towards the end, where people are few."""
     assert time.range, "plan.survival has checked it"
-    high = time.range[1]
-    steps = STEPS.get(time.unit) or [10 ** math.floor(math.log10(high)) / part for part in (100, 20, 10, 2)]
-    times = {step * n for step in steps for n in range(MULTIPLES + 1)} | {steps[-1] * n for n in range(120)}
-    times = {float(f"{one:.12g}") for one in times}
-    return sorted(one for one in times if one <= high and (time.type != "whole" or one.is_integer()))
+    longest_time = time.range[1]
+    steps = STEPS.get(time.unit)
+    if not steps:
+        magnitude = 10 ** math.floor(math.log10(longest_time))
+        steps = [magnitude / divisor for divisor in (100, 20, 10, 2)]
+
+    multiples = {step * n for step in steps for n in range(MULTIPLES + 1)}
+    multiples |= {steps[-1] * n for n in range(LONGEST_MULTIPLES + 1)}
+    grid = {float(f"{multiple:.12g}") for multiple in multiples}  # merges times that differ by a rounding error
+    if time.type == "whole":
+        grid = {point for point in grid if point.is_integer()}
+    return sorted(point for point in grid if point <= longest_time)
 
 
-def _rounded(counts: Array, limit: int) -> Array:
-    """To the nearest multiple of the limit, so that no difference of two counts is a small group's size."""
+def _round_to_limit(counts: Array, limit: int) -> Array:
+    """Round to the nearest multiple of the limit, so that no difference of two counts is a small group's size."""
     return (counts + limit // 2) // limit * limit
 
 
-def _points(grid: list[float], counts: Array, rows: int, limit: int) -> list[Point]:
-    """A group's curve, while enough people are at risk. Nothing in it depends on unrounded counts.
+def _curve_points(grid: list[float], counts_3T: Array, rows: int, limit: int) -> list[Point]:
+    """Return a group's curve, which ends before fewer than twice `limit` people are at risk.
 
-    counts: (3, T), rounded: the events until each time, those before it, and the people censored before it.
-    People who are censored between two times count as half at risk. The interval spans those of the two extremes that
-    the counts allow, so it includes their rounding.
+    Nothing in it depends on unrounded counts. People who are censored between two times count as half at risk. The
+    interval spans those of the two extreme curves that the counts allow, so it includes their rounding.
+
+    Args:
+        grid: The times.
+        counts_3T: The lines of `_GridCounts`, rounded to multiples of `limit`.
+        rows: The number of people in the group.
+        limit: The minimum cell size.
     """
-    ended, ended_before, censored = counts
-    fewest = (counts - limit // 2).clip(0)
-    most = counts + (limit - 1) // 2
+    counts = _GridCounts(*counts_3T)
+    fewest = _GridCounts(*(counts_3T - limit // 2).clip(0))
+    most = _GridCounts(*(counts_3T + (limit - 1) // 2))
+
     survival = 1.0
-    points = list[Point]()
-    for at, time in enumerate(grid):
-        if (at_risk := int(rows - ended_before[at] - censored[at])) < 2 * limit and at:
+    points: list[Point] = []
+    for index, time in enumerate(grid):
+        at_risk = int(rows - counts.events_before[index] - counts.censored_before[index])
+        if index > 0 and at_risk < 2 * limit:
             break
-        before = max(at - 1, 0)
-        events = int(ended[at] - ended[before] * bool(at))
-        exposed = float(rows - ended[at] + events - (censored[before] + censored[at]) / 2)
+
+        earlier_events = counts.events_until[index - 1] if index > 0 else 0
+        events = int(counts.events_until[index] - earlier_events)
+        censored_at_start = counts.censored_before[max(index - 1, 0)]
+        mean_censored = (censored_at_start + counts.censored_before[index]) / 2
+        exposed = float(rows - earlier_events - mean_censored)
         if events >= exposed:
             break
         survival *= 1 - events / exposed
-        # The estimate from exact times is lowest if events are many and follow the censorings, and the reverse.
-        latest = fewest[0].searchsorted(np.arange(most[0, at]) + 1).clip(max=at)
-        earliest = most[0].searchsorted(np.arange(fewest[0, at]) + 1)
-        lowest, low, _ = _kaplan_meier(rows, most[2, latest])
-        highest, _, high = _kaplan_meier(rows, fewest[2, (earliest - 1).clip(0)])
+
+        lowest, low, _ = _kaplan_meier(rows, _censored_in_worst_case(fewest, most, index))
+        highest, _, high = _kaplan_meier(rows, _censored_in_best_case(fewest, most, index))
         points.append(
             Point(time=time, at_risk=at_risk, survival=survival, low=low, high=high, bounds=(lowest, highest))
         )
     return points
 
 
-def _kaplan_meier(rows: int, censored: Array) -> tuple[float, float, float]:
-    """The estimate after some events, and its log-log interval with Greenwood's variance.
+def _censored_in_worst_case(fewest: _GridCounts, most: _GridCounts, index: int) -> Array:
+    """Return the number of people censored before each event up to a time, for the lowest curve that the counts allow.
 
-    censored: the number of people who were censored before each event.
+    The estimate from exact times is lowest if the events are many, and each follows as many censorings as possible.
+    """
+    event_numbers = np.arange(most.events_until[index]) + 1
+    latest_times = fewest.events_until.searchsorted(event_numbers).clip(max=index)
+    return most.censored_before[latest_times]
+
+
+def _censored_in_best_case(fewest: _GridCounts, most: _GridCounts, index: int) -> Array:
+    """Return the same for the highest curve: the events are few, and each follows as few censorings as possible."""
+    event_numbers = np.arange(fewest.events_until[index]) + 1
+    earliest_times = most.events_until.searchsorted(event_numbers)
+    return fewest.censored_before[(earliest_times - 1).clip(0)]
+
+
+def _kaplan_meier(rows: int, censored: Array) -> tuple[float, float, float]:
+    """Return the survival after some events, and the two ends of its log-log interval with Greenwood's variance.
+
+    Source: Kaplan and Meier 1958, "Nonparametric Estimation from Incomplete Observations".
+
+    Args:
+        rows: The number of people at the start.
+        censored: For each event in order, the number of people who were censored before it.
     """
     at_risk = (rows - np.arange(len(censored)) - censored).clip(1)
-    if (survival := float(np.prod(1 - 1 / at_risk))) in (0, 1):
+    survival = float(np.prod(1 - 1 / at_risk))
+    if survival in (0, 1):
         return survival, survival, 1.0
-    spread = math.exp(REACH * math.sqrt((1 / at_risk / (at_risk - 1)).sum()) / -math.log(survival))
-    return survival, survival**spread, survival ** (1 / spread)
+
+    variance_of_log = (1 / at_risk / (at_risk - 1)).sum()
+    exponent = math.exp(REACH * math.sqrt(variance_of_log) / -math.log(survival))
+    return survival, survival**exponent, survival ** (1 / exponent)
 
 
-def _log_rank_sums(times: list[Array], ended: list[Array]) -> tuple[Tensor, Tensor]:
-    """A site's observed minus expected events (G,), and their covariance (G, G). The arguments: sorted, by group."""
-    moments, events = np.unique(np.concatenate(ended), return_counts=True)
-    at_risk = np.stack([len(own) - own.searchsorted(moments) for own in times])
-    everyone = at_risk.sum(0)
-    shares = at_risk / everyone
-    weighted = shares * events * (everyone - events) / (everyone - 1).clip(1)
-    excess = np.array([*map(len, ended)]) - shares @ events
-    covariance = -(weighted @ shares.T) * (1 - np.eye(len(times)))
-    return torch.from_numpy(excess), torch.from_numpy(covariance - np.diag(covariance.sum(1)))
+def _log_rank_sums(all_times: list[Array], event_times: list[Array]) -> tuple[Tensor, Tensor]:
+    """Return a site's (G,) observed minus expected events, and their (G, G) hypergeometric covariance.
+
+    Source: Mantel 1966, "Evaluation of survival data and two new rank order statistics arising in its consideration".
+
+    Args:
+        all_times: The sorted times of each group's people.
+        event_times: The sorted times of each group's events.
+    """
+    times_E, events_E = np.unique(np.concatenate(event_times), return_counts=True)
+    at_risk_GE = np.stack([len(times) - times.searchsorted(times_E) for times in all_times])
+    at_risk_E = at_risk_GE.sum(0)
+    shares_GE = at_risk_GE / at_risk_E
+
+    observed_G = np.array([len(times) for times in event_times])
+    excess_G = observed_G - shares_GE @ events_E
+
+    # The excesses add up to 0, so a group's variance is minus the sum of its covariances with the others.
+    weighted_GE = shares_GE * events_E * (at_risk_E - events_E) / (at_risk_E - 1).clip(1)
+    off_diagonal_GG = -(weighted_GE @ shares_GE.T) * (1 - np.eye(len(all_times)))
+    covariance_GG = off_diagonal_GG - np.diag(off_diagonal_GG.sum(1))
+    return torch.from_numpy(excess_G), torch.from_numpy(covariance_GG)
 
 
-def _log_rank(excess: Tensor, variance: Tensor) -> LogRank:
+def _log_rank_test(excess_G: Tensor, covariance_GG: Tensor) -> LogRank:
     from scipy import special  # scipy.stats takes a second to import
 
-    df = int(torch.linalg.matrix_rank(variance, rtol=1e-9, hermitian=True))
-    chi2 = float(excess @ torch.linalg.pinv(variance, rtol=1e-9, hermitian=True) @ excess)
+    df = int(torch.linalg.matrix_rank(covariance_GG, rtol=1e-9, hermitian=True))
+    chi2 = float(excess_G @ torch.linalg.pinv(covariance_GG, rtol=1e-9, hermitian=True) @ excess_G)
     return LogRank(chi2=chi2, df=df, p=float(special.chdtrc(df, chi2)))

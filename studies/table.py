@@ -1,4 +1,8 @@
-"""Table 1: the statistics of the rows that meet a condition, for all of them and for each group."""
+"""Table 1: the statistics of the rows that meet a condition, for all of them and for each group.
+
+A *part* is all these rows, or one group. `Statistics` runs once for each part, and each part has its own phase. Its row
+sets, sums, tensors and state have the part's prefix in their names: "all/", or "0/", "1/" and so on for the groups.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,11 @@ from murmur import Sent, Server, Tensors
 from murmur.protocol.study_results import HIDDEN_COLUMNS, ColumnSummary, Group, Summary
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census
-from murmur.studies.disclosure.cells import SiteData
+from murmur.studies.disclosure.cells import ONE_SITE, SiteData
 from murmur.studies.formulas.expressions import Variable, derived_columns, variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.result import dictionary_text
 from murmur.studies.statistics import ALL, HIDDEN, Statistics
-
-# N = rows
 
 TOTAL = "all/"
 
@@ -29,7 +31,9 @@ TOTAL = "all/"
 class Table(Filtered):
     """`Statistics` of each part of the rows: all of them, and each group.
 
-    by: a variable with categories; empty for no groups. columns: those to describe, as a JSON list.
+    Attributes:
+        by: The variable whose categories are the groups, or empty for no groups.
+        columns: The columns to describe, as a JSON list.
     """
 
     kind = "table"
@@ -41,102 +45,144 @@ class Table(Filtered):
         return variable(self.by, self.about) if self.by else None
 
     @property
+    def group_codes(self) -> dict[str, str]:
+        """Each group's category, by the prefix of its part."""
+        grouping = self.grouping
+        categories = grouping.column.categories if grouping else ()
+        return {f"{index}/": code for index, code in enumerate(categories)}
+
+    @property
     def parts(self) -> list[str]:
-        """The prefix of each part's names."""
-        by = self.grouping
-        return [TOTAL, *(f"{at}/" for at in range(len(by.column.categories) if by else 0))]
+        """The prefix of each part, the total first."""
+        return [TOTAL, *self.group_codes]
 
     @property
     def statistics(self) -> Statistics:
-        part = self.about.part(json.loads(self.columns)).model_copy(update={"outcome": ""})
-        return Statistics(study=self.study, dictionary=dictionary_text(part))
+        """The analysis that describes one part. It has no outcome, so it makes no tables by outcome."""
+        dictionary = self.about.part(json.loads(self.columns)).model_copy(update={"outcome": ""})
+        return Statistics(study=self.study, dictionary=dictionary_text(dictionary))
 
     @property
     def most_sums(self) -> int:
         return self.statistics.most_sums
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        masks = [self.selected(data)]
-        if by := self.grouping:
-            codes = by.values(data.columns)
-            masks = [masks[0] & ~np.isnan(codes), *(masks[0] & (codes == at) for at in range(len(self.parts) - 1))]
-        known = self.statistics.rows(data).items()
-        return {part + name: mask & rows for part, mask in zip(self.parts, masks, strict=True) for name, rows in known}
+        """Return the row sets of `Statistics` within each part. A row whose group is not known is in no part."""
+        selected = self.selected(data)
+        part_rows = {TOTAL: selected}
+        if grouping := self.grouping:
+            group_of_row = grouping.values(data.columns)
+            part_rows[TOTAL] = selected & ~np.isnan(group_of_row)
+            for index, part in enumerate(self.group_codes):
+                part_rows[part] = selected & (group_of_row == index)
+
+        statistics_rows = self.statistics.rows(data)
+        row_sets: dict[str, Array] = {}
+        for part, in_part in part_rows.items():
+            row_sets |= {part + name: in_part & rows for name, rows in statistics_rows.items()}
+        return row_sets
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
+        """Return the filter's exclusions, each part's cells, and the people who differ between groups in a column."""
         cells = self.exclusion_cells(data, data.rows[TOTAL + ALL])
         for part in self.parts:
-            cells |= {(part, key): masks for key, masks in self.statistics.cells(_data(data, part)).items()}
+            part_cells = self.statistics.cells(_data_of_part(data, part))
+            cells |= {(part, key): masks for key, masks in part_cells.items()}
         for name in self.statistics.about.columns:
-            groups = [data.rows[f"{part}known {name}"] for part in self.parts[1:]]
+            groups = [data.rows[f"{part}known {name}"] for part in self.group_codes]
             cells["apart", name] = data.differing(groups, data.columns[name])
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
+        """Refuse a small group. Otherwise begin the statistics of each part that has people, and suppress alike."""
         census.require(TOTAL + ALL, "a selected row", "use a wider filter")
         self.record_exclusions(server, census)
         server.state["sites"] = int(census.rows[TOTAL + ALL].sites)
-        by = self.grouping
-        keys = [*self.statistics.cells(_data(self.blank(), TOTAL))]
+
         parts = [part for part in self.parts if census.rows[part + ALL].people]
-        for part, code in zip(self.parts[1:], by.column.categories if by else (), strict=True):
+        for part, code in self.group_codes.items():
             if part in parts:
                 census.require(part + ALL, f"{self.by} = {code}", "merge groups, or leave this one out with --where")
-        for part, own in _servers(server, parts):
-            used = frozenset(name.removeprefix(part) for name in census.used)
-            rows = {name.removeprefix(part): counts for name, counts in census.rows.items()}
-            self.statistics.begin(own, Census(rows, {key: census.cells[part, key] for key in keys}, used))
+
+        cell_keys = [*self.statistics.cells(_data_of_part(self.blank(), TOTAL))]
+        for part, part_server in _part_servers(server, parts):
+            part_census = Census(
+                rows={name.removeprefix(part): counts for name, counts in census.rows.items()},
+                cells={key: census.cells[part, key] for key in cell_keys},
+                used=frozenset(name.removeprefix(part) for name in census.used),
+            )
+            self.statistics.begin(part_server, part_census)
         _hide_across_groups(server, census, parts, json.loads(self.columns))
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
-        sends = {part: self.statistics.declare(model.under(part)) for part in self._filled(model)}
-        return {part + name: sent for part, own in sends.items() for name, sent in own.items()}
+        declaration: dict[str, Sent] = {}
+        for part in self._parts_with_rows(model):
+            part_declaration = self.statistics.declare(model.under(part))
+            declaration |= {part + name: sent for name, sent in part_declaration.items()}
+        return declaration
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         sums = Tensors()
-        for part in self._filled(model):
-            sums |= self.statistics.compute(model.under(part), _data(data, part)).prefixed(part)
+        for part in self._parts_with_rows(model):
+            sums |= self.statistics.compute(model.under(part), _data_of_part(data, part)).prefixed(part)
         return sums
 
     def advance(self, server: Server, total: Tensors) -> Summary | None:
-        parts = self._filled(server.model)
-        by = self.grouping
-        results = {part: self.statistics.advance(own, total.under(part)) for part, own in _servers(server, parts)}
-        if len(summaries := {part: one for part, one in results.items() if one}) < len(parts):
+        """Take a step for each part, and return the table once all parts have a result in the same round."""
+        parts = self._parts_with_rows(server.model)
+        summaries: dict[str, Summary] = {}
+        for part, part_server in _part_servers(server, parts):
+            if summary := self.statistics.advance(part_server, total.under(part)):
+                summaries[part] = summary
+        if len(summaries) < len(parts):
             return None
-        groups = [
-            Group(code=code, label=by.column.labels.get(code, code), rows=one.rows, columns=_published(one, "groups"))
-            for part, code in (zip(self.parts[1:], by.column.categories, strict=True) if by else ())
-            if by and (one := summaries.get(part))
-        ]
-        columns = _published(summaries[TOTAL])
+        return self._result(server, summaries)
+
+    def _result(self, server: Server, summaries: dict[str, Summary]) -> Summary:
+        """Join the parts' statistics into the table, and add the standardized differences between the groups."""
+        grouping = self.grouping
+        overall = summaries[TOTAL]
+        columns = _table_columns(overall)
+
+        groups: list[Group] = []
+        differences: dict[str, float | None] = {}
+        if grouping:
+            for part, code in self.group_codes.items():
+                if summary := summaries.get(part):
+                    label = grouping.column.labels.get(code, code)
+                    group_columns = _table_columns(summary, hidden_reason="groups")
+                    groups.append(Group(code=code, label=label, rows=summary.rows, columns=group_columns))
+            for name in columns:
+                differences[name] = standardized_difference([group.columns[name] for group in groups])
+
         return Summary(
             kind=self.kind,
             study=self.study,
             dictionary=self.about.values,
             sites=server.state["sites"],
-            rows=summaries[TOTAL].rows,
+            rows=overall.rows,
             **server.state["selection"],
             columns=columns,
-            quartile_type=summaries[TOTAL].quartile_type,
-            quartile_steps=summaries[TOTAL].quartile_steps,
+            quartile_type=overall.quartile_type,
+            quartile_steps=overall.quartile_steps,
             by=self.by,
-            derived=derived_columns([by] if by else []),
+            derived=derived_columns([grouping] if grouping else []),
             groups=groups,
-            differences={name: difference([group.columns[name] for group in groups]) for name in columns if by},
+            differences=differences,
         )
 
-    def _filled(self, model: Tensors) -> list[str]:
-        """The parts that have rows."""
+    def _parts_with_rows(self, model: Tensors) -> list[str]:
+        """Return the parts for which `begin` has put tensors into the model."""
         return [part for part in self.parts if part + "window" in model]
 
 
-def difference(groups: Sequence[ColumnSummary]) -> float | None:
-    """The absolute standardized difference, averaged over all pairs of groups. It uses published numbers only.
+def standardized_difference(groups: Sequence[ColumnSummary]) -> float | None:
+    """Return a column's absolute standardized difference, averaged over all pairs of groups.
 
-    For categories, it is the Mahalanobis distance of their shares, as in R's tableone.
+    It uses published numbers only. For categories, it is the Mahalanobis distance of their shares, as in R's tableone.
+    It is None if there are fewer than two groups, a needed number is suppressed, or two groups have no value in common.
     """
-    moments = list[tuple[Array, Array]]()
+    moments: list[tuple[Array, Array]] = []
     for group in groups:
         if group.mean is not None and group.deviation is not None:
             moments.append((np.array([group.mean]), np.array([[group.deviation**2]])))
@@ -145,53 +191,73 @@ def difference(groups: Sequence[ColumnSummary]) -> float | None:
             moments.append((shares, np.diag(shares) - np.outer(shares, shares)))
         else:
             return None
-    distances = list[float]()
-    for (mean, variance), (other_mean, other_variance) in combinations(moments, 2):
+
+    distances: list[float] = []
+    for (mean, covariance), (other_mean, other_covariance) in combinations(moments, 2):
         gap = mean - other_mean
-        pooled = (variance + other_variance) / 2
-        solved = np.linalg.pinv(pooled, 1e-10, hermitian=True) @ gap
-        if not np.allclose(pooled @ solved, gap):  # the groups have no value in common
+        pooled_covariance = (covariance + other_covariance) / 2
+        scaled_gap = np.linalg.pinv(pooled_covariance, 1e-10, hermitian=True) @ gap
+        if not np.allclose(pooled_covariance @ scaled_gap, gap):  # the groups have no value in common
             return None
-        distances.append(math.sqrt(max(0.0, gap @ solved)))
+        distances.append(math.sqrt(max(0.0, gap @ scaled_gap)))
     return sum(distances) / len(distances) if distances else None
 
 
 def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], names: Sequence[str]) -> None:
-    """Hide in all groups what is hidden in one part: the total minus the other groups would reveal it.
+    """Suppress in all groups what is suppressed in one part: the total minus the other groups would reveal it.
 
-    Also hide a column in which two groups differ by too few people.
+    This applies to a column's single counts, to the whole column ("known"), to its mean and standard deviation
+    ("moments") and to its quartiles ("window"). A column is also suppressed if two groups differ by few people.
+
+    Args:
+        server: The server, whose model and state are changed in place.
+        census: The counts of all parts.
+        parts: The parts that have people, the total first.
+        names: The table's columns, in their order.
     """
     state = server.state
     model = server.model
-    for at, name in enumerate(names):
-        filled = [part for part in parts if census.rows[f"{part}known {name}"].people]
-        lines = torch.stack([state[part + "lines"][at] == HIDDEN for part in filled or parts]).any(0)
-        apart = not census.cells["apart", name].small(1).any()
-        for key, values in (("known", state), ("moments", model), ("window", model)):
-            shown = apart and all(values[part + key][at].any() for part in filled)
-            for part in parts[1:]:
-                values[part + key][at] *= shown
-                state[part + "lines"][at, lines] = HIDDEN
+    groups = parts[1:]
+    for index, name in enumerate(names):
+        parts_with_values = [part for part in parts if census.rows[f"{part}known {name}"].people]
+        hidden_by_part = [state[part + "lines"][index] == HIDDEN for part in parts_with_values or parts]
+        hidden_lines = torch.stack(hidden_by_part).any(0)
+        for group in groups:
+            state[group + "lines"][index, hidden_lines] = HIDDEN
+
+        groups_too_similar = census.cells["apart", name].small(ONE_SITE).any()
+        for key, tensors in (("known", state), ("moments", model), ("window", model)):
+            published_in_all = all(tensors[part + key][index].any() for part in parts_with_values)
+            if groups_too_similar or not published_in_all:
+                for group in groups:
+                    tensors[group + key][index] = 0
 
 
-def _published(summary: Summary, why: str = "") -> dict[str, ColumnSummary]:
-    """The columns without their histograms. why: the key of the reason for hidden ones, if not their own."""
-    return {
-        name: ColumnSummary(hidden=HIDDEN_COLUMNS[why])
-        if why and column.hidden
-        else ColumnSummary(**column.model_dump(exclude_unset=True, exclude={"histogram"}))
-        for name, column in summary.columns.items()
-    }
+def _table_columns(summary: Summary, hidden_reason: str = "") -> dict[str, ColumnSummary]:
+    """Return the columns without their histograms.
+
+    If `hidden_reason` is given, suppressed columns get that entry of `HIDDEN_COLUMNS` instead of their own reason.
+    """
+    columns: dict[str, ColumnSummary] = {}
+    for name, column in summary.columns.items():
+        if hidden_reason and column.hidden:
+            columns[name] = ColumnSummary(hidden=HIDDEN_COLUMNS[hidden_reason])
+        else:
+            columns[name] = ColumnSummary(**column.model_dump(exclude_unset=True, exclude={"histogram"}))
+    return columns
 
 
-def _data(data: SiteData, part: str) -> SiteData:
+def _data_of_part(data: SiteData, part: str) -> SiteData:
+    """Return the data with one part's row sets under the names that `Statistics` uses."""
     return replace(data, rows={name.removeprefix(part): rows for name, rows in data.rows.items()})
 
 
-def _servers(server: Server, parts: Sequence[str]) -> Iterator[tuple[str, Server]]:
-    """A server with each part's own model and state. What the caller changes in it is stored."""
+def _part_servers(server: Server, parts: Sequence[str]) -> Iterator[tuple[str, Server]]:
+    """Yield each part with a server that has only its model and state, and then store what the caller has changed."""
     for part in parts:
-        state = {name.removeprefix(part): value for name, value in server.state.items() if name.startswith(part)}
-        yield part, (own := replace(server, model=server.model.under(part), state=state))
-        server.model |= own.model.prefixed(part)
-        server.state |= {part + name: value for name, value in own.state.items()}
+        state = {name.removeprefix(part): entry for name, entry in server.state.items() if name.startswith(part)}
+        part_server = replace(server, model=server.model.under(part), state=state)
+        yield part, part_server
+
+        server.model |= part_server.model.prefixed(part)
+        server.state |= {part + name: entry for name, entry in part_server.state.items()}

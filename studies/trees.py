@@ -16,16 +16,26 @@ from torch import Tensor
 from murmur import Server, Tensors
 from murmur.studies.bins import BINS
 from murmur.studies.disclosure.analysis import limit_of
-from murmur.studies.risk_model import RiskModel, Rows, Shapes, drawn
+from murmur.studies.risk_model import RiskModel, Rows, Shapes, random_mask
 from murmur.studies.tree_tensors import descend, grown, score
 
-# T = trees that grow together, C = columns of a tree
+# N = rows, T = trees that grow together, L = nodes of a level, C = columns of a tree
 
-OF_ROWS, OF_COLUMNS = 0.8, 0.6  # shares that one tree sees
+# The shares of the rows and of the columns that one tree sees.
+ROW_SHARE = 0.8
+COLUMN_SHARE = 0.6
 
 
 class Trees(RiskModel):
-    """Grow `rounds` times `together` trees."""
+    """A risk model of `rounds` times `together` trees. Each step adds one level to the trees of the current round.
+
+    Attributes:
+        rounds: The number of boosting rounds.
+        together: The number of trees that grow at a time, and are averaged.
+        depth: The number of levels of splits in a tree.
+        rate: The learning rate, which shrinks each round's contribution.
+        ridge: The weight of the penalty on the leaves' values.
+    """
 
     kind = "trees"
     rounds: int = 6
@@ -39,38 +49,48 @@ class Trees(RiskModel):
         return self.rounds * self.depth
 
     def initial(self, server: Server) -> Tensors:
+        """Return trees without splits. Each tensor has a line for each tree, with an entry for each possible node."""
         server.state["gain"] = torch.zeros(len(self.columns), dtype=torch.float64)
-        nodes = torch.zeros(self.rounds * self.together, 2 ** (self.depth + 1) - 1, dtype=torch.int64)
-        return Tensors(column=nodes - 1, cut=nodes.clone(), left=nodes, value=nodes.double(), cover=nodes.float())
+        node_count = 2 ** (self.depth + 1) - 1
+        zeros = torch.zeros(self.rounds * self.together, node_count, dtype=torch.int64)
+        no_split = zeros - 1
+        return Tensors(column=no_split, cut=zeros.clone(), left=zeros, value=zeros.double(), cover=zeros.float())
 
     def shapes(self, model: Tensors, step: int) -> Shapes:
-        return {"sums": (self.together, 2 ** (step % self.depth), len(self._columns(0)), BINS, 3)}
+        _, level = self._first_tree_and_level(step)
+        return {"sums": (self.together, 2**level, len(self._tree_columns(0)), BINS, 3)}
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
-        """(T, nodes of the level, C, bins, 3): gradients, Hessians and people."""
-        first = step // self.depth * self.together
-        level = step % self.depth
-        each = rows.derivatives(score(model, rows.bins, first))
-        found = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
-        for tree, sums in enumerate(found, first):
-            node = descend(model, rows.bins, tree, level) - (2**level - 1)
-            columns = self._columns(tree)
-            there = (node >= 0) & torch.from_numpy(drawn(len(node), OF_ROWS, rows.seed, tree + 1))
-            start = node[there] * len(columns)
-            bins = rows.bins[there]
-            added = each[there]
-            for at, column in enumerate(columns):
-                sums.view(-1, 3).index_add_(0, (start + at) * BINS + bins[:, column], added)
-        return Tensors(sums=found)
+        """Return a site's (T, L, C, BINS, 3) sums of gradients, Hessians and people for the level to split."""
+        first_tree, level = self._first_tree_and_level(step)
+        derivatives_N3 = rows.derivatives(score(model, rows.bins, first_tree))  # after the earlier rounds' trees
+        sums = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
+        for tree, tree_sums in enumerate(sums, first_tree):
+            # Each row's node within the level. It is negative for a row that has reached a leaf higher up.
+            node_N = descend(model, rows.bins, tree, level) - (2**level - 1)
+            sampled_N = torch.from_numpy(random_mask(len(node_N), ROW_SHARE, rows.seed, tree + 1))
+            included_N = (node_N >= 0) & sampled_N
+
+            columns = self._tree_columns(tree)
+            node_offsets = node_N[included_N] * len(columns)
+            bins = rows.bins[included_N]
+            derivatives = derivatives_N3[included_N]
+            for position, column in enumerate(columns):
+                flat_index = (node_offsets + position) * BINS + bins[:, column]  # into (L, C, BINS)
+                tree_sums.view(-1, 3).index_add_(0, flat_index, derivatives)
+        return Tensors(sums=sums)
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
+        """Split the nodes of the current level in each growing tree, and credit each split's gain to its column."""
         fewest = self.fewest_people(server.model)
         limit = limit_of(server.model)
-        for tree, sums in enumerate(total["sums"], step // self.depth * self.together):
-            made = grown(sums, self.ridge, fewest, limit)
-            columns = self._columns(tree)
-            made.write(server.model, tree, step % self.depth, columns, self.rate / self.together)
-            server.state["gain"].index_add_(0, torch.tensor(columns)[made.column], made.gain.clamp(min=0))
+        first_tree, level = self._first_tree_and_level(step)
+        for tree, tree_sums in enumerate(total["sums"], first_tree):
+            splits = grown(tree_sums, self.ridge, fewest, limit)
+            columns = self._tree_columns(tree)
+            splits.write(server.model, tree, level, columns, self.rate / self.together)
+            split_columns = torch.tensor(columns)[splits.column]
+            server.state["gain"].index_add_(0, split_columns, splits.gain.clamp(min=0))
 
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
         return score(model, bins, len(model["value"]))
@@ -78,7 +98,14 @@ class Trees(RiskModel):
     def findings(self, server: Server) -> dict[str, Any]:
         return {"importance": self.shares(server.state["gain"]), "depth": self.depth}
 
-    def _columns(self, tree: int) -> list[int]:
-        """The columns that a tree may split by, the same at every site. Interactions need two or more."""
-        size = len(self.columns)
-        return sorted(random.Random(tree).sample(range(size), max(min(2, size), round(OF_COLUMNS * size))))
+    def _first_tree_and_level(self, step: int) -> tuple[int, int]:
+        """Return the number of the first tree that grows in this step, and the level that is split, both from 0."""
+        boosting_round, level = divmod(step, self.depth)
+        return boosting_round * self.together, level
+
+    def _tree_columns(self, tree: int) -> list[int]:
+        """Return the columns that a tree may split by, the same at every site."""
+        column_count = len(self.columns)
+        fewest = min(2, column_count)  # interactions need two or more
+        sample_size = max(fewest, round(COLUMN_SHARE * column_count))
+        return sorted(random.Random(tree).sample(range(column_count), sample_size))

@@ -1,4 +1,4 @@
-"""Compares a federated model with others on the same test data: trained alone, on pooled data, or fine-tuned."""
+"""A federated model compared with others on the same test data: trained alone, on pooled data, or fine-tuned."""
 
 from __future__ import annotations
 
@@ -42,14 +42,21 @@ class Comparison(BaseModel):
 
     @classmethod
     def of(cls, models: Mapping[str, Predictions], **more: object) -> Self:
-        """The comparison of the predictions of these models. more: the fields of a subclass."""
-        pairs = {f"{a} - {b}": (models[a], models[b]) for a, b in PAIRS if a in models and b in models}
-        values = {
-            "people": int(models[FEDERATED].people.max()) + 1,
-            "metrics": {name: by_name(measure(one).metrics) for name, one in models.items()},
-            "differences": {name: by_name(measure(*two, limit=FEWEST).differences) for name, two in pairs.items()},
-        }
-        return cls.model_validate(values | more)
+        """Compare the predictions of several models for the same examples.
+
+        Args:
+            models: The predictions by model, as in "federated" or "alone". The federated model must be among them.
+            more: The fields of a subclass.
+        """
+        people = int(models[FEDERATED].people.max()) + 1
+        metrics = {name: by_name(measure(predictions).metrics) for name, predictions in models.items()}
+
+        differences: dict[str, dict[str, Estimate]] = {}
+        for first, second in PAIRS:
+            if first in models and second in models:
+                scores = measure(models[first], models[second], limit=FEWEST)
+                differences[f"{first} - {second}"] = by_name(scores.differences)
+        return cls.model_validate({"people": people, "metrics": metrics, "differences": differences} | more)
 
     @property
     def gain(self) -> dict[str, Estimate]:
@@ -62,7 +69,7 @@ class SiteComparison(Comparison):
 
     Attributes:
         model: The federated model as the site named it; `sha256` is the hash of its file.
-        rounds: Of the training alone; `fine_tune` are those of the fine-tuning.
+        rounds: The rounds of the training alone; `fine_tune` are those of the fine-tuning.
         other_start: Whether the run began from other weights than the training alone.
     """
 
@@ -77,15 +84,16 @@ class SiteComparison(Comparison):
     @property
     def verdict(self) -> str:
         """What the main metric shows about the federated model: "better", "worse", "unclear" or "too few"."""
-        return next((one.verdict for one in self.gain.values()), "too few")
+        return next((difference.verdict for difference in self.gain.values()), "too few")
 
 
 class Baselines(BaseModel):
-    """A simulation's final model beside training alone and on pooled data.
+    """A simulation's final model compared with training alone and on pooled data.
 
     Attributes:
         clients: The comparison at each client that has test data.
-        overall: On the test data of all clients that have a model of their own, each of which predicts for its client.
+        overall: The comparison on the test data of all clients that have a model of their own. Each of these models
+            predicts for its own client.
         matrix: The metrics of each client's own model at every client: `matrix[trained_at][tested_at]["accuracy"]`.
         notes: What was left out, and why.
     """
@@ -97,33 +105,56 @@ class Baselines(BaseModel):
 
     @staticmethod
     def of(models: Mapping[str, Mapping[str, Predictions]], matrix: Matrix, notes: Sequence[str]) -> Baselines:
-        """The comparisons of predictions by model and client."""
-        return Baselines(
-            clients={c: Comparison.of({m: at[c] for m, at in models.items() if c in at}) for c in models[FEDERATED]},
-            overall=Comparison.of({m: _together([at[c] for c in models[ALONE]]) for m, at in models.items()}),
-            matrix=matrix,
-            notes=[*notes],
-        )
+        """Compare the models at each client, and on the clients' test data together.
+
+        Args:
+            models: The predictions by model and client. The federated model has them for every client.
+            matrix: The field `matrix`.
+            notes: The field `notes`.
+        """
+        clients: dict[str, Comparison] = {}
+        for client in models[FEDERATED]:
+            at_client = {name: by_client[client] for name, by_client in models.items() if client in by_client}
+            clients[client] = Comparison.of(at_client)
+
+        joined: dict[str, Predictions] = {}
+        for name, by_client in models.items():
+            joined[name] = _join_clients([by_client[client] for client in models[ALONE]])
+        return Baselines(clients=clients, overall=Comparison.of(joined), matrix=matrix, notes=[*notes])
 
     @property
     def common_metrics(self) -> list[str]:
         """The metrics that every model has at every client, the main one first. An AUC needs all classes."""
-        known = [own for one in self.clients.values() for own in one.metrics.values()]
-        return [name for name in known[0] if all(name in own for own in known)]
+        metric_sets = [metrics for comparison in self.clients.values() for metrics in comparison.metrics.values()]
+        return [name for name in metric_sets[0] if all(name in metrics for metrics in metric_sets)]
 
     def mean(self, model: str, metric: str, *, worst: float = 1.0) -> float:
-        """A metric's mean over the clients that have a model of their own. worst: only over this share, such as 0.1."""
+        """Return a metric's mean over the clients that have a model of their own.
+
+        Args:
+            model: The model, as in "federated" or "alone".
+            metric: One of `common_metrics`.
+            worst: The share of these clients to include, the worst first. 0.1 gives the mean of the worst tenth.
+
+        Raises:
+            OperatorError: Not every client has the metric.
+        """
         if metric not in self.common_metrics:
             raise OperatorError(f"not every client has the metric {metric!r}: use {', '.join(self.common_metrics)}")
-        values = [one.metrics[model][metric].value for one in self.clients.values() if ALONE in one.metrics]
-        return fmean(sorted(values, reverse=lower_is_better(metric))[: math.ceil(round(worst * len(values), 9))])
+
+        comparisons = [comparison for comparison in self.clients.values() if ALONE in comparison.metrics]
+        values = [comparison.metrics[model][metric].value for comparison in comparisons]
+        worst_first = sorted(values, reverse=lower_is_better(metric))
+        count = math.ceil(round(worst * len(values), 9))  # rounded, so that a floating-point error adds no client
+        return fmean(worst_first[:count])
 
 
 def by_name(estimates: Iterable[Estimate]) -> dict[str, Estimate]:
-    """The estimates that are about a whole model, not one class."""
-    return {one.name: one for one in estimates if one.of is None}
+    """Return the estimates that are about a whole model and not one class, by the name of their metric."""
+    return {estimate.name: estimate for estimate in estimates if estimate.of is None}
 
 
-def _together(clients: Sequence[Predictions]) -> Predictions:
-    people = [one.people * len(clients) + number for number, one in enumerate(clients)]
+def _join_clients(clients: Sequence[Predictions]) -> Predictions:
+    """Join the predictions of several clients, and renumber the people so that no two clients share one."""
+    people = [predictions.people * len(clients) + index for index, predictions in enumerate(clients)]
     return Predictions.joined(clients, np.concatenate(people))

@@ -8,12 +8,18 @@ import numpy as np
 
 from ..fit_checks import RiskGroup
 
-# N = examples. Counts are (2, CELLS): the examples of each outcome by rising risk.
+# N = examples. `counts` are (2, cells): the examples without and with the event, by rising risk.
 
 Array = np.ndarray[Any, Any]
 CELLS = 8192
 GROUPS = 10  # of a calibration plot
 POINTS = 200  # of a ROC curve at most
+
+# A histogram has three layers, each by outcome and cell.
+EXAMPLES, PEOPLE, RISK_SUM = range(3)
+HISTOGRAM_SHAPE = (3, 2, CELLS)
+
+COUNT_TOLERANCE = 1e-3  # sums of shares and masked sums are not exact whole numbers
 
 
 def sigmoid(log_odds: Array) -> Array:
@@ -21,64 +27,104 @@ def sigmoid(log_odds: Array) -> Array:
 
 
 def cells_of(positions: Array) -> Array:
-    """The cells of positions from -1 to 1."""
+    """Return the cell of each position from -1 to 1."""
     return ((positions + 1) * CELLS / 2).astype(np.int64).clip(0, CELLS - 1)
 
 
 def histogram(cells: Array, outcomes: Array, shares: Array, risks: Array) -> Array:
-    """(3, 2, CELLS): examples, people and the sum of risks. shares: 1 / the number of examples of each one's person."""
-    places = cells + CELLS * outcomes.astype(np.int64)
-    sums = [np.bincount(places, weights, 2 * CELLS) for weights in (np.ones(len(cells)), shares, risks)]
-    return np.stack(sums).reshape(3, 2, CELLS).astype(np.float64)
+    """Return the (3, 2, CELLS) examples, people and summed risks, by outcome and cell.
+
+    Args:
+        cells: (N,) the cell of each example.
+        outcomes: (N,) its outcome, 0 or 1.
+        shares: (N,) 1 / the number of examples of its person.
+        risks: (N,) its predicted risk.
+    """
+    slots = cells + CELLS * outcomes.astype(np.int64)
+    layer_weights = (np.ones(len(cells)), shares, risks)
+    layers = [np.bincount(slots, weights, 2 * CELLS) for weights in layer_weights]
+    return np.stack(layers).reshape(HISTOGRAM_SHAPE).astype(np.float64)
 
 
 def area(counts: Array) -> tuple[float, float]:
-    """The area under the ROC curve, with its variance. DeLong 1988, doi:10.2307/2531595."""
+    """Return the area under the ROC curve, and its variance.
+
+    The area is the events' mean placement. Its variance is the sum, over both outcomes, of the variance of their mean
+    placement. Source: DeLong et al. 1988, doi:10.2307/2531595.
+    """
     sizes = counts.sum(1, keepdims=True)
-    placed = placements(counts)
-    auc = counts[1] @ placed[1] / sizes[1, 0]
-    return float(auc), float((counts * (placed - auc) ** 2 / (sizes * (sizes - 1).clip(1))).sum())
+    cell_placements = placements(counts)
+    auc = counts[1] @ cell_placements[1] / sizes[1, 0]
+    squared_deviations = counts * (cell_placements - auc) ** 2
+    variance = (squared_deviations / (sizes * (sizes - 1).clip(1))).sum()
+    return float(auc), float(variance)
 
 
 def tie_error(counts: Array) -> float:
-    """How far the area could be from that of the exact predictions."""
-    return float(counts[0] @ counts[1] / max(1, 2 * counts.sum(1).prod()))
+    """Return how far the area could be from that of the exact predictions, because pairs within a cell are ties."""
+    tied_pairs = counts[0] @ counts[1]
+    all_pairs = counts.sum(1).prod()
+    return float(tied_pairs / max(1, 2 * all_pairs))
 
 
 def placements(counts: Array, limit: int = 1) -> Array:
-    """(2, cells): the share of the other outcome that an example in this cell is ranked correctly against.
+    """Return, by outcome and cell, the share of the other outcome that an example is ranked correctly against.
 
-    limit: they move in steps of this many examples, so they show no smaller group.
+    The placements move in steps of `limit` examples, so they show no smaller group.
     """
-    running = _running(counts, limit)
-    below = (running[:, 1:] + running[:, :-1]) / 2
-    return np.stack([1 - below[1], below[0]])
+    below_edges = _cumulative_shares(counts, limit)
+    non_events_below, events_below = (below_edges[:, 1:] + below_edges[:, :-1]) / 2  # ties count half
+    return np.stack([1 - events_below, non_events_below])
 
 
 def roc(counts: Array, limit: int = 1) -> list[tuple[float, float]]:
-    """Points (1 - specificity, recall) from (0, 0) to (1, 1). limit: as for `placements`."""
-    points = np.unique(1 - _running(counts, limit).T, axis=0)
-    points = points[np.unique(np.ceil(points.sum(1) * POINTS / 2), return_index=True)[1]]
-    return [*dict.fromkeys([*map(tuple, points.round(4).tolist()), (1.0, 1.0)])]
+    """Return the points (1 - specificity, recall) from (0, 0) to (1, 1), in steps of `limit` examples."""
+    points = np.unique(1 - _cumulative_shares(counts, limit).T, axis=0)
+
+    # Divide the curve into `POINTS` stretches, and keep the first point of each.
+    stretches = np.ceil(points.sum(1) * POINTS / 2)
+    _, first_in_stretch = np.unique(stretches, return_index=True)
+    thinned = [(x, y) for x, y in points[first_in_stretch].round(4).tolist()]
+    return [*dict.fromkeys([*thinned, (1.0, 1.0)])]
 
 
 def calibration(cells: Array, limit: int) -> list[RiskGroup]:
-    """From a `histogram`. A group grows until it and the rest have `limit` people with each outcome."""
-    running = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0)))
-    ends = [0]
-    rows = running[0].sum(0)
-    people = running[1]
-    while ends[-1] < cells.shape[2]:
-        enough = (np.minimum(people - people[:, ends[-1], None], people[:, -1:] - people) >= limit - 1e-3).all(0)
-        enough &= (rows > rows[ends[-1]]) & (rows < rows[-1])
-        possible = np.flatnonzero(enough & (rows >= rows[-1] * len(ends) / GROUPS - 1e-3))
-        ends.append(int(possible[0]) if len(possible) else cells.shape[2])
-    sizes, _, risks = np.diff(running[..., ends])
-    groups = zip(sizes.sum(0).tolist(), sizes[1].tolist(), risks.sum(0).tolist(), strict=True)
-    return [RiskGroup(rows=round(n), expected=expected / n, observed=events / n) for n, events, expected in groups]
+    """Divide a `histogram` into up to `GROUPS` groups by rising risk, and return their expected and observed risks.
+
+    A group ends at the next tenth of the examples, or later: it grows until both it and the rest have `limit` people
+    with each outcome.
+    """
+    cell_count = cells.shape[2]
+    running = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0)))  # entry i sums the cells before cell i
+    running_examples = running[EXAMPLES].sum(0)
+    running_people = running[PEOPLE]
+    all_examples = running_examples[-1]
+
+    # Each mask below says, for each possible end of the group, whether it meets one condition.
+    edges = [0]
+    while edges[-1] < cell_count:
+        start = edges[-1]
+        people_in_group = running_people - running_people[:, start, None]
+        people_in_rest = running_people[:, -1:] - running_people
+        enough_people = (np.minimum(people_in_group, people_in_rest) >= limit - COUNT_TOLERANCE).all(0)
+        neither_empty = (running_examples > running_examples[start]) & (running_examples < all_examples)
+        reaches_tenth = running_examples >= all_examples * len(edges) / GROUPS - COUNT_TOLERANCE
+
+        possible_ends = np.flatnonzero(enough_people & neither_empty & reaches_tenth)
+        edges.append(int(possible_ends[0]) if len(possible_ends) else cell_count)
+
+    by_group = np.diff(running[..., edges])
+    sizes = by_group[EXAMPLES].sum(0).tolist()
+    events = by_group[EXAMPLES, 1].tolist()
+    risk_sums = by_group[RISK_SUM].sum(0).tolist()
+    return [
+        RiskGroup(rows=round(size), expected=risk_sum / size, observed=event_count / size)
+        for size, event_count, risk_sum in zip(sizes, events, risk_sums, strict=True)
+    ]
 
 
-def _running(counts: Array, limit: int) -> Array:
-    """(2, cells + 1): the share of each outcome below each cell, from counts that are rounded to multiples of limit."""
-    running = np.round(np.pad(counts.cumsum(1), ((0, 0), (1, 0))) / limit)
-    return running / running[:, -1:].clip(1)
+def _cumulative_shares(counts: Array, limit: int) -> Array:
+    """Return the (2, cells + 1) share of each outcome below each cell, from counts rounded to multiples of `limit`."""
+    running = np.pad(counts.cumsum(1), ((0, 0), (1, 0)))
+    steps = np.round(running / limit)
+    return steps / steps[:, -1:].clip(1)

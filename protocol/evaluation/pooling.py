@@ -4,6 +4,8 @@
     histograms  the examples of each outcome by predicted risk: ROC curve, its area, and calibration
     moments     each metric is a ratio of two sums over people, and the products of these sums give its variance
 
+`summarize` turns the last two into estimates, differences between two models, and curves.
+
 An example's part in the variance of the area is its placement among the other outcome, as in DeLong's method. It is
 summed by person: Obuchowski 1997, "Nonparametric analysis of clustered ROC curve data", Biometrics 53.
 """
@@ -13,241 +15,458 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
+from ..fit_checks import RiskGroup
 from . import curves
-from .curves import CELLS, Array
+from .curves import CELLS, COUNT_TOLERANCE, EXAMPLES, HISTOGRAM_SHAPE, PEOPLE, Array
+from .intervals import difference_margin, ratio_interval
 from .predictions import Predictions
 from .results import MOST_CLASSES, Estimate, Scores
 
-# M = models: one, or two with the same examples. R = curves of a model. K = sums of all metrics of all models.
+# M = models: one, or two with the same examples. R = curves of a model. N = examples. K = columns of the moments.
 
 Key = tuple[str, int | None]  # a metric's name and class
-Ratio = tuple[Array, Array]  # numerators and denominators
-NORMAL_REACH = 1.959963984540054  # standard errors on each side of a 95 % interval
-COUNTED = ("accuracy", "recall", "specificity", "precision")
-LOCATION = (MOST_CLASSES + 1, 3)
+LOCATION = (MOST_CLASSES + 1, 3)  # for each curve, the three sums of `locate`
+
+# The columns of the moments: a person's examples, a 1, and then the numerator and denominator of each ratio.
+EXAMPLES_COLUMN, ONES_COLUMN, FIRST_RATIO_COLUMN = range(3)
+# A binary model's first two ratios are those of its area. Their denominators count the non-events and the events.
+OUTCOME_COLUMNS = (FIRST_RATIO_COLUMN + 1, FIRST_RATIO_COLUMN + 3)
+
+
+class Ratio(NamedTuple):
+    """Each example's part of the two sums whose quotient is a metric. For a segmentation, it is each person's part."""
+
+    numerators: Array
+    denominators: Array
+
+
+Metric = tuple[Key, list[Ratio]]  # a metric is the mean of some ratios
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """What sites learn from the first two sums. scales: (M, R, 2), see `scales_of`. placements: (M, R, 2, CELLS)."""
+    """What sites learn from the first two sums.
+
+    Attributes:
+        scales: (M, R, 2) the middle and the spread of each curve's predictions, from `scales_of`.
+        placements: (M, R, 2, CELLS) the placement of an example by its outcome and cell, from `placements_of`.
+    """
 
     scales: Array
     placements: Array
 
 
-def measure(model: Predictions, against: Predictions | None = None, *, limit: int = 0) -> Scores:
-    """All figures for predictions that are in one place.
+@dataclass(frozen=True, slots=True)
+class _Moments:
+    """The parts of the (K + 1, K) sum of `moments` over all sites."""
 
-    against: another model's for the same examples. limit: metrics of fewer people are left out.
+    total: Array
+
+    @property
+    def sums(self) -> Array:
+        """(K,) each column's sum, which is its product with the column of ones."""
+        return self.total[ONES_COLUMN]
+
+    @property
+    def contributors(self) -> Array:
+        """(K,) the number of people whose value in each column is not 0."""
+        return self.total[-1]
+
+    @property
+    def examples(self) -> float:
+        return self.sums[EXAMPLES_COLUMN]
+
+    @property
+    def people(self) -> float:
+        return self.sums[ONES_COLUMN]
+
+    def variance(self, gradient: Array) -> float:
+        """Return the variance of a function of ratios, from its (K,) gradient by the sums (the delta method)."""
+        products = self.total[:-1]
+        sum_of_squares = max(0.0, float(gradient @ products @ gradient))
+        return sum_of_squares * self.people / max(1, self.people - 1)
+
+
+class _Measurement(NamedTuple):
+    """A metric of one model, with what a paired comparison needs."""
+
+    estimate: Estimate
+    gradient: Array  # (K,) of the metric by the sums
+    people: int  # the fewest behind any of its ratios
+
+
+def measure(model: Predictions, against: Predictions | None = None, *, limit: int = 0) -> Scores:
+    """Compute all figures for predictions that are in one place.
+
+    Args:
+        model: A model's predictions.
+        against: Another model's predictions for the same examples, to compare them with.
+        limit: Metrics of fewer people than this are left out.
     """
     models = [model, against] if against else [model]
     scales = scales_of(locate(models), model.kind)
     cells = histograms(models, scales)
     frame = Frame(scales, placements_of(cells, 0))
     scores = summarize(Predictions.none(model.kind, model.width), frame, cells, moments(models, frame), limit)
-    tables = [np.array(table).sum(-1).tolist() for table in confusion(model)]
+
+    tables = [np.array(masks).sum(-1).tolist() for masks in confusion(model)]
     return scores.model_copy(update={"confusion": tables[0] if len(tables) == 1 else []})
 
 
 def locate(models: Sequence[Predictions]) -> Array:
-    """(M, *LOCATION): a site's part of the first sum."""
+    """Return a site's (M, *LOCATION) part of the first sum.
+
+    For each curve, these are the number, the sum and the sum of squares of asinh(log-odds). For a regression, they are
+    the number of targets, their sum, and their number times the logarithm of a typical spread.
+    """
     sums = np.zeros((len(models), *LOCATION))
-    for own, model in zip(sums, models, strict=True):
-        for at, (log_odds, _) in enumerate(model.curves):
-            own[at] = [(np.arcsinh(log_odds) ** power).sum() for power in range(3)]
+    for model_sums, model in zip(sums, models, strict=True):
+        for curve, (log_odds, _) in enumerate(model.curves):
+            model_sums[curve] = [(np.arcsinh(log_odds) ** power).sum() for power in range(3)]
         if model.kind == "regression":
-            n = len(model.actual)
+            examples = len(model.actual)
             spread = model.actual.std() + np.abs(model.predicted - model.actual).mean()
-            own[0] = n, model.actual.sum(), n * math.log(spread or 1)
+            model_sums[0] = examples, model.actual.sum(), examples * math.log(spread or 1)
     return sums
 
 
 def scales_of(location: Array, kind: str) -> Array:
-    """The middle and the spread of each curve's predictions; for a regression, the targets' mean and a unit."""
-    middle, second = np.moveaxis(location[..., 1:] / location[..., :1].clip(1), -1, 0)
-    spread = np.exp(second) if kind == "regression" else np.sqrt((second - middle**2).clip(1e-14))
-    return np.stack([middle, spread], -1)
+    """Return the middle and the spread of each curve's predictions, from the sum of `locate`.
+
+    For a regression, they are the targets' mean and a unit for the errors.
+    """
+    means = location[..., 1:] / location[..., :1].clip(1)
+    middle, second_mean = np.moveaxis(means, -1, 0)
+    if kind == "regression":
+        return np.stack([middle, np.exp(second_mean)], -1)
+    variance = (second_mean - middle**2).clip(1e-14)
+    return np.stack([middle, np.sqrt(variance)], -1)
 
 
 def histograms(models: Sequence[Predictions], scales: Array) -> Array:
-    """(M, R, 3, 2, CELLS): a site's part of the second sum."""
-    shares = 1 / np.bincount(models[0].people)[models[0].people]
-    sums = [
-        curves.histogram(_cells(log_odds, scale), outcomes, shares, curves.sigmoid(log_odds))
-        for model, own in zip(models, scales, strict=True)
-        for (log_odds, outcomes), scale in zip(model.curves, own, strict=False)
-    ]
-    return np.reshape(sums, (len(models), len(models[0].curves), 3, 2, CELLS))
+    """Return a site's (M, R, 3, 2, CELLS) part of the second sum: a `curves.histogram` for each curve of each model."""
+    people = models[0].people
+    shares = 1 / np.bincount(people)[people]
+
+    sums: list[Array] = []
+    for model, model_scales in zip(models, scales, strict=True):
+        for (log_odds, outcomes), scale in zip(model.curves, model_scales, strict=False):
+            sums.append(curves.histogram(_cells_of(log_odds, scale), outcomes, shares, curves.sigmoid(log_odds)))
+    return np.reshape(sums, (len(models), len(models[0].curves), *HISTOGRAM_SHAPE))
 
 
 def placements_of(cells: Array, limit: int) -> Array:
-    """(M, R, 2, CELLS), in steps of `limit` people."""
-    placed = [curves.placements(one[0], _step(one, limit)) for model in cells for one in model]
-    return np.reshape(placed, (*cells.shape[:2], 2, CELLS))
+    """Return the (M, R, 2, CELLS) placements from the sum of `histograms`, in steps of `limit` people."""
+    placements = [
+        curves.placements(histogram[EXAMPLES], _examples_per_step(histogram, limit))
+        for model_histograms in cells
+        for histogram in model_histograms
+    ]
+    return np.reshape(placements, (*cells.shape[:2], 2, CELLS))
 
 
 def moments(models: Sequence[Predictions], frame: Frame) -> Array:
-    """(K + 1, K): a site's part of the third sum. The last row counts the people who are part of each sum."""
+    """Return a site's (K + 1, K) part of the third sum.
+
+    Each person has K values: their number of examples, a 1, and their part of the numerator and the denominator of
+    each ratio of each model. The first K rows are the sums of the products of these values. The last row counts the
+    people for whom each value is not 0.
+    """
     first = models[0]
-    columns = [first.by_person(np.ones((len(first.people), 1)))]
-    columns.append(np.ones_like(columns[0]))
-    for at, model in enumerate(models):
-        values = np.stack([part for _, ratios in _ratios(model, frame, at) for ratio in ratios for part in ratio], 1)
-        columns.append(values if model.kind == "segmentation" else model.by_person(values))
-    people = np.concatenate(columns, 1)
-    return np.concatenate([people.T @ people, (people != 0).sum(0, keepdims=True)])
+    examples = first.by_person(np.ones((len(first.people), 1)))
+    columns = [examples, np.ones_like(examples)]
+    for index, model in enumerate(models):
+        ratios = [ratio for _, metric_ratios in _metrics(model, frame, index) for ratio in metric_ratios]
+        parts = np.stack([part for ratio in ratios for part in ratio], 1)
+        columns.append(parts if model.kind == "segmentation" else model.by_person(parts))
+
+    by_person = np.concatenate(columns, 1)
+    contributors = (by_person != 0).sum(0, keepdims=True)
+    return np.concatenate([by_person.T @ by_person, contributors])
 
 
 def confusion(model: Predictions) -> list[list[list[Array]]]:
-    """(N,) masks by true and predicted class: one table for classes, or one for each binary output."""
+    """Return (N,) masks by table, true class and predicted class.
+
+    Classes have one table, and binary outputs have one each. Other kinds, and too many classes, have none.
+    """
     actual = model.actual > 0
     chosen = model.chosen
     classes = model.detailed
+
+    tables: list[list[list[Array]]] = []
     if model.kind == "classes" and classes:
-        return [[[actual[:, true] & chosen[:, c] for c in classes] for true in classes]]
-    binary = classes if model.kind == "binary" else ()
-    return [[[(actual[:, c] == a) & (chosen[:, c] == b) for b in (0, 1)] for a in (0, 1)] for c in binary]
+        tables.append(_cross([actual[:, index] for index in classes], [chosen[:, index] for index in classes]))
+    if model.kind == "binary":
+        for output in classes:
+            is_event = actual[:, output]
+            is_predicted = chosen[:, output]
+            tables.append(_cross([~is_event, is_event], [~is_predicted, is_predicted]))
+    return tables
 
 
 def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limit: int) -> Scores:
-    """The figures from the sums of all sites, without the confusion matrix.
+    """Compute the figures from the sums of all sites, except for the confusion matrix.
 
-    blank: `Predictions.none`. limit: metrics, and steps of curves, of fewer people are left out.
+    Args:
+        blank: Predictions of the right kind and width, without examples.
+        frame: The scales and placements with which the sites computed their moments.
+        cells: The sum of `histograms`.
+        total: The sum of `moments`.
+        limit: Metrics, and steps of curves, of fewer people than this are left out.
     """
-    products = total[:-1]
-    sums = total[1]
-    people = total[-1]
     if blank.kind in ("regression", "tokens"):  # one person gives no interval
         limit = max(limit, 2)
-    column = 2
-    models = list[dict[Key, tuple[Estimate, Array, int]]]()
-    for at in range(len(cells)):
-        models.append(estimates := {})
-        for (name, of), ratios in _ratios(blank, frame, at):
-            tops = column + 2 * np.arange(len(ratios))
-            column += 2 * len(ratios)
-            if name == "dice":  # the mean over classes has those that anyone has
-                tops = tops[people[tops + 1] > 0]
-            if not len(tops) or (fewest := round(people[tops + 1].min())) < max(limit, 1):
-                continue
-            values = sums[tops] / sums[tops + 1]
-            gradient = np.zeros(len(sums))
-            gradient[tops] = (1 + (name == "auc")) / len(tops) / sums[tops + 1]  # an area has a ratio for each outcome
-            gradient[tops + 1] = -values * gradient[tops]
-            value = float(values.mean())
-            variance = _variance(gradient, total)
-            if name == "auc":
-                areas = [curves.area(cells[at, c, 0]) for c in (blank.detailed if of is None else [of])]
-                value = sum(auc for auc, _ in areas) / len(areas)
-                variance = areas[0][1] if len(areas) == 1 and sums[0] == sums[1] else variance
-            most = 2.0 if (name, blank.kind) == ("brier", "classes") else 1.0
-            ends = _interval(name, value / most, math.sqrt(variance) / most, fewest)
-            (value, low, high), slope = _reported(name, np.array([value, *ends * most]), frame.scales[at, 0, 1])
-            estimates[name, of] = Estimate(name=name, of=of, value=value, low=low, high=high), gradient * slope, fewest
-    differences = list[Estimate]()
-    for key, (one, gradient, fewest) in models[0].items():
-        for other, other_gradient, _ in (model[key] for model in models[1:] if key in model):
-            value = one.value - other.value
-            reach = NORMAL_REACH * _variance(gradient - other_gradient, total) ** 0.5
-            reach = reach if reach > 1e-6 * abs(value) else abs(value)  # without variation, no difference is shown
-            reach += (one.name in COUNTED) / fewest  # the continuity correction of McNemar's test
-            differences.append(one.model_copy(update={"value": value, "low": value - reach, "high": value + reach}))
-    single = blank.kind == "binary" and blank.width == 1
-    has_area = ("auc", None) in models[0]
-    drawn = cells[:, 0] if single else cells[0, : len(blank.detailed)]
-    calibrated = cells[0, -1:] if single or blank.kind == "classes" else ()
-    enough = [one for one in calibrated if one[1].sum(1).min() >= limit - 1e-3]
+    summed = _Moments(total)
+    first, *others = _estimate_metrics(blank, frame, cells, summed, limit)
+    other = others[0] if others else {}
+
+    has_area = ("auc", None) in first
+    outcomes: list[int] = []
+    if _has_one_output(blank) and (has_area or not limit):
+        outcomes = [round(summed.contributors[column]) for column in OUTCOME_COLUMNS]
+
+    roc, auc_error = _roc_curves(blank, cells, limit) if has_area else ([], 0.0)
     return Scores(
         kind=blank.kind,
-        examples=round(sums[0]),
-        people=round(products[1, 1]),
+        examples=round(summed.examples),
+        people=round(summed.people),
         outputs=blank.width,
-        metrics=[one for one, *_ in models[0].values()],
-        against=[one for model in models[1:] for one, *_ in model.values()],
-        differences=differences,
-        outcomes=[round(people[at]) for at in (3, 5)] if single and (has_area or not limit) else [],
-        roc=[curves.roc(one[0], _step(one, limit)) for one in drawn] if has_area else [],
-        calibration=curves.calibration(enough[0], limit) if enough else [],
-        auc_error=math.ceil(1e3 * max((curves.tie_error(one[0]) for one in drawn), default=0)) / 1e3 * has_area,
+        metrics=[measurement.estimate for measurement in first.values()],
+        against=[measurement.estimate for measurement in other.values()],
+        differences=_differences(first, other, summed),
+        outcomes=outcomes,
+        roc=roc,
+        calibration=_calibration_curve(blank, cells, limit),
+        auc_error=auc_error,
     )
 
 
-def _ratios(model: Predictions, frame: Frame, at: int) -> Iterator[tuple[Key, list[Ratio]]]:
-    """Each metric of the model `at`, as the mean of some ratios."""
+# Estimates
+
+
+def _estimate_metrics(
+    blank: Predictions, frame: Frame, cells: Array, summed: _Moments, limit: int
+) -> list[dict[Key, _Measurement]]:
+    """Return each model's metrics that have `limit` people behind each ratio. The arguments are as in `summarize`."""
+    models: list[dict[Key, _Measurement]] = []
+    next_column = FIRST_RATIO_COLUMN
+    for index, model_histograms in enumerate(cells):
+        measurements: dict[Key, _Measurement] = {}
+        for key, ratios in _metrics(blank, frame, index):
+            name, of = key
+            # Each ratio has two columns, in the order in which `moments` wrote them: numerator, then denominator.
+            numerators = next_column + 2 * np.arange(len(ratios))
+            next_column += 2 * len(ratios)
+            if name == "dice":  # the mean over classes has only those that anyone has
+                numerators = numerators[summed.contributors[numerators + 1] > 0]
+            if not len(numerators):
+                continue
+            people = round(summed.contributors[numerators + 1].min())
+            if people < max(limit, 1):
+                continue
+
+            ratio, gradient = _mean_ratio(name, numerators, summed)
+            variance = summed.variance(gradient)
+            if name == "auc":
+                classes = blank.detailed if of is None else [of]
+                ratio, variance = _mean_area([model_histograms[curve] for curve in classes], summed, variance)
+
+            _, unit = frame.scales[index, 0]
+            estimate, slope = _metric_from_ratio(key, _with_interval(name, blank.kind, ratio, variance, people), unit)
+            measurements[key] = _Measurement(estimate, gradient * slope, people)
+        models.append(measurements)
+    return models
+
+
+def _mean_ratio(name: str, numerators: Array, summed: _Moments) -> tuple[float, Array]:
+    """Return the mean of the ratios whose numerators are in these columns, and its (K,) gradient by the sums."""
+    sums = summed.sums
+    denominators = numerators + 1
+    ratios = sums[numerators] / sums[denominators]
+
+    # An area has a ratio for each outcome. Its variance is that of their sum, not of their mean.
+    factor = 2 if name == "auc" else 1
+    gradient = np.zeros(len(sums))
+    gradient[numerators] = factor / len(numerators) / sums[denominators]
+    gradient[denominators] = -ratios * gradient[numerators]
+    return float(ratios.mean()), gradient
+
+
+def _mean_area(class_histograms: list[Array], summed: _Moments, clustered_variance: float) -> tuple[float, float]:
+    """Return the mean area under these classes' ROC curves, and its variance.
+
+    The areas come from the histograms, because the placements in the moments are rounded. For one curve with one
+    example for each person, the histogram also gives DeLong's variance. Otherwise that of the moments is used.
+    """
+    areas, variances = zip(*(curves.area(histogram[EXAMPLES]) for histogram in class_histograms), strict=True)
+    mean_area = sum(areas) / len(areas)
+    if len(areas) == 1 and summed.examples == summed.people:
+        return mean_area, variances[0]
+    return mean_area, clustered_variance
+
+
+def _with_interval(name: str, kind: str, ratio: float, variance: float, people: int) -> Array:
+    """Return a ratio with the lower and the upper end of its interval."""
+    upper_bound = 2.0 if (name, kind) == ("brier", "classes") else 1.0  # summed over classes, it is from 0 to 2
+    ends = ratio_interval(name, ratio / upper_bound, math.sqrt(variance) / upper_bound, people)
+    return np.array([ratio, *ends * upper_bound])
+
+
+def _metric_from_ratio(key: Key, ratio_and_ends: Array, unit: float) -> tuple[Estimate, float]:
+    """Convert a ratio and its interval to the metric's own scale, and return the derivative of that conversion too.
+
+    A regression's errors were summed in multiples of `unit`. The ratio of RMSE is its square, and that of R² is 1 - R².
+    """
+    name, of = key
+    if name == "rmse":
+        value, low, high = (unit * ratio_and_ends**0.5).tolist()
+        slope = unit / (2 * ratio_and_ends[0] ** 0.5 or 1)
+    elif name == "r2":
+        value, high, low = (1 - ratio_and_ends).tolist()
+        slope = -1
+    else:
+        slope = unit if name == "mae" else 1
+        value, low, high = (slope * ratio_and_ends).tolist()
+    return Estimate(name=name, of=of, value=value, low=low, high=high), slope
+
+
+# Differences
+
+
+def _differences(first: dict[Key, _Measurement], other: dict[Key, _Measurement], summed: _Moments) -> list[Estimate]:
+    """Return the first model's metrics minus the other's, with paired intervals, for the metrics that both have."""
+    differences: list[Estimate] = []
+    for key, measurement in first.items():
+        if key not in other:
+            continue
+        estimate = measurement.estimate
+        difference = estimate.value - other[key].estimate.value
+        variance = summed.variance(measurement.gradient - other[key].gradient)
+        margin = difference_margin(estimate.name, difference, variance, measurement.people)
+        interval = {"value": difference, "low": difference - margin, "high": difference + margin}
+        differences.append(estimate.model_copy(update=interval))
+    return differences
+
+
+# Curves
+
+
+def _roc_curves(blank: Predictions, cells: Array, limit: int) -> tuple[list[list[tuple[float, float]]], float]:
+    """Return the ROC curves, and the largest error of an area that ties can cause, rounded up to three decimals.
+
+    With one binary output there is a curve for each model. Otherwise there is one for each class of the first model.
+    """
+    selected = cells[:, 0] if _has_one_output(blank) else cells[0, : len(blank.detailed)]
+    roc = [curves.roc(histogram[EXAMPLES], _examples_per_step(histogram, limit)) for histogram in selected]
+    largest_error = max((curves.tie_error(histogram[EXAMPLES]) for histogram in selected), default=0)
+    return roc, math.ceil(1e3 * largest_error) / 1e3
+
+
+def _calibration_curve(blank: Predictions, cells: Array, limit: int) -> list[RiskGroup]:
+    """Return the first model's calibration, if it has one output or classes, and `limit` people with each outcome."""
+    if not (_has_one_output(blank) or blank.kind == "classes"):
+        return []
+    histogram = cells[0, -1]  # for classes, the last curve is whether the chosen class is right
+    people_by_outcome = histogram[PEOPLE].sum(1)
+    if people_by_outcome.min() >= limit - COUNT_TOLERANCE:
+        return curves.calibration(histogram, limit)
+    return []
+
+
+def _has_one_output(model: Predictions) -> bool:
+    return model.kind == "binary" and model.width == 1
+
+
+def _examples_per_step(histogram: Array, limit: int) -> int:
+    """Return the mean number of examples of `limit` people, rounded up."""
+    examples = limit * histogram[EXAMPLES].sum() / max(1, histogram[PEOPLE].sum())
+    return max(1, math.ceil(examples - COUNT_TOLERANCE))
+
+
+# The metrics as ratios
+
+
+def _metrics(model: Predictions, frame: Frame, index: int) -> Iterator[Metric]:
+    """Yield each metric of a model with its ratios, the main one first. `index` is its position in the frame."""
+    match model.kind:
+        case "regression":
+            yield from _regression_metrics(model, frame.scales[index, 0])
+        case "tokens":
+            yield ("loss", None), [Ratio(model.predicted[:, 0], model.actual[:, 0])]
+        case "segmentation":
+            yield from _segmentation_metrics(model)
+        case "binary" | "classes":
+            yield from _classifier_metrics(model, frame, index)
+
+
+def _regression_metrics(model: Predictions, scale: Array) -> Iterator[Metric]:
+    mean, unit = scale
+    errors = (model.predicted - model.actual)[:, 0] / unit
+    deviations = (model.actual[:, 0] - mean) / unit
+    ones = np.ones(len(errors))
+    yield ("rmse", None), [Ratio(errors**2, ones)]
+    yield ("mae", None), [Ratio(np.abs(errors), ones)]
+    yield ("r2", None), [Ratio(errors**2, deviations**2)]
+
+
+def _segmentation_metrics(model: Predictions) -> Iterator[Metric]:
+    """Yield the Dice scores. A case is a person, and one without a class in either mask has no Dice score for it."""
+    overlaps = model.by_person(model.predicted).T
+    sizes = model.by_person(model.actual).T
+    dice_by_class: list[Ratio] = []
+    for overlap, size in zip(overlaps, sizes, strict=True):
+        dice_by_class.append(Ratio(overlap / size.clip(1), 1.0 * (size > 0)))
+
+    yield ("dice", None), dice_by_class
+    if model.width > 1:
+        for index in model.detailed:
+            yield ("dice", index), [dice_by_class[index]]
+
+
+def _classifier_metrics(model: Predictions, frame: Frame, index: int) -> Iterator[Metric]:
+    """Yield the metrics of the whole model, then those of each class or binary output."""
     actual = model.actual
-    ones = np.ones(len(model.actual))
-    if model.kind == "regression":
-        mean, unit = frame.scales[at, 0]
-        errors = (model.predicted - actual)[:, 0] / unit
-        spread = (actual[:, 0] - mean) / unit
-        yield ("rmse", None), [(errors**2, ones)]
-        yield ("mae", None), [(np.abs(errors), ones)]
-        yield ("r2", None), [(errors**2, spread**2)]
-        return
-    if model.kind == "tokens":
-        yield ("loss", None), [(model.predicted[:, 0], actual[:, 0])]
-        return
-    if model.kind == "segmentation":  # a case is a person; one without the class in either mask has no Dice for it
-        overlaps = model.by_person(model.predicted).T
-        sizes = model.by_person(actual).T
-        dice = [(overlap / size.clip(1), 1.0 * (size > 0)) for overlap, size in zip(overlaps, sizes, strict=True)]
-        yield ("dice", None), dice
-        yield from ((("dice", c), [dice[c]]) for c in model.detailed if model.width > 1)
-        return
     chosen = model.chosen
-    areas = list[list[Ratio]]()
-    for c in model.detailed:
-        placed = frame.placements[at, c][:, _cells(model.predicted[:, c], frame.scales[at, c])]
-        areas.append([(placed[0] * (1 - actual[:, c]), 1 - actual[:, c]), (placed[1] * actual[:, c], actual[:, c])])
-    right = (chosen * actual).sum(1) if model.kind == "classes" else (chosen == actual).mean(1)
+    ones = np.ones(len(actual))
+    areas = [_area_ratios(model, frame, index, output) for output in model.detailed]
+    correct = (chosen * actual).sum(1) if model.kind == "classes" else (chosen == actual).mean(1)
     yield ("auc", None), [ratio for ratios in areas for ratio in ratios]
-    yield ("accuracy", None), [(right, ones)]
-    yield ("brier", None), [(model.squared_errors, ones)]
-    for c in model.detailed:
-        of = c if model.width > 1 else None
-        hits = chosen[:, c] * actual[:, c]
-        yield from [(("auc", c), areas[c])] * (model.width > 1)
-        yield ("recall", of), [(hits, actual[:, c])]
+    yield ("accuracy", None), [Ratio(correct, ones)]
+    yield ("brier", None), [Ratio(model.squared_errors, ones)]
+
+    for output in model.detailed:
+        events = actual[:, output]
+        predicted_events = chosen[:, output]
+        true_positives = predicted_events * events
+        of = output if model.width > 1 else None  # a single output's metrics are those of the whole model
+        if model.width > 1:
+            yield ("auc", output), areas[output]
+        yield ("recall", of), [Ratio(true_positives, events)]
         if model.kind == "binary":
-            yield ("specificity", of), [(~chosen[:, c] * (1 - actual[:, c]), 1 - actual[:, c])]
-        yield ("precision", of), [(hits, 1.0 * chosen[:, c])]
+            yield ("specificity", of), [Ratio(~predicted_events * (1 - events), 1 - events)]
+        yield ("precision", of), [Ratio(true_positives, 1.0 * predicted_events)]
 
 
-def _cells(log_odds: Array, scale: Array) -> Array:
-    distances = (np.arcsinh(log_odds) - scale[0]) / scale[1]
+def _area_ratios(model: Predictions, frame: Frame, index: int, output: int) -> list[Ratio]:
+    """Return the mean placement of the non-events and that of the events. Each of them is the output's area."""
+    cells = _cells_of(model.predicted[:, output], frame.scales[index, output])
+    as_non_event, as_event = frame.placements[index, output][:, cells]
+    events = model.actual[:, output]
+    non_events = 1 - events
+    return [Ratio(as_non_event * non_events, non_events), Ratio(as_event * events, events)]
+
+
+def _cells_of(log_odds: Array, scale: Array) -> Array:
+    """Return each prediction's cell. The cells are finest near the middle of the predictions."""
+    middle, spread = scale
+    distances = (np.arcsinh(log_odds) - middle) / spread
     return curves.cells_of(distances / (1 + np.abs(distances)))
 
 
-def _step(cells: Array, limit: int) -> int:
-    """The mean number of examples of `limit` people."""
-    return max(1, math.ceil(limit * cells[0].sum() / max(1, cells[1].sum()) - 1e-3))
-
-
-def _variance(gradient: Array, total: Array) -> float:
-    people = total[1, 1]
-    return max(0.0, float(gradient @ total[:-1] @ gradient)) * people / max(1, people - 1)
-
-
-def _interval(name: str, value: float, error: float, people: int) -> Array:
-    """On the scale of logarithms for errors, and of log-odds for shares; Wilson's if all people have the same share."""
-    if name in ("rmse", "mae", "r2", "loss"):
-        return value * np.exp(np.array([-1, 1]) * NORMAL_REACH * error / (value or 1))
-    if error < 1e-7 or not 0 < value < 1:
-        extra = NORMAL_REACH**2 / people
-        reach = math.sqrt(extra * max(0, value * (1 - value)) + extra**2 / 4)
-        return ((value + extra / 2 + np.array([-reach, reach])) / (1 + extra)).clip(0, 1)
-    reach = NORMAL_REACH * error / (value * (1 - value))
-    return curves.sigmoid(math.log(value / (1 - value)) + np.array([-reach, reach]))
-
-
-def _reported(name: str, values: Array, unit: float) -> tuple[list[float], float]:
-    """A metric and the ends of its interval from those of its ratio, and its derivative by the ratio."""
-    if name == "rmse":
-        return (unit * values**0.5).tolist(), unit / (2 * values[0] ** 0.5 or 1)
-    if name == "r2":
-        return (1 - values[[0, 2, 1]]).tolist(), -1
-    slope = unit if name == "mae" else 1
-    return (slope * values).tolist(), slope
+def _cross(true_classes: list[Array], predicted_classes: list[Array]) -> list[list[Array]]:
+    return [[true & predicted for predicted in predicted_classes] for true in true_classes]

@@ -19,10 +19,20 @@ SUREST = 700.0  # log-odds of a probability of 1
 
 @dataclass(frozen=True, slots=True)
 class Predictions:
-    """predicted, actual: (N, C) float64. people: (N,), a number for each example's person, from 0.
+    """A model's outputs and the true values for some test examples.
 
-    binary, classes: log-odds, and 0 or 1. regression: values, with C = 1. segmentation: twice the size of the overlap
-    of prediction and truth, and the sum of their sizes. tokens: the sum of their losses, and their number, with C = 1.
+    What `predicted` and `actual` hold depends on the kind:
+
+        binary, classes   the log-odds, and 0 or 1
+        regression        the predicted and the true value, with C = 1
+        segmentation      twice the size of the overlap of prediction and truth, and the sum of their sizes
+        tokens            the sum of the tokens' losses, and their number, with C = 1
+
+    Attributes:
+        kind: The kind of predictions.
+        predicted: (N, C) float64.
+        actual: (N, C) float64.
+        people: (N,) the number of each example's person, from 0.
     """
 
     kind: Kind
@@ -32,34 +42,42 @@ class Predictions:
 
     @staticmethod
     def of(kind: str, output: Any, target: Any) -> Predictions:
-        """The predictions for a batch. Raises OperatorError, without any value, if the arrays don't fit the kind.
+        """Check a batch of outputs and targets, and reduce it to predictions. Each example counts as a person.
 
-        binary: log-odds and labels of 0 or 1, both (N,) or (N, C). classes: logits (N, C) and class numbers (N,).
-        regression: both (N,). segmentation: logits (N, C, …), and masks of that shape or class numbers (N, …).
-        tokens: the sum of their losses, and their number, both (N,).
+        Each kind expects these outputs and targets:
+
+            binary         log-odds and labels of 0 or 1, both (N,) or (N, C)
+            classes        logits (N, C) and class numbers (N,); two classes become one binary output
+            regression     values, both (N,)
+            segmentation   logits (N, C, …), and masks of that shape or class numbers (N, …)
+            tokens         the sum of the tokens' losses, and their number, both (N,)
+
+        Raises:
+            OperatorError: The arrays don't fit the kind. The message contains none of their values.
         """
         output = np.asarray(output, np.float32 if kind == "segmentation" else np.float64)
         target = np.asarray(target)
         _require(not np.isnan(output).any() and np.isfinite(target).all(), "the outputs or targets contain NaN")
-        _require(output.ndim > 0 and output.shape[:1] == target.shape[:1], "outputs and targets need one row each")
+        has_same_rows = output.ndim > 0 and output.shape[:1] == target.shape[:1]
+        _require(has_same_rows, "outputs and targets need one row each")
         people = np.arange(len(output))
+
         if kind == "segmentation":
             return Predictions(kind, *_overlaps(output, target), people)
         if kind == "classes":
-            _require(output.ndim == 2 and target.size == len(output), "classes need logits (N, C) and targets (N,)")
-            actual = target.reshape(-1, 1) == np.arange(output.shape[1])
-            _require(actual.any(1).all(), "a target is not the number of a class")
-            output = _log_odds(output)
-            target = actual
+            output, target = _one_against_rest(output, target)
             if output.shape[1] == 2:
                 kind = "binary"
                 output = output[:, 1]
                 target = target[:, 1]
         if kind not in ("binary", "classes", "regression", "tokens"):
             raise OperatorError("the kind of predictions must be binary, classes, regression, segmentation or tokens")
+
         _require(output.size == target.size and output.ndim <= 2, "outputs and targets need the shape (N,) or (N, C)")
-        output = output[:, None] if output.ndim == 1 else output
+        if output.ndim == 1:
+            output = output[:, None]
         target = target.reshape(output.shape).astype(np.float64)
+
         if kind == "regression":
             _require(output.shape[1] == 1 and np.isfinite(output).all(), "a regression needs one finite output")
             return Predictions(kind, output, target, people)
@@ -71,27 +89,35 @@ class Predictions:
 
     @staticmethod
     def joined(batches: Sequence[Predictions], groups: Any = None) -> Predictions:
-        """All batches together. groups: the person of each example, as numbers or text."""
+        """Join batches into one.
+
+        Args:
+            batches: Predictions of the same kind and width.
+            groups: The person of each example, as numbers or text. By default, each example is a person.
+        """
         kinds = {(batch.kind, batch.width) for batch in batches}
         _require(len(kinds) == 1, "all test examples need the same kind of prediction")
-        predicted = np.concatenate([b.predicted for b in batches])
-        actual = np.concatenate([b.actual for b in batches])
+        predicted = np.concatenate([batch.predicted for batch in batches])
+        actual = np.concatenate([batch.actual for batch in batches])
+
         groups = np.arange(len(actual)) if groups is None else np.asarray(groups)
         _require(groups.shape == (len(actual),), 'groups("test") must name the person of each test example')
-        return Predictions(batches[0].kind, predicted, actual, np.unique(groups, return_inverse=True)[1])
+        _, people = np.unique(groups, return_inverse=True)
+        return Predictions(batches[0].kind, predicted, actual, people)
 
     @staticmethod
     def none(kind: Kind, width: int) -> Predictions:
-        """No examples, from which a server learns the shapes of the sums."""
+        """Return predictions without examples, from which a server learns the shapes of the sums."""
         return Predictions(kind, np.zeros((0, width)), np.zeros((0, width)), np.zeros(0, np.int64))
 
     @property
     def width(self) -> int:
+        """The number of classes or outputs."""
         return self.actual.shape[1]
 
     @property
     def detailed(self) -> range:
-        """The classes that have figures of their own."""
+        """The classes that have their own figures: all of them, or none if there are too many."""
         return range(self.width if self.width <= MOST_CLASSES else 0)
 
     @property
@@ -103,10 +129,16 @@ class Predictions:
 
     @property
     def curves(self) -> list[tuple[Array, Array]]:
-        """Log-odds and outcomes of each class. For classes, the last pair is whether the chosen one is right."""
-        pairs = [(self.predicted[:, c], self.actual[:, c]) for c in self.detailed if self.kind in ("binary", "classes")]
+        """The (N,) log-odds and outcomes for each curve of a classifier.
+
+        There is a curve for each detailed class. For classes, a last one is about whether the chosen class is right.
+        """
+        if self.kind not in ("binary", "classes"):
+            return []
+        pairs = [(self.predicted[:, index], self.actual[:, index]) for index in self.detailed]
         if self.kind == "classes":
-            pairs.append((self.predicted.max(1), (self.actual * self.chosen).sum(1)))
+            is_right = (self.actual * self.chosen).sum(1)
+            pairs.append((self.predicted.max(1), is_right))
         return pairs
 
     @property
@@ -116,39 +148,60 @@ class Predictions:
         return squares.sum(1) if self.kind == "classes" else squares.mean(1)
 
     def by_person(self, values: Array) -> Array:
-        """The sums of (N, K) values over each person's examples."""
+        """Return the sums of (N, K) values over each person's examples."""
         sums = np.zeros((self.people.max(initial=-1) + 1, values.shape[1]))
         np.add.at(sums, self.people, values)
         return sums
 
 
+def _one_against_rest(logits: Array, class_numbers: Array) -> tuple[Array, Array]:
+    """Return the (N, C) log-odds of each class against all others, and whether it is the true class."""
+    has_shapes = logits.ndim == 2 and class_numbers.size == len(logits)
+    _require(has_shapes, "classes need logits (N, C) and targets (N,)")
+    is_true_class = class_numbers.reshape(-1, 1) == np.arange(logits.shape[1])
+    _require(is_true_class.any(1).all(), "a target is not the number of a class")
+    return _log_odds(logits), is_true_class
+
+
 def _log_odds(logits: Array) -> Array:
-    """(N, C): of each class against all others, exact also where the probability rounds to 1."""
+    """Return the (N, C) log-odds of each class against all others, exact also where the probability rounds to 1."""
     logits = logits.clip(-1e300, 1e300)
-    top = logits.argmax(1)[:, None] == np.arange(logits.shape[1])
+    is_top = logits.argmax(1)[:, None] == np.arange(logits.shape[1])
     shifted = (logits - logits.max(1, keepdims=True)).clip(-SUREST)
-    rest = (np.exp(shifted) * ~top).sum(1, keepdims=True)
-    return shifted - np.log(np.where(top, rest, 1 + rest - np.exp(shifted) * ~top))
+
+    # The top class has the weight 1. It is kept out of the sum, where it would swallow tiny weights.
+    lower_weights = np.exp(shifted) * ~is_top
+    lower_sum = lower_weights.sum(1, keepdims=True)
+    return shifted - np.log(np.where(is_top, lower_sum, 1 + lower_sum - lower_weights))
 
 
 def _overlaps(output: Array, target: Array) -> tuple[Array, Array]:
-    """Voxels whose target is not a class, such as 255 or -100, don't count."""
+    """Return the (N, C) numerators and denominators of a segmentation's Dice scores.
+
+    These are twice the overlap of the predicted and the true mask, and the sum of their sizes. The target has either a
+    mask for each class, or a class number for each voxel. Voxels whose number is not a class, such as 255 or -100,
+    don't count.
+    """
     _require(output.ndim > 2, "a segmentation needs outputs (N, C, …)")
-    n, width = output.shape[:2]
-    output = output.reshape(n, width, -1)
-    target = target.reshape(n, -1)
+    examples, width = output.shape[:2]
+    output = output.reshape(examples, width, -1)
+    target = target.reshape(examples, -1)
+
     if target.size == output.size:
         target = target.reshape(output.shape)
         _require(np.isin(target, (0, 1)).all(), "a mask is neither 0 nor 1")
-        pairs = [(output[:, c] > 0, target[:, c] > 0) for c in range(width)]
+        mask_pairs = [(output[:, index] > 0, target[:, index] > 0) for index in range(width)]
     else:
         _require(target.shape[1] == output.shape[2], "outputs and masks differ in size")
         chosen = output.argmax(1)
-        known = (target >= 0) & (target < width)
-        pairs = [((chosen == c) & known, target == c) for c in range(1, width)]
-        pairs.insert(0, (known & False, known & False))  # the background has no Dice
-    overlaps = np.stack([2.0 * (mask & truth).sum(1) for mask, truth in pairs], 1)
-    return overlaps, np.stack([1.0 * mask.sum(1) + truth.sum(1) for mask, truth in pairs], 1)
+        is_class = (target >= 0) & (target < width)
+        empty = np.zeros_like(is_class)
+        mask_pairs = [(empty, empty)]  # the background has no Dice score
+        mask_pairs += [((chosen == index) & is_class, target == index) for index in range(1, width)]
+
+    overlaps = np.stack([2.0 * (predicted & true).sum(1) for predicted, true in mask_pairs], 1)
+    sizes = np.stack([1.0 * predicted.sum(1) + true.sum(1) for predicted, true in mask_pairs], 1)
+    return overlaps, sizes
 
 
 def _require(fits: Any, problem: str) -> None:

@@ -72,8 +72,8 @@ class Scores(_Values):
     auc_error: float = 0.0
 
     def metric(self, name: str, of: int | None = None) -> Estimate | None:
-        """The metric with this name, for the whole model or for one class."""
-        return next((one for one in self.metrics if (one.name, one.of) == (name, of)), None)
+        """Return the metric with this name, for the whole model or for the class `of`, or None if it is left out."""
+        return next((estimate for estimate in self.metrics if estimate.name == name and estimate.of == of), None)
 
 
 class Findings(_Values):

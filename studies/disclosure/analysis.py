@@ -1,11 +1,30 @@
 """`Analysis`: the one path from a site's table to a published result.
 
-    count     sites count each row set, and compare it with the earlier ones; repeated while rows are padded or renewed
-    confirm   sites remember the row sets, compare them again, and count the cells; `begin` hides, merges or refuses
-    compute   the analysis' own sums, from the row sets that were confirmed
-    publish   the result goes into the last version, and the server's state is cleared
+    count       Sites count the people in each row set, and compare the sets with earlier ones. The server answers with
+                a verdict. This is repeated while rows are padded or renewed. In the last round, which confirms the
+                verdict, sites remember the row sets, compare them again, and count the cells. Then `begin` suppresses
+                or merges small cells, or refuses the analysis.
+    compute     Sites send the analysis' own sums over the confirmed row sets, until `advance` returns a result.
+    published   The result is in the last version, and the server's state is cleared.
 
 Sites compare after they remember, so two runs at the same time can't miss each other.
+
+A *row set* is a set of rows over which a published number is summed. A *cell* is a group of people that a result could
+single out. *Padding* leaves a few secretly chosen people out of a row set that is too near an earlier one. The *limit*
+is the minimum cell size: the largest `min_people` of the run's sites.
+
+The verdict is stored in the model, under the prefix `VERDICT`. It contains no count:
+
+    limit      the minimum cell size
+    round      the round in which the server wrote the verdict
+    renew      whether sites replace their frozen rows by the current ones
+    confirm    whether the rows are final, so that sites count the cells
+    waiting    whether rows have changed that the analysis does not include
+    used       (S,) whether each row set may be used
+    near       (S,) whether it differs from another set by too few people
+    salts      (S,) the salt with which sites choose the people that padding leaves out
+    padding    (S,) the share of people to leave out
+    labels     (S,) the label under which sites remember the set, or 0 if they don't
 """
 
 from __future__ import annotations
@@ -15,6 +34,7 @@ import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import StrEnum, auto
 from itertools import chain
 from typing import ClassVar
 from zlib import crc32
@@ -25,7 +45,8 @@ from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.studies import ANALYSIS, ENOUGH_PEOPLE, FEWEST_SITES, MOST_COUNTS, MOST_MIN_PEOPLE, question_text
+from murmur.protocol.run_kinds import ANALYSIS
+from murmur.protocol.studies import ENOUGH_PEOPLE, FEWEST_SITES, MOST_COUNTS, MOST_MIN_PEOPLE, question_text
 from murmur.protocol.study_results import Result
 from murmur.studies.design import Array
 from murmur.studies.disclosure.memory import PEOPLE, Memory, Snapshot, members
@@ -38,27 +59,69 @@ from .cells import MOST, Counts, SiteData
 
 # N = rows, S = row sets
 
-EVERYONE = "everyone"  # every analysis is compared with it: a site's number of patients is rarely a secret
-VERDICT = "verdict/"  # prefix of what sites learn from the counts; it has no count
-COUNTED, PUBLISHED = "counted", "published"  # empty tensors: `sends` may only depend on names and shapes
+EVERYONE = "everyone"  # every analysis is compared with this row set: a site's number of patients is rarely a secret
+VERDICT = "verdict/"
+
+# Empty tensors in the model mark the phase, because `sends` may only depend on names and shapes.
+COUNTED = "counted"
+PUBLISHED = "published"
+
+
+class Phase(StrEnum):
+    """The phases of every analysis, in their order. The module's docstring describes them."""
+
+    COUNT = auto()
+    COMPUTE = auto()
+    PUBLISHED = auto()
+
+
+def phase_of(model: Mapping[str, Tensor]) -> Phase:
+    """Return the phase of the round that starts from this model."""
+    if PUBLISHED in model:
+        return Phase.PUBLISHED
+    if COUNTED in model:
+        return Phase.COMPUTE
+    return Phase.COUNT
+
+
+def limit_of(model: Mapping[str, Tensor]) -> int:
+    """Return the minimum cell size, which is the largest `min_people` of the run's sites."""
+    return int(model[VERDICT + "limit"])
 
 
 @dataclass(frozen=True, slots=True)
 class Census:
-    """The confirmed counts. rows: of each row set. cells: by the keys of `Analysis.cells`. used: the usable sets."""
+    """The confirmed counts of all sites together.
+
+    Attributes:
+        rows: The counts of each row set, by the keys of `Analysis.rows`.
+        cells: The counts of the cells, by the keys of `Analysis.cells`.
+        used: The names of the row sets that may be used.
+    """
 
     rows: Mapping[str, Counts]
     cells: Mapping[Hashable, Counts]
     used: frozenset[str]
 
     def require(self, name: str, having: str, remedy: str) -> Counts:
-        """The counts of a row set. Raises OperatorError if it can't be used. having: what its people have."""
-        if not (counts := self.rows[name]).widespread:
-            in_all = f", or they are fewer than {counts.limit}" * (counts.limit > FEWEST_SITES * ENOUGH_PEOPLE)
-            raise OperatorError(
-                f"fewer than {FEWEST_SITES * ENOUGH_PEOPLE} people have {having}, counting at most {ENOUGH_PEOPLE} at "
-                f"each site{in_all}: {remedy}"
-            )
+        """Return the counts of a row set that the analysis can't do without.
+
+        Args:
+            name: The name of the row set.
+            having: What its people have, for the error message, as in "complete rows".
+            remedy: What the analyst can do about a refusal.
+
+        Raises:
+            OperatorError: The set has too few people, or using it would reveal a site's totals.
+        """
+        counts = self.rows[name]
+        if not counts.widespread:
+            needed = FEWEST_SITES * ENOUGH_PEOPLE
+            problem = f"fewer than {needed} people have {having}, counting at most {ENOUGH_PEOPLE} at each site"
+            if counts.limit > needed:
+                problem += f", or they are fewer than {counts.limit}"
+            raise OperatorError(f"{problem}: {remedy}")
+
         if name not in self.used:
             raise OperatorError(
                 f"a site has few or no people with {having}, so subtracting results would reveal its totals: {remedy}, "
@@ -67,11 +130,44 @@ class Census:
         return counts
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _SiteRound:
+    """What a site works with in one round.
+
+    Attributes:
+        table: The site's table, with its policy and its memory.
+        snapshot: The frozen rows from which the site answers.
+        data: The analysis' columns and row sets, after padding.
+        changed_people: The number of people whose rows differ from the frozen ones: for a new release, and at all.
+        verdict: The server's latest verdict, without its prefix. It is empty in the first round.
+        labels: The verdict's label for each row set, or an empty list if no set has one.
+    """
+
+    table: StudyTable
+    snapshot: Snapshot
+    data: SiteData
+    changed_people: tuple[int, int]
+    verdict: Tensors
+    labels: list[int]
+
+    def members_of_sets(self) -> list[Array]:
+        """Return the people in each row set, in the form in which the site remembers them."""
+        return [members(self.snapshot, mask) for mask in self.data.rows.values()]
+
+    def usable_data(self) -> SiteData:
+        """Return the data with no rows in the row sets that the verdict does not allow."""
+        row_sets = zip(self.data.rows.items(), self.verdict["used"].tolist(), strict=True)
+        usable_rows = {name: mask & bool(used) for (name, mask), used in row_sets}
+        return replace(self.data, rows=usable_rows)
+
+
 class Analysis(Algorithm, ABC):
     """An analysis of a study. It declares its rows and its cells, and sees only the rows that the sites have cleared.
 
-    study: SHA-256 of the dictionary that sites must have accepted. dictionary: its columns that the analysis needs, as
-    JSON. release: the study's; sites take in changed rows when it changes.
+    Attributes:
+        study: The SHA-256 of the dictionary that sites must have accepted.
+        dictionary: The part of that dictionary that the analysis needs, as JSON.
+        release: The study's release. Sites take in changed rows when it changes.
     """
 
     kind: ClassVar[str]
@@ -82,6 +178,7 @@ class Analysis(Algorithm, ABC):
 
     @property
     def about(self) -> Study:
+        """The parsed `dictionary`."""
         return read_dictionary(self.dictionary)
 
     @property
@@ -91,186 +188,307 @@ class Analysis(Algorithm, ABC):
 
     @abstractmethod
     def rows(self, data: SiteData) -> dict[str, Array]:
-        """Each set of rows over which a published number is summed, as an (N,) mask."""
+        """Return each set of rows over which a published number is summed, as an (N,) mask."""
 
     @abstractmethod
     def cells(self, data: SiteData) -> Mapping[Hashable, Sequence[Array]]:
-        """Each group that a result could single out, as (N,) masks. Keys and lengths must not depend on the data."""
+        """Return each group that a result could single out, as (N,) masks.
+
+        The keys and the numbers of masks must not depend on the data.
+        """
 
     @abstractmethod
     def begin(self, server: Server, census: Census) -> None:
-        """Refuse, or put into `server.model` which cells the sites have to leave out or merge."""
+        """Refuse the analysis, or put into `server.model` which cells the sites have to leave out or merge."""
 
     @abstractmethod
     def declare(self, model: Tensors) -> Mapping[str, Sent]:
-        """What `compute` returns."""
+        """Return the shapes and bounds of what `compute` returns."""
 
     @abstractmethod
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
-        """A site's sums over `data.rows`."""
+        """Return a site's sums over `data.rows`."""
 
     @abstractmethod
     def advance(self, server: Server, total: Tensors) -> Result | None:
-        """Take a step with the sums of all sites. Returns the result when there is one."""
+        """Take a step with the sums of all sites, and return the result when there is one."""
 
     def check_options(self, min_people: int) -> None:
-        """At a site: raise OperatorError for an option below its limit."""
+        """Raise OperatorError at a site if an option is below the site's minimum cell size."""
 
     def counts(self, server: Server, total: Tensors, name: str) -> Counts:
-        """The counts that sites sent in one of the analysis' own sums."""
+        """Return the counts that sites sent under this name in one of the analysis' own sums."""
         return Counts(total[name], limit_of(server.model), server.state["repeated"])
 
     def blank(self) -> SiteData:
-        """A table without rows, from which the server learns the names and the number of row sets and cells."""
-        return self._cleared(SiteData(dict.fromkeys(self.about.columns, np.zeros(0)), np.zeros(0, np.int64)), {}, None)
+        """Return a table without rows, from which the server learns the names and numbers of row sets and cells."""
+        columns = dict.fromkeys(self.about.columns, np.zeros(0))
+        no_rows = SiteData(columns, people=np.zeros(0, np.int64))
+        return self._with_row_sets(no_rows, verdict={}, memory=None)
 
-    # Subclasses don't override what follows.
+    # The functions of `Algorithm`. Subclasses don't override these, or anything below them.
 
     def ask(self, server: Server) -> Ask | None:
         server.model = server.model or Tensors(start=torch.zeros(()))
-        if server.round > 1:  # no other run has the same files, so those of the steps can be deleted when this one ends
+        if server.round > 1:
+            # Random bytes ensure that no other run has the same files, so they can be deleted when this run ends.
             server.model["unique"] = torch.tensor([*secrets.token_bytes(16)], dtype=torch.uint8)
             server.state["unique"] = secrets.token_hex(16)
-        return None if PUBLISHED in server.model else Ask()
+        return None if phase_of(server.model) is Phase.PUBLISHED else Ask()
 
     def sends(self, model: Tensors) -> Mapping[str, Sent]:
-        if COUNTED in model:
-            return self.declare(model)
-        blank = self.blank()
-        size = len(blank.rows)
-        cells = sum(map(len, self.cells(blank).values()))
-        shapes: dict[str, tuple[int, ...]] = {"limits": (MOST_MIN_PEOPLE + 1,), "pads": (), "changed": (2,)}
-        shapes |= {"fingerprints": (size,), "differences": (size, differences.SLOTS + size, 4)}
-        counts = {"sets": Counts.sent(size), "cells": Counts.sent(cells)}
-        return counts | {name: Sent(shape, MOST) for name, shape in shapes.items()}
+        if phase_of(model) is Phase.COUNT:
+            return self._declare_count()
+        return self.declare(model)
 
     def work(self, site: Site) -> Tensors:
-        if not isinstance(table := site.data(), StudyTable):
+        table = site.data()
+        if not isinstance(table, StudyTable):
             raise OperatorError("the run is for a study, but the site's task is not: set study = … in client.toml")
+
         model = site.before.to("cpu")
-        memory = table.memory
-        verdict = model.under(VERDICT)
-        labels = list[int]()
-        self.check_options(table.min_people)
-        if verdict and verdict["limit"] < table.min_people:
-            raise OperatorError(f"the run's limit is below this site's of {table.min_people} people").without_data()
-        renew = bool(verdict["renew"]) if verdict else None
-        rows, columns, changed = table.rows(self.about, self.study, self.release, renew=renew)
-        data = self._cleared(SiteData(columns, rows[PEOPLE], crc32(site.client.encode())), verdict, memory)
-        if verdict and verdict["labels"].any():
-            labels = verdict["labels"].long().tolist()
-        if COUNTED not in model:
-            sums = Tensors(sets=data.count(data.rows.values()), changed=torch.tensor(changed))
-            sums["limits"] = torch.arange(MOST_MIN_PEOPLE + 1) == table.min_people
-            sums["pads"] = torch.tensor(table.pads)
-            sums |= _compared(table, rows, data, labels)
-            if verdict and verdict["confirm"]:
-                sums["cells"] = data.count(chain(*self.cells(self._usable(data, verdict)).values()))
-            return Tensors({name: torch.zeros(sent.shape) for name, sent in self.sends(model).items()} | sums)
-        if memory:
-            _check_remembered(memory, labels, [members(rows, mask) for mask in data.rows.values()])
-            if verdict["near"].any() and site.round == model[VERDICT + "round"] + 1:
-                memory.log_near(question_text(ANALYSIS + self.kind, vars(self)))
-        return self.compute(model, self._usable(data, verdict))
+        site_round = self._read_table(table, model.under(VERDICT), site.client)
+        if phase_of(model) is Phase.COUNT:
+            return self._sum_count(site_round)
+        return self._sum_compute(site_round, model, site.round)
 
     def step(self, server: Server, mean: Tensors) -> None:
-        if COUNTED not in server.model:
-            self._count(server, mean)
-        elif result := self.advance(server, mean):
-            self._publish(server, result)
+        if phase_of(server.model) is Phase.COUNT:
+            self._step_count(server, mean)
+        else:
+            self._step_compute(server, mean)
 
-    def _cleared(self, data: SiteData, verdict: Mapping[str, Tensor], memory: Memory | None) -> SiteData:
-        """The data with its row sets, without the padded people."""
-        rows = {EVERYONE: data.known(), **self.rows(data)}
-        for at, name in enumerate(rows) if memory and verdict else ():
-            if memory and (share := float(verdict["padding"][at])):
-                rows[name] = (
-                    rows[name] & (memory.draw(len(data.people), int(verdict["salts"][at])) >= share)[data.people]
-                )
-        return replace(data, rows=rows)
+    # Phase.COUNT
 
-    def _usable(self, data: SiteData, verdict: Tensors) -> SiteData:
-        rows = zip(data.rows.items(), verdict["used"].tolist(), strict=True)
-        return replace(data, rows={name: mask & bool(used) for (name, mask), used in rows})
-
-    def _count(self, server: Server, total: Tensors) -> None:
-        before = server.model.under(VERDICT)
-        fingerprints = total["fingerprints"]
-        if not before:  # a run that an earlier release started has a state
-            server.state = {"levels": torch.zeros(len(fingerprints), dtype=torch.float64), "counts": 0}
-        limit = int(total["limits"].nonzero().max())
-        everyone = total["sets"][0]
-        sets = Counts(total["sets"], limit, int(everyone[1] - everyone[0]))
-        used, near = differences.judge(total["differences"], sets)
-        due, changed = total["changed"].tolist()
-        renew = due >= limit
-        levels = server.state["levels"]
-        pad = near & bool(total["pads"]) & (not renew)
-        confirm = not renew and not pad.any()
-        values: dict[str, Tensor | int] = {
-            "limit": limit,
-            "round": server.round,
-            "renew": renew,
-            "confirm": confirm,
-            "waiting": before["waiting"] if before else bool(changed) and not renew,
-            "used": used,
-            "near": near,
-            "salts": torch.where(levels > 0, before["salts"], fingerprints) if before else fingerprints,
-            "padding": differences.padding(levels + 1, sets).where(pad, before["padding"] if before else 0.0),
-            "labels": fingerprints * used * confirm,
+    def _declare_count(self) -> dict[str, Sent]:
+        """Declare the counts of row sets and cells, the site's policy, and the comparison with earlier row sets."""
+        blank = self.blank()
+        set_count = len(blank.rows)
+        cell_count = sum(len(masks) for masks in self.cells(blank).values())
+        return {
+            "sets": Counts.sent(set_count),
+            "cells": Counts.sent(cell_count),
+            "limits": Sent((MOST_MIN_PEOPLE + 1,), MOST),  # 1 at the index of the site's `min_people`
+            "pads": Sent((), MOST),  # 1 if the site demands padding
+            "changed": Sent((2,), MOST),  # people whose rows have changed: for a new release, and at all
+            "fingerprints": Sent((set_count,), MOST),
+            "differences": Sent(differences.shape_for(set_count), MOST),
         }
-        verdict = Tensors({name: torch.as_tensor(value, dtype=torch.float64) for name, value in values.items()})
+
+    def _sum_count(self, site_round: _SiteRound) -> Tensors:
+        """Count a site's row sets and compare them with earlier ones. Count the cells only once the rows are final."""
+        table = site_round.table
+        data = site_round.data
+        verdict = site_round.verdict
+
+        sums = Tensors(
+            sets=data.count(data.rows.values()),
+            changed=torch.tensor(site_round.changed_people),
+            limits=torch.arange(MOST_MIN_PEOPLE + 1) == table.min_people,
+            pads=torch.tensor(table.pads),
+        )
+        sums |= _remember_and_compare(site_round)
+        if verdict and verdict["confirm"]:
+            cells = self.cells(site_round.usable_data())
+            sums["cells"] = data.count(chain(*cells.values()))
+
+        zeros = {name: torch.zeros(sent.shape) for name, sent in self._declare_count().items()}
+        return Tensors(zeros | sums)
+
+    def _step_count(self, server: Server, total: Tensors) -> None:
+        """Write a new verdict from the counts of all sites, and begin the analysis if it confirms the previous one.
+
+        Raises:
+            OperatorError: The verdict has not settled after `MOST_COUNTS` rounds, or `begin` refuses the analysis.
+        """
+        previous = server.model.under(VERDICT)
+        if not previous:  # replace the state: a run that an earlier release started has one
+            no_padding = torch.zeros(len(total["fingerprints"]), dtype=torch.float64)
+            server.state = {"levels": no_padding, "counts": 0}
+
+        limit = int(total["limits"].nonzero().max())
+        everyone = Counts(total["sets"][0], limit)
+        sets = Counts(total["sets"], limit, repeated=int(everyone.rows - everyone.people))
+        used, near = differences.find_usable_and_near(total["differences"], sets)
+
+        verdict, needs_padding = _next_verdict(server, total, sets, used=used, near=near)
         server.model |= verdict.prefixed(VERDICT)
-        server.state |= {"levels": levels + pad, "counts": server.state["counts"] + 1, "repeated": sets.repeated}
-        if confirm and before and all(before[name].equal(verdict[name]) for name in ("confirm", "labels", "used")):
+        server.state["levels"] = server.state["levels"] + needs_padding
+        server.state["counts"] += 1
+        server.state["repeated"] = sets.repeated
+
+        if _confirms(verdict, previous):
             self.begin(server, self._census(sets, used, total["cells"]))
             server.model[COUNTED] = torch.zeros(0)
         elif server.state["counts"] >= MOST_COUNTS:
             raise OperatorError("the rows stay too near those of earlier results, even with padding: use other columns")
 
-    def _census(self, sets: Counts, used: Tensor, cells: Tensor) -> Census:
+    def _census(self, sets: Counts, used_S: Tensor, cell_totals: Tensor) -> Census:
+        """Give names to the counts, which sites send in the order of `rows` and `cells`."""
         blank = self.blank()
         sizes = {key: len(masks) for key, masks in self.cells(blank).items()}
+        totals_by_key = zip(sizes, cell_totals.split([*sizes.values()]), strict=True)
         return Census(
-            rows={name: sets[at] for at, name in enumerate(blank.rows)},
-            cells={
-                key: replace(sets, total=part) for key, part in zip(sizes, cells.split([*sizes.values()]), strict=True)
-            },
-            used=frozenset(name for name, usable in zip(blank.rows, used, strict=True) if usable),
+            rows={name: sets[index] for index, name in enumerate(blank.rows)},
+            cells={key: replace(sets, total=total) for key, total in totals_by_key},
+            used=frozenset(name for name, usable in zip(blank.rows, used_S, strict=True) if usable),
         )
 
+    # Phase.COMPUTE, whose declaration is the subclass's `declare`
+
+    def _sum_compute(self, site_round: _SiteRound, model: Tensors, round_number: int) -> Tensors:
+        """Return the analysis' own sums, after checking that the site's rows are still those that were counted."""
+        verdict = site_round.verdict
+        if memory := site_round.table.memory:
+            _check_remembered(memory, site_round.labels, site_round.members_of_sets())
+            # Log a near answer only once, in the first round after the counting.
+            if verdict["near"].any() and round_number == verdict["round"] + 1:
+                memory.log_near(question_text(ANALYSIS + self.kind, vars(self)))
+        return self.compute(model, site_round.usable_data())
+
+    def _step_compute(self, server: Server, total: Tensors) -> None:
+        if result := self.advance(server, total):
+            self._publish(server, result)
+
     def _publish(self, server: Server, result: Result) -> None:
-        """The only place that writes a result. Commands, pages and exports all read it from the last version."""
+        """Write the result into the model with the verdict's warnings, and clear the server's state.
+
+        This is the only place that writes a result. Commands, pages and exports all read it from the last version.
+        """
         verdict = server.model.under(VERDICT)
-        flags = {"padded": verdict["padding"] * verdict["used"], "near": verdict["near"], "waiting": verdict["waiting"]}
-        facts = {"min_people": limit_of(server.model)} | {name: True for name, flag in flags.items() if flag.any()}
-        server.model |= written(result.model_copy(update=facts))
+        flags = {
+            "padded": verdict["padding"] * verdict["used"],
+            "near": verdict["near"],
+            "waiting": verdict["waiting"],
+        }
+        warnings = {name: True for name, flag in flags.items() if flag.any()}
+        fields = {"min_people": limit_of(server.model)} | warnings
+
+        server.model |= written(result.model_copy(update=fields))
         server.model[PUBLISHED] = torch.zeros(0)
         server.state.clear()
 
+    # A site's rows, in both phases
 
-def limit_of(model: Mapping[str, Tensor]) -> int:
-    """The fewest people behind a published number: the largest `min_people` of the run's sites."""
-    return int(model[VERDICT + "limit"])
+    def _read_table(self, table: StudyTable, verdict: Tensors, client: str) -> _SiteRound:
+        """Read a site's frozen rows, renew them if the verdict says so, and select and pad the row sets.
+
+        Raises:
+            OperatorError: The run does not respect the site's minimum cell size, or does not fit its table.
+        """
+        self.check_options(table.min_people)
+        if verdict and verdict["limit"] < table.min_people:
+            raise OperatorError(f"the run's limit is below this site's of {table.min_people} people").without_data()
+
+        renew = bool(verdict["renew"]) if verdict else None
+        snapshot, columns, changed_people = table.rows(self.about, self.study, self.release, renew=renew)
+        all_rows = SiteData(columns, snapshot[PEOPLE], seed=crc32(client.encode()))
+        data = self._with_row_sets(all_rows, verdict, table.memory)
+
+        labels: list[int] = []
+        if verdict and verdict["labels"].any():
+            labels = verdict["labels"].long().tolist()
+        return _SiteRound(
+            table=table, snapshot=snapshot, data=data, changed_people=changed_people, verdict=verdict, labels=labels
+        )
+
+    def _with_row_sets(self, data: SiteData, verdict: Mapping[str, Tensor], memory: Memory | None) -> SiteData:
+        """Return the data with the analysis' row sets, from which padding has removed its share of the people."""
+        row_sets = {EVERYONE: data.known(), **self.rows(data)}
+        if memory and verdict:
+            for index, name in enumerate(row_sets):
+                if share := float(verdict["padding"][index]):
+                    salt = int(verdict["salts"][index])
+                    person_stays = memory.draw(len(data.people), salt) >= share
+                    row_sets[name] = row_sets[name] & person_stays[data.people]
+        return replace(data, rows=row_sets)
 
 
-def _compared(table: StudyTable, rows: Snapshot, data: SiteData, labels: Sequence[int]) -> Tensors:
-    """Remember the row sets that have a label, then compare all. Nothing without a coordinator."""
-    if not (memory := table.memory):
+def _next_verdict(
+    server: Server, total: Tensors, sets: Counts, *, used: Tensor, near: Tensor
+) -> tuple[Tensors, Tensor]:
+    """Decide whether sites renew their rows, pad some row sets further, or confirm the rows as they are.
+
+    Args:
+        server: Its model has the previous verdict, if any. Its state has each row set's level of padding so far.
+        total: The sums of a counting round.
+        sets: The counts of the row sets.
+        used: (S,) whether each row set may be used.
+        near: (S,) whether it differs from another set by too few people.
+
+    Returns:
+        The verdict without its prefix, and an (S,) mask of the row sets whose padding it raises by one level.
+    """
+    previous = server.model.under(VERDICT)
+    levels = server.state["levels"]
+    fingerprints = total["fingerprints"]
+
+    # Changed rows enter only if they concern enough people. Padding waits until they have entered.
+    changed_for_release, changed_at_all = total["changed"].tolist()
+    renew = changed_for_release >= sets.limit
+    may_pad = bool(total["pads"]) and not renew
+    needs_padding = near & may_pad
+    confirm = not renew and not needs_padding.any()
+
+    if previous:
+        waiting = previous["waiting"]
+        # A padded set keeps the salt from before its padding, so the same rows always lose the same people.
+        salts = torch.where(levels > 0, previous["salts"], fingerprints)
+        previous_padding = previous["padding"]
+    else:
+        waiting = bool(changed_at_all) and not renew
+        salts = fingerprints
+        previous_padding = 0.0
+
+    entries: dict[str, Tensor | int] = {
+        "limit": sets.limit,
+        "round": server.round,
+        "renew": renew,
+        "confirm": confirm,
+        "waiting": waiting,
+        "used": used,
+        "near": near,
+        "salts": salts,
+        "padding": differences.padding_shares(levels + 1, sets).where(needs_padding, previous_padding),
+        "labels": fingerprints * used * confirm,
+    }
+    verdict = Tensors({name: torch.as_tensor(entry, dtype=torch.float64) for name, entry in entries.items()})
+    return verdict, needs_padding
+
+
+def _confirms(verdict: Tensors, previous: Tensors) -> bool:
+    """Return whether two successive verdicts both call the same row sets final."""
+    if not verdict["confirm"] or not previous:
+        return False
+    return all(previous[name].equal(verdict[name]) for name in ("confirm", "labels", "used"))
+
+
+def _remember_and_compare(site_round: _SiteRound) -> Tensors:
+    """Remember the row sets that have a label, then return the fingerprints and differences of all row sets.
+
+    Without a coordinator, a site has no memory, and nothing is returned.
+    """
+    table = site_round.table
+    memory = table.memory
+    if not memory:
         return Tensors()
-    sets = [members(rows, mask) for mask in data.rows.values()]
-    for label, own in zip(labels, sets, strict=False):
+
+    sets = site_round.members_of_sets()
+    for label, set_members in zip(site_round.labels, sets, strict=False):
         if label:
-            memory.remember(label, own)
+            memory.remember(label, set_members)
+
+    fingerprints = torch.tensor([memory.fingerprint(set_members) for set_members in sets])
+    # A site that has agreed to reveal its totals never reports a difference as its totals.
+    fewest_for_totals = math.inf if table.totals_agreed else table.min_people
     return Tensors(
-        fingerprints=torch.tensor([*map(memory.fingerprint, sets)]),
-        differences=differences.compare(sets, memory.answered(), math.inf if table.totals_agreed else table.min_people),
+        fingerprints=fingerprints, differences=differences.compare(sets, memory.remembered_sets(), fewest_for_totals)
     )
 
 
 def _check_remembered(memory: Memory, labels: Sequence[int], sets: Sequence[Array]) -> None:
-    answered = memory.answered(labels)
-    if any(
-        label and not np.array_equal(answered.get(label, [0]), own) for label, own in zip(labels, sets, strict=False)
-    ):
-        raise OperatorError("this site's rows have changed since they were counted: ask again").without_data()
+    """Raise OperatorError unless each labelled row set has the members that the site remembers under its label."""
+    remembered = memory.remembered_sets(labels)
+    for label, set_members in zip(labels, sets, strict=False):
+        if label and not np.array_equal(remembered.get(label, [0]), set_members):
+            raise OperatorError("this site's rows have changed since they were counted: ask again").without_data()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,16 +20,34 @@ from murmur.studies.design import Array
 
 MOST = 2.0**40  # rows at a site
 CELL_SITES = 2  # a group that only one site has would describe that site
+ONE_SITE = 1  # instead of `CELL_SITES`, for a group that may be at a single site
 MOST_VARIATION = 0.9  # share of a number's sum of squares that too few people may have
 NEIGHBOURS = 7  # later categories whose people are compared with those of a category
+
+
+class _CellCount(NamedTuple):
+    """The numbers that a site sends for one cell, in the order of the last axis of `Counts.total`."""
+
+    people: int
+    rows: int
+    sites: int  # 1 if the site has anyone in the cell
+    capped_people: int  # at most `ENOUGH_PEOPLE`
+
+
+COUNT_FIELDS = len(_CellCount._fields)
+_PEOPLE, _ROWS, _SITES, _CAPPED_PEOPLE = range(COUNT_FIELDS)
 
 
 @dataclass(frozen=True, slots=True)
 class SiteData:
     """A site's table for one analysis.
 
-    columns: (N,) each, see `encoded`. people: (N,), a number for each row's person, from 0. seed: the same in every
-    run. rows: the analysis' row sets as (N,) masks, without padded people, and empty if the set can't be used.
+    Attributes:
+        columns: (N,) numbers for each column. Categories are numbered from 0, and missing values are NaN.
+        people: (N,) the number of each row's person, from 0.
+        seed: The site's seed, which is the same in every run.
+        rows: The analysis' row sets as (N,) masks, without the people that padding leaves out. A set that can't be
+            used has no rows.
     """
 
     columns: Mapping[str, Array]
@@ -38,53 +56,86 @@ class SiteData:
     rows: Mapping[str, Array] = field(default_factory=dict[str, Array])
 
     def known(self, *names: str) -> Array:
-        """(N,): the rows that have a value in all of these columns; without names, all rows."""
-        return np.logical_and.reduce([self.people >= 0, *(~np.isnan(self.columns[name]) for name in names)])
+        """Return the (N,) mask of the rows that have a value in all of these columns; without names, of all rows."""
+        all_rows = self.people >= 0
+        has_value = [~np.isnan(self.columns[name]) for name in names]
+        return np.logical_and.reduce([all_rows, *has_value])
 
     def count(self, cells: Iterable[Array]) -> Tensor:
-        """(C, 4): this site's part of the `Counts` of (N,) masks."""
-        sizes = [(np.count_nonzero(np.bincount(self.people[cell])), int(cell.sum())) for cell in cells]
-        counts = np.array([(n, rows, n > 0, min(n, ENOUGH_PEOPLE)) for n, rows in sizes], np.float64)
-        return torch.from_numpy(counts.reshape(-1, 4))
+        """Return this site's (C, 4) part of the `Counts` of cells, which are given as (N,) masks."""
+        counts: list[_CellCount] = []
+        for cell in cells:
+            people = int(np.count_nonzero(np.bincount(self.people[cell])))
+            rows = int(cell.sum())
+            counts.append(_CellCount(people, rows, sites=people > 0, capped_people=min(people, ENOUGH_PEOPLE)))
+        return torch.from_numpy(np.array(counts, np.float64).reshape(-1, COUNT_FIELDS))
 
     def shares(self, rows: Array) -> Array:
-        """A weight for each row of a mask. A person's add up to 1, so a group has at least as many people as weight."""
-        return 1 / np.bincount(self.people[rows])[self.people[rows]]
+        """Return each masked row's share of its person.
+
+        A person's shares add up to 1, so a group has at least as many people as the sum of its shares.
+        """
+        people = self.people[rows]
+        return 1 / np.bincount(people)[people]
 
     def unusual(self, name: str, rows: Array, usual: int = 1) -> Array:
-        """(N,): the rows whose number is not among this site's `usual` most common ones."""
-        values, places = np.unique(self.columns[name][rows], return_inverse=True)
-        common = values[np.argsort(-np.bincount(places, self.shares(rows)), kind="stable")[:usual]]
-        return rows & ~np.isin(self.columns[name], common)
+        """Return those of the masked rows whose value in a column is not among this site's `usual` most common ones."""
+        values, value_of_row = np.unique(self.columns[name][rows], return_inverse=True)
+        people_by_value = np.bincount(value_of_row, self.shares(rows))
+        most_common_first = np.argsort(-people_by_value, kind="stable")
+        common_values = values[most_common_first[:usual]]
+        return rows & ~np.isin(self.columns[name], common_values)
 
     def differing(self, groups: Sequence[Array], *values: Array) -> list[Array]:
-        """For each of the groups' `pairs`, the people whose numbers of rows or sums of values differ between the two.
+        """Return, for each of the groups' `pairs`, the rows of the people who differ between the two groups.
 
-        If a value is the same at two visits, their sums differ only by the values of those who missed one.
+        If a value is the same at two visits, the visits' sums differ only by the values of those who missed one.
+
+        Args:
+            groups: (N,) masks, such as one for each visit.
+            values: (N,) columns. A person differs if their number of rows, or their sum of one of these, differs.
         """
         columns = (np.ones(len(self.people)), *values)
-        sums = [np.stack([np.bincount(self.people[rows], x[rows], len(rows)) for x in columns]) for rows in groups]
-        return [(groups[a] | groups[b]) & (sums[a] != sums[b]).any(0)[self.people] for a, b in pairs(len(groups))]
+
+        def sums_by_person(rows: Array) -> Array:
+            return np.stack([np.bincount(self.people[rows], column[rows], len(rows)) for column in columns])
+
+        sums = [sums_by_person(rows) for rows in groups]
+        masks: list[Array] = []
+        for first, second in pairs(len(groups)):
+            person_differs = (sums[first] != sums[second]).any(0)
+            masks.append((groups[first] | groups[second]) & person_differs[self.people])
+        return masks
 
 
 def pairs(groups: int) -> list[tuple[int, int]]:
-    """The groups whose people are compared: each with the next few."""
-    return [(a, b) for a, b in combinations(range(groups), 2) if b - a <= NEIGHBOURS]
+    """Return the indices of the groups whose people are compared: each group with the next `NEIGHBOURS`."""
+    return [(first, second) for first, second in combinations(range(groups), 2) if second - first <= NEIGHBOURS]
 
 
 def is_dominated(people: Tensor, limit: int) -> bool:
-    """Whether too few people have nearly all variation of a number. people: by distance from its middle, halving."""
-    squares = 4.0 ** -torch.arange(len(people)).double()
-    few = min(limit - 1, float(people.sum()) / 10)  # of any column, a large part of the people has most variation
-    farthest = people.cumsum(0).clamp(max=few).diff(prepend=people.new_zeros(1))
-    return bool(farthest @ squares > MOST_VARIATION * (people @ squares))
+    """Return whether too few people have nearly all of a number's variation.
+
+    Args:
+        people: The people by their distance from the number's middle. The farthest come first, and the distance
+            halves from each entry to the next.
+        limit: The minimum cell size.
+    """
+    squared_distances = 4.0 ** -torch.arange(len(people)).double()
+    # At most a tenth of the people count as few: in any column, a large part of them has most of the variation.
+    few = min(limit - 1, float(people.sum()) / 10)
+    farthest_few = people.cumsum(0).clamp(max=few).diff(prepend=people.new_zeros(1))
+    return bool(farthest_few @ squared_distances > MOST_VARIATION * (people @ squared_distances))
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
     """The sum of `SiteData.count` over all sites. Only the server sees it.
 
-    total: (..., 4). limit: the largest `min_people` of the sites. repeated: rows that are not a person's first.
+    Attributes:
+        total: (..., 4) for each cell: its people, rows and sites, and its people with each site's number capped.
+        limit: The minimum cell size, which is the largest `min_people` of the sites.
+        repeated: The number of rows in all tables that are not a person's first.
     """
 
     total: Tensor
@@ -93,57 +144,76 @@ class Counts:
 
     @staticmethod
     def sent(*shape: int) -> Sent:
-        """The declaration for cells of this shape."""
-        return Sent((*shape, 4), MOST)
+        """Return the declaration for cells of this shape."""
+        return Sent((*shape, COUNT_FIELDS), MOST)
 
     def __getitem__(self, index: Any) -> Counts:
         return replace(self, total=self.total[index])
 
     @property
     def people(self) -> Tensor:
-        return self.total[..., 0]
+        return self.total[..., _PEOPLE]
 
     @property
     def rows(self) -> Tensor:
-        return self.total[..., 1]
+        return self.total[..., _ROWS]
 
     @property
     def sites(self) -> Tensor:
         """The number of sites that have anyone in the cell."""
-        return self.total[..., 2]
+        return self.total[..., _SITES]
 
     @property
     def widespread(self) -> Tensor:
         """Whether there are enough people for a sum of values, even without those of any two sites."""
-        return (self.total[..., 3] >= FEWEST_SITES * ENOUGH_PEOPLE) & (self.people >= self.limit)
+        at_enough_sites = self.total[..., _CAPPED_PEOPLE] >= FEWEST_SITES * ENOUGH_PEOPLE
+        return at_enough_sites & (self.people >= self.limit)
 
     def small(self, sites: int = CELL_SITES) -> Tensor:
-        """The cells with too few people, or at fewer sites than this. An empty cell shows nobody."""
-        return (self.people > 0) & ((self.people < self.limit) | (self.sites < sites))
+        """Return a mask of the cells with too few people, or at fewer sites than this. An empty cell is not small."""
+        too_few = (self.people < self.limit) | (self.sites < sites)
+        return (self.people > 0) & too_few
 
     def require(self, group: str, remedy: str, sites: int = CELL_SITES) -> None:
-        """Raise OperatorError, without a count, if a cell is small."""
+        """Raise the `refusal` if any cell is small."""
         if self.small(sites).any():
             raise self.refusal(group, remedy, sites)
 
     def refusal(self, group: str, remedy: str, sites: int = CELL_SITES) -> OperatorError:
+        """Return the error for a small group. It names the group and the remedy, but no count."""
         where = ", or only one site has them" if sites > 1 else ""
         return OperatorError(f"{group} has fewer than {self.limit} people{where}: {remedy}")
 
     def with_complements(self, hidden: Tensor, sites: int = CELL_SITES) -> Tensor:
-        """(C,): the hidden lines of a table, and as many more as it takes for its totals to reveal no small group.
+        """Suppress more lines of a table until its totals reveal no small group (complementary suppression).
 
-        The counts are (C,), or (C, columns) if each column has a published total. The last line is hidden last.
+        A total minus the published lines gives the suppressed lines together, so they must not be a small group. The
+        counts are (C,), or (C, columns) if each column has a published total. The smallest lines are suppressed
+        first, except for the last line, which is suppressed last.
+
+        Args:
+            hidden: (C,) the lines that are suppressed already.
+            sites: The fewest sites that a group must be at.
+
+        Returns:
+            A new (C,) mask of all lines to suppress.
         """
-        people = self.people.reshape(len(hidden), -1)
-        spread = self.sites.reshape(len(hidden), -1)
+        line_count = len(hidden)
+        people = self.people.reshape(line_count, -1)
+        site_counts = self.sites.reshape(line_count, -1)
+        line_sizes = people.sum(1).index_fill(0, torch.tensor(line_count - 1), MOST)
+        smallest_first = line_sizes.argsort(stable=True)
+
         hidden = hidden.clone()
-        order = people.sum(1).index_fill(0, torch.tensor(len(hidden) - 1), MOST).argsort(stable=True)
         while True:
-            group = people * hidden[:, None]
-            fewest = torch.maximum(group.amax(0), group.sum(0) - self.repeated)  # a person may be in several lines
-            exposed = (fewest > 0) & ((fewest < self.limit) | ((spread * hidden[:, None]).amax(0) < sites))
-            helpful = ~hidden & (people[:, exposed] > 0).any(1)
-            if not helpful.any():
+            # Lower bounds for each column's suppressed group: a person or a site may be in several lines.
+            hidden_people = people * hidden[:, None]
+            fewest_people = torch.maximum(hidden_people.amax(0), hidden_people.sum(0) - self.repeated)
+            fewest_sites = (site_counts * hidden[:, None]).amax(0)
+            exposed_columns = (fewest_people > 0) & ((fewest_people < self.limit) | (fewest_sites < sites))
+
+            helpful_lines = ~hidden & (people[:, exposed_columns] > 0).any(1)
+            if not helpful_lines.any():
                 return hidden
-            hidden[order[helpful[order]][0]] = True
+            candidates = smallest_first[helpful_lines[smallest_first]]
+            hidden[candidates[0]] = True

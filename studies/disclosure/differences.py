@@ -1,8 +1,12 @@
-"""How far the row sets of an analysis are from earlier ones and from each other, over all sites together."""
+"""How far the row sets of an analysis are from earlier ones and from each other, over all sites together.
+
+If two results are sums over nearly the same people, subtracting them describes the few who differ.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -16,53 +20,101 @@ from .cells import Counts
 
 # S = row sets of the analysis
 
-SLOTS = 1024  # earlier row sets
+SLOTS = 1024  # for earlier row sets; the analysis' own sets take the S slots after them
 
 
-def compare(sets: Sequence[Array], earlier: Mapping[int, Array], whole_site: float) -> Tensor:
-    """(S, SLOTS + S, 4): a site's part of the differences of each set to the earlier ones and to those before it.
+class _Difference(NamedTuple):
+    """The numbers that a site sends about two row sets, in the order of the last axis of `compare`."""
 
-    The four numbers: the people who differ, whether there are any, whether they are nearly all of the site's people,
-    and their number if they are not. whole_site: fewer people don't count as a site's totals.
+    people: int  # who differ between the sets
+    sites: int  # 1 if anyone differs
+    emptied_sites: int  # 1 if one set lacks nearly all people of the other, so the difference is the site's totals
+    other_people: int  # the people who differ, unless the site is emptied
+
+
+def shape_for(set_count: int) -> tuple[int, int, int]:
+    """Return the shape of what `compare` returns for this number of row sets."""
+    return set_count, SLOTS + set_count, len(_Difference._fields)
+
+
+def compare(sets: Sequence[Array], earlier: Mapping[int, Array], fewest_for_totals: float) -> Tensor:
+    """Compare each of a site's row sets with those of earlier analyses, and with the sets before it in this one.
+
+    Args:
+        sets: The members of each row set of this analysis.
+        earlier: The members of the sets that the site has answered for, by label.
+        fewest_for_totals: A difference of fewer people than this does not count as the site's totals.
+
+    Returns:
+        (S, SLOTS + S, 4): a `_Difference` for each set and slot, or zeros if the slot is not compared.
+
+    Raises:
+        OperatorError: The site remembers more sets than there are slots.
     """
     if len(earlier) > SLOTS:
         message = f"this site has answered for {SLOTS} different sets of people: publish the study under a new name"
         raise OperatorError(message).without_data()
-    slots: dict[int, Array] = {}
-    for label, other in earlier.items():  # by label, so that sites agree even if one has missed a run
-        slots[next(at % SLOTS for at in range(label, label + SLOTS) if at % SLOTS not in slots)] = other
-    differences = np.zeros((len(sets), SLOTS + len(sets), 4))
-    for at, own in enumerate(sets):
-        for slot, other in slots.items():
-            fewer, more = sorted((len(own), len(other)))
-            differ = more - len(np.intersect1d(own, other, assume_unique=True))
-            emptied = fewer < min(ENOUGH_PEOPLE, differ) and differ >= whole_site
-            differences[at, slot] = differ, differ > 0, emptied, differ * (not emptied)
-        slots[SLOTS + at] = own
+
+    # A set takes the first free slot from its label on, so that sites agree even if one has missed a run.
+    sets_by_slot: dict[int, Array] = {}
+    for label, earlier_set in earlier.items():
+        slot = label % SLOTS
+        while slot in sets_by_slot:
+            slot = (slot + 1) % SLOTS
+        sets_by_slot[slot] = earlier_set
+
+    differences = np.zeros(shape_for(len(sets)))
+    for index, row_set in enumerate(sets):
+        for slot, other_set in sets_by_slot.items():
+            differences[index, slot] = _difference(row_set, other_set, fewest_for_totals)
+        sets_by_slot[SLOTS + index] = row_set
     return torch.from_numpy(differences)
 
 
-def judge(differences: Tensor, sets: Counts) -> tuple[Tensor, Tensor]:
-    """(S,) each: the sets that can be used, and those of them that differ from another by too few people.
+def find_usable_and_near(differences: Tensor, sets: Counts) -> tuple[Tensor, Tensor]:
+    """Decide which row sets can be used, and which of those differ from another set by too few people.
 
     A set can't be used if few sites have it, or if its difference to another is the totals of one or two sites. The
     first set is the whole table, which only serves for comparison.
+
+    Args:
+        differences: (S, SLOTS + S, 4) the sum of `compare` over all sites.
+        sets: The counts of the row sets.
+
+    Returns:
+        The (S,) masks of the usable sets and of the near ones.
     """
-    people, sites, emptied, others = differences.unbind(2)
-    totals = (emptied > 0) & (emptied < FEWEST_SITES) & ((sites < FEWEST_SITES) | (others < sets.limit))
-    few = (people > 0) & (people < sets.limit)
-    used = torch.ones(len(people[0]), dtype=torch.bool)
-    near = torch.zeros(len(people[0]), dtype=torch.bool)
-    for at in range(1, len(people)):
-        used[SLOTS + at] = sets.widespread[at] & ~(totals[at] & used).any()
-        near[SLOTS + at] = used[SLOTS + at] & (few[at] & used & ~near).any()  # padding will change the near ones
+    people, sites, emptied_sites, other_people = differences.unbind(2)
+    few_sites_emptied = (emptied_sites > 0) & (emptied_sites < FEWEST_SITES)
+    little_else_differs = (sites < FEWEST_SITES) | (other_people < sets.limit)
+    reveals_totals = few_sites_emptied & little_else_differs
+    differs_by_few = (people > 0) & (people < sets.limit)
+
+    # These masks are by slot. All earlier sets count as used.
+    set_count, slot_count = people.shape
+    used = torch.ones(slot_count, dtype=torch.bool)
+    near = torch.zeros(slot_count, dtype=torch.bool)
+    for index in range(1, set_count):
+        slot = SLOTS + index
+        used[slot] = sets.widespread[index] & ~(reveals_totals[index] & used).any()
+        settled = used & ~near  # padding will change the near sets, so they are not compared
+        near[slot] = used[slot] & (differs_by_few[index] & settled).any()
     return used[SLOTS:], near[SLOTS:]
 
 
-def padding(level: Tensor, sets: Counts) -> Tensor:
-    """(S,): the share of people to leave out. Level 1 expects `limit` of them, and each further one half as many more.
+def padding_shares(level: Tensor, sets: Counts) -> Tensor:
+    """Return the (S,) share of people to leave out of each row set at its level of padding.
 
-    Sites receive the share, so it must not reveal the size of the set before padding.
+    Level 1 is expected to leave out `sets.limit` people, and each further level half as many more. Sites receive the
+    share, so it must not reveal the size of the set before padding: the size is rounded to a power of √2.
     """
-    about = 2 ** ((2 * sets.people.clamp(min=1).log2()).round() / 2)
-    return (level > 0) * (level + 1) / 2 * sets.limit / about
+    log_size = sets.people.clamp(min=1).log2()
+    rounded_size = 2 ** ((2 * log_size).round() / 2)
+    return (level > 0) * (level + 1) / 2 * sets.limit / rounded_size
+
+
+def _difference(row_set: Array, other_set: Array, fewest_for_totals: float) -> _Difference:
+    smaller_size, larger_size = sorted((len(row_set), len(other_set)))
+    people = larger_size - len(np.intersect1d(row_set, other_set, assume_unique=True))
+    emptied = smaller_size < min(ENOUGH_PEOPLE, people) and people >= fewest_for_totals
+    return _Difference(people, sites=people > 0, emptied_sites=emptied, other_people=0 if emptied else people)

@@ -24,14 +24,15 @@ from murmur.studies.design import Array
 
 log = logging.getLogger(__name__)
 
-Snapshot = dict[str, Array]  # columns by a digest of their definition, and these:
-PEOPLE = "people"
-ROW_IDS = "row_ids"
-RELEASE = "release"
+# A site's table: its columns by a digest of their definition, and the three entries below.
+Snapshot = dict[str, Array]
+PEOPLE = "people"  # the number of each row's person
+ROW_IDS = "row_ids"  # a hash that recognizes each row in a later table
+RELEASE = "release"  # the study's release for which the table was frozen
 
 
 class Memory:
-    """Every change is on disk before the call returns."""
+    """A site's stored state for one study. Every change is on disk before the call returns."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -42,39 +43,47 @@ class Memory:
         self._secret = (folder / "secret").read_bytes()
 
     def frozen(self) -> Snapshot:
-        """Empty before the first analysis."""
-        if not (path := self._folder / "rows.npz").exists():
+        """Return the frozen table, which is empty before the first analysis."""
+        path = self._folder / "rows.npz"
+        if not path.exists():
             return {}
         with np.load(path, allow_pickle=False) as file:
             return dict(file)
 
     def freeze(self, rows: Snapshot, release: int) -> Snapshot:
+        """Store the table from which the site answers in this release, and return it with the release."""
         rows = rows | {RELEASE: np.array(release)}
         with whole_file(self._folder / "rows.npz", mode=0o600) as file:
             np.savez(file, allow_pickle=False, **rows)
         return rows
 
-    def answered(self, labels: Collection[int] | None = None) -> dict[int, Array]:
-        """The members of all row sets, or of those with these labels, in the order of labels."""
+    def remembered_sets(self, labels: Collection[int] | None = None) -> dict[int, Array]:
+        """Return the members of all remembered row sets, or of those with these labels, in the order of labels."""
         paths = {int(path.name): path for path in self._folder.glob("sets/[0-9]*")}
-        return {n: np.fromfile(paths[n], np.uint64) for n in sorted(paths) if labels is None or n in labels}
+        selected = [label for label in sorted(paths) if labels is None or label in labels]
+        return {label: np.fromfile(paths[label], np.uint64) for label in selected}
 
     def remember(self, label: int, members: Array) -> None:
+        """Store the members of a row set, unless the label is taken."""
         if not (self._folder / f"sets/{label}").exists():
             self._write(f"sets/{label}", members.tobytes())
 
     def fingerprint(self, members: Array) -> int:
-        """40 bits that are the same for the same members, and say nothing else without the secret."""
-        return int.from_bytes(hashlib.blake2b(members.tobytes(), key=self._secret, digest_size=5).digest())
+        """Return 40 bits that are the same for the same members, and say nothing else without the secret."""
+        digest = hashlib.blake2b(members.tobytes(), key=self._secret, digest_size=5).digest()
+        return int.from_bytes(digest)
 
     def draw(self, people: int, salt: int) -> Array:
-        """A secret number from 0 to 1 for each person, the same for the same salt."""
+        """Return a secret random number from 0 to 1 for each person, the same for the same salt."""
         return np.random.default_rng([int.from_bytes(self._secret), salt]).random(people)
 
     def log_near(self, question: str) -> None:
+        """Record that the exact answer to this question differs from an earlier one by too few people."""
         log.warning("an exact answer differs from an earlier one by few people", extra={"question": question})
         with (self._folder / NEAR_LOG).open("a", encoding="utf-8") as file:
-            file.write(f"{datetime.now(UTC).isoformat(timespec='seconds')} {' '.join(question.split())}\n")
+            now = datetime.now(UTC).isoformat(timespec="seconds")
+            single_line = " ".join(question.split())
+            file.write(f"{now} {single_line}\n")
 
     def _write(self, name: str, data: bytes) -> None:
         with whole_file(self._folder / name, mode=0o600) as file:
@@ -82,22 +91,30 @@ class Memory:
 
 
 def members(table: Snapshot, rows: Array) -> Array:
-    """A sorted number for each person in a mask. It depends on who the person is, and on which rows are in the mask."""
-    sums = np.zeros(len(rows), np.uint64)
-    np.add.at(sums, table[PEOPLE][rows], table[ROW_IDS][rows])
-    return np.unique(sums[sums > 0])
+    """Return a number for each person in a mask of rows, sorted.
+
+    The number is the sum of the ids of the person's rows in the mask. So it depends on who the person is, and on which
+    of their rows are included.
+    """
+    id_sums = np.zeros(len(rows), np.uint64)
+    np.add.at(id_sums, table[PEOPLE][rows], table[ROW_IDS][rows])
+    return np.unique(id_sums[id_sums > 0])
 
 
 def changed_people(before: Snapshot, after: Snapshot) -> int:
-    """At least this many people were added, removed or edited. The order of rows doesn't count."""
-    names = sorted((before.keys() & after.keys()) - {PEOPLE, ROW_IDS, RELEASE})
-
-    def records(table: Snapshot) -> Counter[bytes]:
-        rows = defaultdict[int, list[bytes]](list)
-        for person, row in zip(table[PEOPLE].tolist(), np.stack([table[name] for name in names], 1), strict=True):
-            rows[person].append(row.tobytes())
-        return Counter(b"".join(sorted(own)) for own in rows.values())
-
-    old = records(before)
-    new = records(after)
+    """Return a lower bound on the people who were added, removed or edited. The order of rows doesn't count."""
+    columns = sorted((before.keys() & after.keys()) - {PEOPLE, ROW_IDS, RELEASE})
+    old = _count_records(before, columns)
+    new = _count_records(after, columns)
     return max((old - new).total(), (new - old).total())
+
+
+def _count_records(table: Snapshot, columns: list[str]) -> Counter[bytes]:
+    """Count the people with each record. A person's record is the sorted bytes of their rows in these columns."""
+    people = table[PEOPLE].tolist()
+    rows = np.stack([table[name] for name in columns], 1)
+
+    rows_by_person = defaultdict[int, list[bytes]](list)
+    for person, row in zip(people, rows, strict=True):
+        rows_by_person[person].append(row.tobytes())
+    return Counter(b"".join(sorted(person_rows)) for person_rows in rows_by_person.values())

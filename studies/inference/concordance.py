@@ -1,4 +1,7 @@
-"""Harrell's concordance of a Cox regression, from the pairs of rows at each site."""
+"""Harrell's concordance of a Cox regression, from the pairs of rows at each site.
+
+Source: Harrell et al. 1982, "Evaluating the Yield of Medical Tests".
+"""
 
 from __future__ import annotations
 
@@ -9,29 +12,61 @@ from torch import Tensor
 from murmur.studies.design import Array
 from murmur.studies.likelihood import Sample
 
+# N = rows, E = events, B = bounds for each event
+
 
 def pairs(rows: Sample, hazards: Tensor) -> Tensor:
-    """(2,): the pairs of an event and a row that outlives it in which the event has the higher hazard, and all pairs.
+    """Count a site's concordant pairs and its comparable pairs.
 
-    Equal hazards count half. A row that is censored at the time of the event outlives it, as in lifelines.
+    A comparable pair is an event and a row that is at risk then and outlives it. A row that is censored at the time of
+    the event outlives it, as in lifelines. The pair is concordant if the event has the higher hazard, and counts half
+    if the hazards are equal.
+
+    Args:
+        rows: The site's complete rows, in which `y` is 1 for an event.
+        hazards: (N,) the relative hazard of each row.
+
+    Returns:
+        (2,): the concordant pairs, and all comparable pairs.
     """
-    ranks = hazards.log().round(decimals=10).unique(return_inverse=True)[1].numpy()  # equal rows may differ in a bit
-    entry, time = torch.stack([rows.entry, rows.time]).unique(return_inverse=True)[1].numpy()
-    events = rows.y.numpy() > 0
-    bounds = np.stack([ranks[events], ranks[events] + 1, np.full(events.sum(), len(ranks))])
-    ends = 2 * time + ~events
-    moments = 2 * time[events]
-    lower, not_higher, every = _later(ends, ranks, moments, bounds) - _later(2 * entry + 1, ranks, moments, bounds)
-    return torch.tensor([(lower + not_higher) / 2, every], dtype=torch.float64)
+    ranks_N = _dense_ranks(hazards.log().round(decimals=10))  # rounded, because equal rows may differ in the last bit
+    entry_N, time_N = _dense_ranks(torch.stack([rows.entry, rows.time]))
+    is_event = rows.y.numpy() > 0
+
+    # Doubled times break ties: events are at even times, and censorings and entries just after them.
+    event_times_E = 2 * time_N[is_event]
+    exit_times_N = 2 * time_N + ~is_event
+    entry_times_N = 2 * entry_N + 1
+
+    # Below these three bounds are the ranks of lower hazards, of lower or equal ones, and of all.
+    event_ranks_E = ranks_N[is_event]
+    bounds_BE = np.stack([event_ranks_E, event_ranks_E + 1, np.full(is_event.sum(), len(ranks_N))])
+
+    exit_later = _count_later_pairs(exit_times_N, ranks_N, event_times_E, bounds_BE)
+    enter_later = _count_later_pairs(entry_times_N, ranks_N, event_times_E, bounds_BE)
+    lower, lower_or_equal, comparable = exit_later - enter_later
+    return torch.tensor([(lower + lower_or_equal) / 2, comparable], dtype=torch.float64)
 
 
-def _later(times: Array, ranks: Array, moments: Array, bounds: Array) -> Array:
-    """For each line of bounds, the pairs with a time after the moment and a rank below the bound; one sort per bit."""
-    counts = np.zeros(len(bounds))
-    span = 4 * len(times) + 2
-    for bit in range(len(ranks).bit_length()):
-        keys = np.sort((ranks >> bit) * span + times)
-        start = ((bounds >> bit) - 1) * span
-        later = keys.searchsorted(start + span) - keys.searchsorted(start + moments + 1)
-        counts += (later * (bounds >> bit & 1)).sum(1)
-    return counts
+def _dense_ranks(values: Tensor) -> Array:
+    """Return each value's index among the sorted distinct values."""
+    return values.unique(return_inverse=True)[1].numpy()
+
+
+def _count_later_pairs(times_N: Array, ranks_N: Array, event_times_E: Array, bounds_BE: Array) -> Array:
+    """Count, for each of B bounds, the pairs of an event and a row with a later time and a rank below the bound.
+
+    This takes one sort for each bit of the ranks, instead of comparing all pairs. The ranks below a bound fall into
+    one block for each set bit of the bound: those for which `rank >> bit` equals `(bound >> bit) - 1`. When the rows
+    are sorted by block and then by time, two binary searches count the later rows of a block.
+    """
+    counts_B = np.zeros(len(bounds_BE))
+    block_width = 4 * len(times_N) + 2  # more than any time
+    for bit in range(len(ranks_N).bit_length()):
+        keys_N = np.sort((ranks_N >> bit) * block_width + times_N)
+        block_start_BE = ((bounds_BE >> bit) - 1) * block_width
+        first_later_BE = keys_N.searchsorted(block_start_BE + event_times_E + 1)
+        block_end_BE = keys_N.searchsorted(block_start_BE + block_width)
+        has_bit_BE = (bounds_BE >> bit) & 1
+        counts_B += ((block_end_BE - first_later_BE) * has_bit_BE).sum(1)
+    return counts_B

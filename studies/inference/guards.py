@@ -1,10 +1,25 @@
-"""The groups of people that a regression's terms could single out, and the refusals if one is too small."""
+"""The groups of people that a regression's terms could single out, and the refusals if one is too small.
+
+Each function that a site runs is followed by the server's check of its sum: `cells` and `check_cells` while the sites
+count, `crossed_cells` and `distances` with their checks in the regression's first sum. These are the keys of `cells`:
+
+    "values", variable      each category; for a number, the rows without the site's most common value
+    "knots", variable       each interval of a spline
+    "events"                the rows with an event, and for a binary outcome those without
+    "categories", name      each category of a variable or interaction among the terms
+    "apart", name           the people whose rows or outcomes differ between two of these categories
+    "varied", name          in each category, the rows without the site's most common value of a numeric outcome
+    "pair", first, second   for two categories of different variables, the rows in exactly one, and the other rows
+    "both", first, second   the rows in both of these categories
+    "varying"               for each term, all complete rows if it varies within the site, and otherwise none
+"""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from itertools import combinations, product
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -13,125 +28,146 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
-from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated
+from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_dominated
 from murmur.studies.formulas.expressions import Variable
 
 # N = rows, K = numbers
 
 OCTAVES = 64  # of distances from a site's median, on each side of 1
 Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, and by category
+Cells = dict[Hashable, list[Array]]  # (N,) masks by the keys above
 
 
-def cells(design: Design, data: SiteData, rows: Array) -> dict[Hashable, list[Array]]:
-    """For `Analysis.cells`. rows: the complete ones."""
-    formula = design.formula
-    masks = dict[Hashable, list[Array]]()
-    for one in _described(design):
-        values = replace(data, columns={one.name: one.values(data.columns)})
-        masks["values", one.name] = [*_categories([one], data, rows).values()] or [values.unusual(one.name, rows)]
-        if knots := formula.knots.get(one.name):
-            interval = np.searchsorted(knots, values.columns[one.name])
-            masks["knots", one.name] = [rows & (interval == at) for at in range(len(knots) + 1)]
-    masks["events"] = [rows & outcome for outcome in _outcomes(design, data)]
-    groups = _groups(design, data, rows)
-    masks |= {("categories", name): [*group.values()] for name, group in groups.items()}
-    outcome = replace(data, columns={"": design.outcome.of(data.columns, len(rows))})
-    masks |= {("apart", name): data.differing([*groups[name].values()], outcome.columns[""]) for name in groups}
-    if not design.family.binary and not design.family.timed:  # an estimate gives a category's sum of the outcome
-        masks |= {("varied", name): [outcome.unusual("", one) for one in groups[name].values()] for name in groups}
-    for (first, some), (second, others) in combinations(groups.items(), 2):
-        pairs = [*product(some.values(), others.values())]
-        differing = [one ^ other for one, other in pairs]  # two terms that agree on all but one person describe them
-        masks["pair", first, second] = differing + [rows & ~cell for cell in differing]
-        masks["both", first, second] = [one & other for one, other in pairs]
-    informative = rows & all(
-        cell.any() for cell in masks["events"][: 2 if design.family.binary and not design.family.timed else 1]
-    )
-    inputs = design.inputs(data.columns, len(rows))[rows]
-    masks["varying"] = [informative, *(informative & (column != column[:1]).any() for column in inputs.T[1:])]
+class CrossedCell(NamedTuple):
+    """The rows that have one category of a variable or interaction, and one outcome."""
+
+    name: str
+    category: str
+    rows: Array
+
+
+def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
+    """Return the groups of complete rows that the estimates could single out, by the keys in the module's docstring."""
+    masks = _variable_cells(design, data, complete_rows)
+    masks["events"] = [complete_rows & outcome for outcome in _outcome_masks(design, data)]
+
+    groups = _category_groups(design, data, complete_rows)
+    masks |= _category_cells(design, data, groups)
+    masks |= _pair_cells(groups, complete_rows)
+    masks["varying"] = _varying_cells(design, data, complete_rows, masks["events"])
     return masks
 
 
 def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
-    """Raise OperatorError for a small group. Returns the categories without rows, where two or more others remain."""
-    unused = dict[str, list[str]]()
-    formula = design.formula
-    for one in _described(design):
-        counts = census.cells["values", one.name]
-        remedy = _remedy(one.name)
-        if one.derived and one not in design.variables:  # a condition inside a number, or the bend of pmin or abs
-            counts.require(f"one side of {one.name}", "move that limit, or filter out the rows beyond it")
-        for at, category in enumerate(categories := one.column.categories):
-            counts[at].require(f"{one.name}: {category}", remedy)
-        empty = [category for at, category in enumerate(categories) if not counts.people[at]]
+    """Refuse the regression if one of the groups of `cells` is small.
+
+    Returns:
+        The categories without rows, by variable, where two or more other categories remain. They get no term.
+
+    Raises:
+        OperatorError: A group is small, or the outcome is the same in all rows.
+    """
+    unused: dict[str, list[str]] = {}
+    for variable in _guarded_variables(design):
+        counts = census.cells["values", variable.name]
+        _check_variable(design, variable, counts)
+
+        categories = variable.column.categories
+        empty = [category for index, category in enumerate(categories) if not counts.people[index]]
         if empty and len(categories) - len(empty) >= 2:
-            unused[one.name] = empty
-        auxiliary = one not in (*formula.variables, formula.outcome)  # a time, an offset or a weight may be constant
-        if not categories and (counts.small() | ((counts.people == 0) & (not auxiliary))).all():
-            raise counts.refusal(f"{one.name} is nearly constant. The group with other values", "use another column")
-    census.cells["events"].require("the outcome", "use a more common one")
-    if not census.cells["events"].people.all() and not design.family.timed:
+            unused[variable.name] = empty
+
+    outcomes = census.cells["events"]
+    outcomes.require("the outcome", "use a more common one")
+    if not outcomes.people.all() and not design.family.timed:
         raise OperatorError("the outcome is the same in all rows, so there is no estimate: use another one")
+
     for key, counts in census.cells.items():
-        match key:
-            case ("categories", name):
-                counts.require(f"a category of {name}", _remedy(str(name)))
-            case ("varied", name):
-                group = f"the outcome is nearly constant in a category of {name}. The group with other values"
-                counts.require(group, _remedy(str(name)), 1)
-            case ("apart", name):
-                group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
-                counts.require(group, f"leave out {name}", 1)
-            case ("knots", name):
-                counts.require(f"an interval between or beyond the knots of {name}", "move the knots", 1)
-            case ("pair", first, second):
-                counts.require(f"the difference between {first} and {second}", "leave out one of them", 1)
-            case _:
-                pass
+        _check_term_cells(key, counts)
     return unused
 
 
 def has_small_table(census: Census) -> bool:
-    """Whether the information matrix has a sum over too few people, so that sites must not receive it."""
-    return any(c.small(1).any() for key, c in census.cells.items() if isinstance(key, tuple) and key[:1] == ("both",))
+    """Return whether the information matrix has a sum over too few people, so that sites must not receive it."""
+    for key, counts in census.cells.items():
+        is_cross_table = isinstance(key, tuple) and key[:1] == ("both",)
+        if is_cross_table and counts.small(ONE_SITE).any():
+            return True
+    return False
 
 
-def crossed(design: Design, data: SiteData, rows: Array) -> list[tuple[str, str, Array]]:
-    """Each category by outcome, which an estimate and its error reveal. It is counted if no category is small."""
-    outcomes = _outcomes(design, data)[: 1 if design.family.timed else None]
-    groups = _groups(design, data, rows)
-    return [(name, code, cell & one) for name in groups for code, cell in groups[name].items() for one in outcomes]
+def crossed_cells(design: Design, data: SiteData, complete_rows: Array) -> list[CrossedCell]:
+    """Return each category by outcome, whose counts an estimate and its standard error reveal.
+
+    Sites count these cells only after `check_cells` has found that no category is small.
+    """
+    outcomes = _outcome_masks(design, data)
+    if design.family.timed:
+        outcomes = outcomes[:1]  # only the events
+
+    by_outcome: list[CrossedCell] = []
+    for name, categories in _category_groups(design, data, complete_rows).items():
+        for category, rows in categories.items():
+            by_outcome += [CrossedCell(name, category, rows & outcome) for outcome in outcomes]
+    return by_outcome
 
 
 def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
-    """Raise OperatorError if a category has few people with an outcome, or none, which has no finite estimate."""
-    names = [(name, code) for name, code, _ in crossed(design, blank, blank.known())]
-    for at, (name, _) in enumerate(names):
-        counts[at].require(f"an outcome in a category of {name}", _remedy(name), 1)
-    estimated = {term.column for term in design.terms if term.categorical and not design.family.timed}
-    for at, (name, code) in enumerate(names):
-        others = counts.people[[other == (name, code) for other in names]].any() or not design.binary
-        if name in estimated and not counts.people[at] and others and code not in design.unused.get(name, ()):
+    """Raise OperatorError if a category has few people with an outcome, or none, which gives no finite estimate.
+
+    Args:
+        design: The regression's design, without its unused categories.
+        blank: A table without rows, which gives the names of the cells.
+        counts: The counts of `crossed_cells` over all sites.
+    """
+    labels = [(cell.name, cell.category) for cell in crossed_cells(design, blank, blank.known())]
+    for index, (name, _) in enumerate(labels):
+        counts[index].require(f"an outcome in a category of {name}", _remedy(name), ONE_SITE)
+
+    if design.family.timed:
+        return
+    estimated = {term.column for term in design.terms if term.categorical}
+    for index, (name, category) in enumerate(labels):
+        if name not in estimated or category in design.unused.get(name, ()):
+            continue
+        # A binary outcome has two cells for each category. If both are empty, the category has no rows at all.
+        same_category = [label == (name, category) for label in labels]
+        may_have_rows = not design.binary or counts.people[same_category].any()
+        if may_have_rows and not counts.people[index]:
             raise OperatorError(
-                f"{name}: {code} determines the outcome, so there is no estimate: leave it out, or merge categories"
+                f"{name}: {category} determines the outcome, so there is no estimate: leave it out, or merge categories"
             )
 
 
-def distances(design: Design, data: SiteData, rows: Array) -> Tensor:
-    """(K, 2 * OCTAVES): for each number, the people by the logarithm of their distance from the median."""
-    shares = data.shares(rows)
-    counts = list[Array]([np.zeros((0, 2 * OCTAVES))])
-    for _, values in _numbers(design, data):
-        known = np.isfinite(own := values[rows])
-        distance = np.abs(own[known] - (np.median(own[known]) if known.any() else 0))
-        octave = np.log2(np.clip(distance, 2.0**-OCTAVES, 2.0 ** (OCTAVES - 1))).round().astype(int) + OCTAVES
-        counts.append(np.bincount(octave, shares[known], 2 * OCTAVES)[None])
-    return torch.from_numpy(np.concatenate(counts))
+def distances(design: Design, data: SiteData, complete_rows: Array) -> Tensor:
+    """Count a site's people by their distance from the site's median, for each number in the regression.
+
+    Returns:
+        (K, 2 * OCTAVES): entry j of a number has the people whose distance is about 2 ** (j - OCTAVES).
+    """
+    shares = data.shares(complete_rows)
+    histograms: list[Array] = [np.zeros((0, 2 * OCTAVES))]  # gives the shape if there is no number
+    for _, column in _guarded_numbers(design, data):
+        values = column[complete_rows]
+        finite = np.isfinite(values)
+        median = np.median(values[finite]) if finite.any() else 0
+        distance = np.clip(np.abs(values[finite] - median), 2.0**-OCTAVES, 2.0 ** (OCTAVES - 1))
+        octave = np.log2(distance).round().astype(int) + OCTAVES
+        histograms.append(np.bincount(octave, shares[finite], 2 * OCTAVES)[None])
+    return torch.from_numpy(np.concatenate(histograms))
 
 
 def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) -> None:
-    """Raise OperatorError if a few people dominate a number, such as an extreme cost or 1 / (age - 96.9)."""
-    for (name, _), people in zip(_numbers(design, blank), total[:, 1:].flip(1), strict=True):
+    """Raise OperatorError if a few people dominate a number, such as an extreme cost or 1 / (age - 96.9).
+
+    Args:
+        design: The regression's design.
+        blank: A table without rows, which gives the names of the numbers.
+        total: The sum of `distances` over all sites.
+        limit: The minimum cell size.
+    """
+    farthest_first = total[:, 1:].flip(1)  # without the people at the median itself
+    for (name, _), people in zip(_guarded_numbers(design, blank), farthest_first, strict=True):
         if is_dominated(people, limit):
             raise OperatorError(
                 f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm or cut(), "
@@ -139,45 +175,172 @@ def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) 
             )
 
 
+def _variable_cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
+    """Return the cells "values" and "knots" of each guarded variable."""
+    masks: Cells = {}
+    for variable in _guarded_variables(design):
+        name = variable.name
+        values = variable.values(data.columns)
+        if variable.column.categories:
+            masks["values", name] = [*_category_masks([variable], data, complete_rows).values()]
+        else:
+            masks["values", name] = [replace(data, columns={name: values}).unusual(name, complete_rows)]
+
+        if knots := design.formula.knots.get(name):
+            interval = np.searchsorted(knots, values)
+            masks["knots", name] = [complete_rows & (interval == index) for index in range(len(knots) + 1)]
+    return masks
+
+
+def _category_cells(design: Design, data: SiteData, groups: Groups) -> Cells:
+    """Return the cells "categories", "apart" and "varied" of each categorical variable or interaction."""
+    outcome = design.outcome.of(data.columns, len(data.people))
+    outcome_data = replace(data, columns={"outcome": outcome})
+
+    masks: Cells = {}
+    for name, categories in groups.items():
+        masks["categories", name] = [*categories.values()]
+    for name, categories in groups.items():
+        masks["apart", name] = data.differing([*categories.values()], outcome)
+    if not design.family.binary and not design.family.timed:  # an estimate gives a category's sum of the outcome
+        for name, categories in groups.items():
+            masks["varied", name] = [outcome_data.unusual("outcome", rows) for rows in categories.values()]
+    return masks
+
+
+def _pair_cells(groups: Groups, complete_rows: Array) -> Cells:
+    """Return the cells "pair" and "both". Two terms that agree on all but one person would describe that person."""
+    masks: Cells = {}
+    for first, second in combinations(groups, 2):
+        category_pairs = [*product(groups[first].values(), groups[second].values())]
+        disagreeing = [first_rows ^ second_rows for first_rows, second_rows in category_pairs]
+        agreeing = [complete_rows & ~rows for rows in disagreeing]
+        masks["pair", first, second] = disagreeing + agreeing
+        masks["both", first, second] = [first_rows & second_rows for first_rows, second_rows in category_pairs]
+    return masks
+
+
+def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcomes: list[Array]) -> list[Array]:
+    """Return a mask for each term whose count of sites says at how many sites the term can be estimated.
+
+    A site is informative if it has the outcomes that a fit within it needs: both of a binary outcome, or else an event.
+    The intercept's mask has the complete rows of an informative site. Another term's has them only if it varies there.
+    """
+    needs_both = design.family.binary and not design.family.timed
+    needed_outcomes = outcomes if needs_both else outcomes[:1]
+    informative_rows = complete_rows & all(rows.any() for rows in needed_outcomes)
+
+    inputs = design.inputs(data.columns, len(complete_rows))[complete_rows]
+    varies = [(column != column[:1]).any() for column in inputs.T[1:]]
+    return [informative_rows, *(informative_rows & term_varies for term_varies in varies)]
+
+
+def _check_variable(design: Design, variable: Variable, counts: Counts) -> None:
+    """Raise OperatorError if a variable has a small category, or is a number that is nearly constant."""
+    name = variable.name
+    if variable.derived and variable not in design.variables:  # a condition inside a number, or the bend of pmin or abs
+        counts.require(f"one side of {name}", "move that limit, or filter out the rows beyond it")
+
+    if categories := variable.column.categories:
+        for index, category in enumerate(categories):
+            counts[index].require(f"{name}: {category}", _remedy(name))
+        return
+
+    # A time, an offset or a weight may be exactly constant.
+    must_vary = variable in (*design.formula.variables, design.formula.outcome)
+    is_constant = (counts.people == 0).all()
+    if counts.small().all() or (must_vary and is_constant):
+        raise counts.refusal(f"{name} is nearly constant. The group with other values", "use another column")
+
+
+def _check_term_cells(key: Hashable, counts: Counts) -> None:
+    """Raise OperatorError if the cells with this key belong to a term or a pair of terms, and one of them is small."""
+    match key:
+        case ("categories", name):
+            counts.require(f"a category of {name}", _remedy(str(name)))
+        case ("varied", name):
+            group = f"the outcome is nearly constant in a category of {name}. The group with other values"
+            counts.require(group, _remedy(str(name)), ONE_SITE)
+        case ("apart", name):
+            group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
+            counts.require(group, f"leave out {name}", ONE_SITE)
+        case ("knots", name):
+            counts.require(f"an interval between or beyond the knots of {name}", "move the knots", ONE_SITE)
+        case ("pair", first, second):
+            counts.require(f"the difference between {first} and {second}", "leave out one of them", ONE_SITE)
+        case _:
+            pass
+
+
 def _remedy(name: str) -> str:
     return f"leave out {name}, filter out the small category, or merge categories in the dictionary"
 
 
-def _described(design: Design) -> list[Variable]:
-    """The variables whose groups must be large enough. Only the order of times matters."""
-    timing = (design.formula.time, design.formula.entry)
-    conditions = [inner for one in design.variables for inner in one.inner if inner.column.categories]
-    return [*dict.fromkeys((*(one for one in design.variables if one not in timing), *conditions))]
+def _variables_without_times(design: Design) -> list[Variable]:
+    """Return the variables except a Cox regression's times, which need no guard: only their order matters."""
+    times = (design.formula.time, design.formula.entry)
+    return [variable for variable in design.variables if variable not in times]
 
 
-def _outcomes(design: Design, data: SiteData) -> list[Array]:
-    """The rows with an event, and for two categories those without."""
-    events = design.outcome.of(data.columns, len(data.people)) > 0
-    return [] if design.family.gaussian else [events, ~events] if design.binary else [events]
+def _guarded_variables(design: Design) -> list[Variable]:
+    """Return the variables whose groups must be large enough, including the conditions inside derived variables."""
+    conditions = [inner for variable in design.variables for inner in variable.inner if inner.column.categories]
+    return [*dict.fromkeys([*_variables_without_times(design), *conditions])]
 
 
-def _groups(design: Design, data: SiteData, rows: Array) -> Groups:
-    formula = design.formula
-    alone = [[inner] for one in formula.variables for inner in (one, *one.inner) if inner.column.categories]
-    together = [[one for one in effect if one.column.categories] for effect in formula.effects]
-    return {":".join(one.name for one in some): _categories(some, data, rows) for some in alone + together if some}
+def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Array]]:
+    """Yield the name and the (N,) values of each number that a few people must not dominate.
 
+    These are the numeric variables, the derived numbers inside them, and the terms that are products or spline pieces.
+    A column that only occurs inside a derived variable is not checked, so log(cost) can be used if cost can't.
+    """
+    candidates: list[Variable] = []
+    for variable in _variables_without_times(design):
+        candidates += [variable, *variable.inner]
 
-def _categories(variables: list[Variable], data: SiteData, rows: Array) -> dict[str, Array]:
-    values = [one.values(data.columns) for one in variables]
-    return {
-        ", ".join(code for _, code in chosen): np.logical_and.reduce(
-            [rows, *(own == level for own, (level, _) in zip(values, chosen, strict=True))]
-        )
-        for chosen in product(*(enumerate(one.column.categories) for one in variables))
-    }
+    for variable in dict.fromkeys(candidates):
+        is_used = variable.derived or variable in design.variables
+        if is_used and not variable.column.categories:
+            yield variable.name, variable.values(data.columns)
 
-
-def _numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Array]]:
-    timing = (design.formula.time, design.formula.entry)
-    steps = dict.fromkeys(inner for one in design.variables if one not in timing for inner in (one, *one.inner))
-    used = (one for one in steps if one.derived or one in design.variables)  # log(cost) can be used if cost can't
-    yield from ((one.name, one.values(data.columns)) for one in used if not one.column.categories)
     for term in design.terms:
-        if not term.categorical and (len(term.factors) > 1 or any(one.piece for one in term.factors)):
+        is_product_or_piece = len(term.factors) > 1 or any(factor.piece for factor in term.factors)
+        if is_product_or_piece and not term.categorical:
             yield term.name, term.of(data.columns, len(data.people))
+
+
+def _outcome_masks(design: Design, data: SiteData) -> list[Array]:
+    """Return the rows with an event, and for a binary outcome also those without. A linear regression has neither."""
+    events = design.outcome.of(data.columns, len(data.people)) > 0
+    if design.family.gaussian:
+        return []
+    return [events, ~events] if design.binary else [events]
+
+
+def _category_groups(design: Design, data: SiteData, complete_rows: Array) -> Groups:
+    """Return the rows in each category of each categorical variable, inner condition and interaction in the terms."""
+    variable_sets: list[list[Variable]] = []
+    for variable in design.formula.variables:
+        variable_sets += [[part] for part in (variable, *variable.inner) if part.column.categories]
+    for effect in design.formula.effects:
+        if categorical := [variable for variable in effect if variable.column.categories]:
+            variable_sets.append(categorical)
+
+    groups: Groups = {}
+    for variables in variable_sets:
+        name = ":".join(variable.name for variable in variables)
+        groups[name] = _category_masks(variables, data, complete_rows)
+    return groups
+
+
+def _category_masks(variables: list[Variable], data: SiteData, complete_rows: Array) -> dict[str, Array]:
+    """Return the rows with each combination of these variables' categories, by a name such as "yes, II"."""
+    columns = [variable.values(data.columns) for variable in variables]
+    levels = [enumerate(variable.column.categories) for variable in variables]
+
+    masks: dict[str, Array] = {}
+    for combination in product(*levels):
+        name = ", ".join(category for _, category in combination)
+        matches = [column == level for column, (level, _) in zip(columns, combination, strict=True)]
+        masks[name] = np.logical_and.reduce([complete_rows, *matches])
+    return masks

@@ -1,4 +1,11 @@
-"""How well risks predict an outcome with two categories: area under the ROC curve, Brier score and calibration."""
+"""How well risks predict an outcome with two categories: area under the ROC curve, Brier score and calibration.
+
+Sites send one of three kinds of sums, and `performance` reads any of them:
+
+    POOLED       a histogram of the risks, if all sites use the same model
+    WITHIN       each site's own weighted area, if the risks depend on the site
+    CALIBRATED   the same, and the calibration in tenths of each site
+"""
 
 from __future__ import annotations
 
@@ -8,76 +15,117 @@ from torch import Tensor
 
 from murmur import Sent, Tensors
 from murmur.protocol.evaluation import curves
+from murmur.protocol.evaluation.curves import EXAMPLES, RISK_SUM, Array
 from murmur.protocol.fit_checks import Performance
 from murmur.studies.report import NORMAL_REACH
 
-# N = rows
+# N = rows, V = distinct risks
 
 REACH = 10.0  # the cells are equal steps of the log-odds, from -REACH to REACH
 MOST = 2.0**26  # rows at a site; a larger bound would leave fewer digits
-POOLED = {"totals": Sent((4,), MOST), "cells": Sent((3, 2, curves.CELLS), MOST)}
-WITHIN = {"totals": Sent((4,), MOST), "areas": Sent((3,), MOST)}
-CALIBRATED = WITHIN | {"tenths": Sent((3, 2, curves.GROUPS), MOST)}
+
+_TOTALS = Sent((4,), MOST)  # rows, events, expected events, squared errors
+_AREAS = Sent((3,), MOST)  # weight, weight * area, weight² * variance of the area
+POOLED = {"totals": _TOTALS, "cells": Sent(curves.HISTOGRAM_SHAPE, MOST)}
+WITHIN = {"totals": _TOTALS, "areas": _AREAS}
+CALIBRATED = WITHIN | {"tenths": Sent((3, 2, curves.GROUPS), MOST)}  # a histogram whose cells are tenths
 
 
 def pooled_sums(risks: Tensor, outcomes: Tensor, shares: Tensor) -> Tensors:
-    """A site's part of `POOLED`. All arguments are (N,); for shares, see `SiteData.shares`."""
-    cells = curves.cells_of((risks.double().logit(1e-12) / REACH).numpy())
-    counts = curves.histogram(cells, outcomes.numpy(), shares.numpy(), risks.numpy())
-    return Tensors(totals=_totals(risks.double(), outcomes), cells=torch.from_numpy(counts))
+    """Return a site's part of `POOLED`, from each row's risk, outcome (0 or 1) and share of its person."""
+    log_odds = risks.double().logit(1e-12)
+    cells = curves.cells_of((log_odds / REACH).numpy())
+    histogram = curves.histogram(cells, outcomes.numpy(), shares.numpy(), risks.numpy())
+    return Tensors(totals=_totals(risks.double(), outcomes), cells=torch.from_numpy(histogram))
 
 
 def within_sums(risks: Tensor, outcomes: Tensor) -> Tensors:
-    """A site's part of `WITHIN`, for risks that depend on the site: their cells could be told apart in a sum."""
-    values, ranks = risks.float().unique(return_inverse=True)  # equal rows may differ in the last bits of a float64
-    counts = torch.stack([torch.bincount(ranks[outcomes == one], minlength=len(values)) for one in (0, 1)]).double()
-    weight = float(counts.sum(1).prod()) / max(1, len(risks))  # van Elteren's
-    auc, variance = curves.area(counts.numpy()) if weight else (0.0, 0.0)
+    """Return a site's part of `WITHIN`, from each row's risk and outcome (0 or 1).
+
+    This is for risks that depend on the site, whose histograms could be told apart in a sum. A site's area has the
+    weight events * non-events / rows.
+
+    Source: van Elteren 1960, "On the combination of independent two sample tests of Wilcoxon".
+    """
+    risk_count, ranks_N = _rank_risks(risks)
+    by_outcome = [torch.bincount(ranks_N[outcomes == outcome], minlength=risk_count) for outcome in (0, 1)]
+    counts_2V = torch.stack(by_outcome).double()
+
+    weight = float(counts_2V.sum(1).prod()) / max(1, len(risks))
+    auc, variance = curves.area(counts_2V.numpy()) if weight else (0.0, 0.0)
     areas = torch.tensor([weight, weight * auc, weight**2 * variance], dtype=torch.float64)
     return Tensors(totals=_totals(risks, outcomes), areas=areas)
 
 
 def calibrated_sums(risks: Tensor, outcomes: Tensor, shares: Tensor) -> Tensors:
-    """A site's part of `CALIBRATED`. Each group gets a tenth of its rows by rising risk, so none shows a single site.
+    """Return a site's part of `CALIBRATED`, from each row's risk, outcome (0 or 1) and share of its person.
 
-    Rows with equal risks are spread evenly over the tenths that they span.
+    Each calibration group gets a tenth of the site's rows by rising risk, so no group shows a single site. Rows with
+    equal risks are spread evenly over the tenths that they span.
     """
-    values, ranks = risks.float().unique(return_inverse=True)
-    places = ranks + len(values) * outcomes.long()
-    sums = (torch.ones_like(risks), shares, risks)
-    lines = torch.stack([torch.bincount(places, one, 2 * len(values)) for one in sums]).reshape(6, len(values))
-    running = np.pad(lines.cumsum(1), ((0, 0), (1, 0)))
-    ends = np.linspace(0, len(risks), curves.GROUPS + 1)
-    tenths = np.diff([np.interp(ends, running[0] + running[1], line) for line in running])
+    # Six lines by distinct risk: the rows, people and summed risks, each without and with the event.
+    risk_count, ranks_N = _rank_risks(risks)
+    slots_N = ranks_N + risk_count * outcomes.long()
+    row_weights = (torch.ones_like(risks), shares, risks)
+    sums = [torch.bincount(slots_N, weights, 2 * risk_count) for weights in row_weights]
+    lines_6V = torch.stack(sums).reshape(6, risk_count)
+
+    # Interpolate each line's running sum at the ends of the tenths.
+    running = np.pad(lines_6V.cumsum(1), ((0, 0), (1, 0)))
+    running_rows = running[0] + running[1]
+    tenth_ends = np.linspace(0, len(risks), curves.GROUPS + 1)
+    tenths = np.diff([np.interp(tenth_ends, running_rows, line) for line in running])
     return within_sums(risks, outcomes) | Tensors(tenths=torch.from_numpy(tenths).reshape(3, 2, -1))
 
 
 def performance(total: Tensors, limit: int) -> Performance:
-    """From the sum of any kind, with both outcomes. Within sites, the area is a weighted mean of theirs."""
-    rows, events, expected, squares = total["totals"].tolist()
+    """Compute a model's performance from the sums of all sites, which must include both outcomes.
+
+    Args:
+        total: The sum of `POOLED`, `WITHIN` or `CALIBRATED`. With the last two, the area is the weighted mean of the
+            sites' own areas.
+        limit: The fewest people with each outcome in a calibration group.
+    """
+    rows, events, expected_events, squared_errors = total["totals"].tolist()
     if "cells" in total:
-        cells = total["cells"].numpy()
-        (auc, variance) = curves.area(cells[0])
-        groups = curves.calibration(cells, limit)
-        unequal = abs(np.diff(cells[2] / cells[0].clip(1), axis=0)) > 1e-8  # equal risks are ties in the exact area too
-        error = float((cells[0].prod(0) * unequal).sum() / (2 * cells[0].sum(1).prod()))
+        histogram = total["cells"].numpy()
+        auc, variance = curves.area(histogram[EXAMPLES])
+        calibration = curves.calibration(histogram, limit)
+        auc_error = _rounding_error(histogram)
     else:
-        weight, auc, variance = total["areas"].tolist()
-        auc = auc / weight
-        variance = variance / weight**2
-        error = 0.0
-        groups = curves.calibration(total["tenths"].numpy(), limit) if "tenths" in total else []
-    reach = NORMAL_REACH * variance**0.5
+        weight, weighted_auc, weighted_variance = total["areas"].tolist()
+        auc = weighted_auc / weight
+        variance = weighted_variance / weight**2
+        calibration = curves.calibration(total["tenths"].numpy(), limit) if "tenths" in total else []
+        auc_error = 0.0
+
+    margin = NORMAL_REACH * variance**0.5
     return Performance(
         auc=auc,
-        auc_low=max(0.0, auc - reach),
-        auc_high=min(1.0, auc + reach),
-        auc_error=error,
-        brier=squares / rows,
-        observed_to_expected=events / expected,
-        calibration=groups,
+        auc_low=max(0.0, auc - margin),
+        auc_high=min(1.0, auc + margin),
+        auc_error=auc_error,
+        brier=squared_errors / rows,
+        observed_to_expected=events / expected_events,
+        calibration=calibration,
     )
 
 
+def _rounding_error(histogram: Array) -> float:
+    """Return how far the area can be off because an event and a non-event in the same cell count as a tie."""
+    counts = histogram[EXAMPLES]
+    mean_risks = histogram[RISK_SUM] / counts.clip(1)
+    risks_differ = abs(np.diff(mean_risks, axis=0)) > 1e-8  # equal risks are ties in the exact area too
+    false_ties = (counts.prod(0) * risks_differ).sum()
+    return float(false_ties / (2 * counts.sum(1).prod()))
+
+
+def _rank_risks(risks: Tensor) -> tuple[int, Tensor]:
+    """Return the number of distinct risks, and each row's rank among them."""
+    distinct, ranks = risks.float().unique(return_inverse=True)  # equal rows may differ in the last bits of a float64
+    return len(distinct), ranks
+
+
 def _totals(risks: Tensor, outcomes: Tensor) -> Tensor:
-    return torch.stack([torch.ones_like(risks), outcomes, risks, (outcomes - risks).square()]).sum(1)
+    squared_errors = (outcomes - risks).square()
+    return torch.stack([torch.ones_like(risks), outcomes, risks, squared_errors]).sum(1)

@@ -1,11 +1,16 @@
 """How estimates differ between sites. Each site fits the model alone, and only sums over these fits leave it.
 
+A site's estimate b is its distance from the pooled estimate in pooled standard errors, so that the sums keep their
+digits. Its weight w is 1 / (variance + tau²), where tau² is the variance between sites. A first sum with tau² = 0 gives
+the fixed-effect estimate and tau². A second sum with that tau² gives the random-effects estimate.
+
 Source: DerSimonian and Laird 1986, "Meta-analysis in clinical trials", doi:10.1016/0197-2456(86)90046-2.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,90 +24,155 @@ from murmur.studies.likelihood import Sample
 from murmur.studies.newton import MOST_STEPS, Newton, Verdict
 from murmur.studies.report import NORMAL_REACH, chi2_p
 
-# P = terms
+from .covariance import sandwich_meat
+
+# N = rows, P = terms
 
 FEWEST_FITS = 4  # six published numbers would determine the estimates and errors of three sites
 MOST_PRECISION = 1e6  # of a site's estimate, compared with that of all sites; its square must fit into a sum
 
 
-def meat(scores: Tensor, clusters: Tensor) -> Tensor:
-    """(P, P): the middle of the sandwich estimator, from each row's score and the number of its cluster."""
-    totals = scores.new_zeros(int(clusters.max()) + 1 if len(clusters) else 0, scores.shape[1])
-    totals.index_add_(0, clusters, scores)
-    return totals.T @ totals
+class PooledFit(NamedTuple):
+    """What sites receive about the fit of all sites: the three lines of a (3, P) tensor."""
+
+    estimate: Tensor
+    standard_error: Tensor
+    tau2: Tensor  # in squared standard errors
 
 
-def own_sums(family: Family, rows: Sample, places: list[int], clusters: Tensor | None, pooled: Tensor) -> Tensor:
-    """(5, P): 1, w, wb, wb² and w² of this site's own fit, or zeros if it has none. w is 1 / (variance + tau²).
+class FitSums(NamedTuple):
+    """The sums over the sites' own fits: the five lines of a (5, P) tensor."""
 
-    places: of the model's terms. clusters: for robust errors. pooled: (3, P), the estimate of all sites, its error, and
-    tau² in squared errors. b counts errors from that estimate, so that the sums keep their digits.
+    sites: Tensor
+    w: Tensor
+    wb: Tensor
+    wb2: Tensor
+    w2: Tensor
+
+
+def site_fit_sums(family: Family, rows: Sample, terms: list[int], clusters: Tensor | None, pooled: Tensor) -> Tensor:
+    """Fit the model to one site's rows, and return the site's part of `FitSums`.
+
+    Args:
+        family: The regression's family.
+        rows: The site's complete rows.
+        terms: The indices of the terms to estimate, without the intercept.
+        clusters: (N,) the number of each row's cluster for robust variances, or None for the model's variances.
+        pooled: (3, P) the lines of `PooledFit`.
+
+    Returns:
+        (5, P), which is all zeros if the site has no fit of its own, or one that is too precise for the sums.
     """
-    sums = pooled.new_zeros(5, pooled.shape[1])
-    (centre, unit, between) = pooled[:, places]
-    if own := _own_fit(family, rows, places, clusters):
-        b = (own[0] - centre) / unit
-        w = 1 / (own[1] / unit.square() + between)
-        if (own[1] * MOST_PRECISION > unit.square()).all():
-            sums[:, places] = torch.stack([torch.ones_like(w), w, w * b, w * b.square(), w.square()])
+    sums = pooled.new_zeros(len(FitSums._fields), pooled.shape[1])
+    pooled_fit = PooledFit(*pooled[:, terms])
+    site_fit = _fit_alone(family, rows, terms, clusters)
+    if site_fit is None:
+        return sums
+
+    estimate, variance = site_fit
+    pooled_variance = pooled_fit.standard_error.square()
+    b = (estimate - pooled_fit.estimate) / pooled_fit.standard_error
+    w = 1 / (variance / pooled_variance + pooled_fit.tau2)
+    if (variance * MOST_PRECISION > pooled_variance).all():
+        lines = FitSums(sites=torch.ones_like(w), w=w, wb=w * b, wb2=w * b.square(), w2=w.square())
+        sums[:, terms] = torch.stack([*lines])
     return sums
 
 
-def between_sites(fixed: Tensor) -> tuple[Tensor, Tensor]:
-    """(P,) each: Cochran's Q and tau², from the sums with tau² = 0."""
-    sites, w, wb, wbb, ww = fixed
-    q = (wbb - wb.square() / w).clamp(min=0)
-    return q, ((q - sites + 1) / (w - ww / w)).nan_to_num().clamp(min=0)
+def between_sites(fixed: FitSums) -> tuple[Tensor, Tensor]:
+    """Return Cochran's Q and the estimate of tau² for each term, from the sums with tau² = 0."""
+    q = (fixed.wb2 - fixed.wb.square() / fixed.w).clamp(min=0)
+    tau2 = (q - fixed.sites + 1) / (fixed.w - fixed.w2 / fixed.w)
+    return q, tau2.nan_to_num().clamp(min=0)
 
 
 def heterogeneity(
-    estimates: Sequence[Estimate], units: list[float], fixed: Tensor, random: Tensor
+    estimates: Sequence[Estimate], units: list[float], fixed: FitSums, random: FitSums
 ) -> list[Heterogeneity]:
-    """units: what b = 1 is for each estimate. fixed, random: (5, estimates), the sums without and with tau²."""
+    """Describe how each estimate differs between the sites, in the dictionary's units.
+
+    I² is from Higgins and Thompson 2002, "Quantifying heterogeneity in a meta-analysis".
+
+    Args:
+        estimates: The pooled estimates, without an intercept.
+        units: For each estimate, what b = 1 is in the dictionary's units.
+        fixed: The sums with tau² = 0, with one entry for each estimate.
+        random: The sums with the estimated tau².
+    """
+
+    def weighted_mean(sums: FitSums, index: int) -> tuple[float, float]:
+        """Return the weighted mean of the sites' coefficients, and its standard error."""
+        mean_b = float(sums.wb[index] / sums.w[index])
+        mean = estimates[index].coefficient + units[index] * mean_b
+        return mean, units[index] * float(sums.w[index]) ** -0.5
+
+    q_by_term, tau2_by_term = between_sites(fixed)
+    terms = zip(estimates, q_by_term.tolist(), tau2_by_term.tolist(), strict=True)
     results: list[Heterogeneity] = []
-    for at, (one, q, tau2) in enumerate(zip(estimates, *(one.tolist() for one in between_sites(fixed)), strict=True)):
-        mean, mixed = (one.coefficient + units[at] * float(sums[2, at] / sums[1, at]) for sums in (fixed, random))
-        error, mixed_error = (units[at] * float(sums[1, at]) ** -0.5 for sums in (fixed, random))
-        sites = round(float(fixed[0, at]))
+    for index, (estimate, q, tau2) in enumerate(terms):
+        fixed_mean, fixed_error = weighted_mean(fixed, index)
+        random_mean, random_error = weighted_mean(random, index)
+        site_count = round(float(fixed.sites[index]))
+        freedom = site_count - 1
         results.append(
             Heterogeneity(
-                term=one.term,
-                sites=sites,
+                term=estimate.term,
+                sites=site_count,
                 q=q,
-                p=chi2_p(q, sites - 1),
-                i2=1 - (sites - 1) / max(q, sites - 1),
-                tau2=tau2 * units[at] ** 2,
-                fixed=mean,
-                fixed_error=error,
-                random=mixed,
-                random_error=mixed_error,
-                low=mixed - NORMAL_REACH * mixed_error,
-                high=mixed + NORMAL_REACH * mixed_error,
+                p=chi2_p(q, freedom),
+                i2=1 - freedom / max(q, freedom),
+                tau2=tau2 * units[index] ** 2,
+                fixed=fixed_mean,
+                fixed_error=fixed_error,
+                random=random_mean,
+                random_error=random_error,
+                low=random_mean - NORMAL_REACH * random_error,
+                high=random_mean + NORMAL_REACH * random_error,
             )
         )
     return results
 
 
-def _own_fit(family: Family, rows: Sample, places: list[int], clusters: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """The estimates and their variances; None if the site has too few people, or a term has no estimate here."""
-    if len(rows.people.unique()) < max(ENOUGH_PEOPLE, 3 * (len(places) + 1)):
+def _fit_alone(family: Family, rows: Sample, terms: list[int], clusters: Tensor | None) -> tuple[Tensor, Tensor] | None:
+    """Fit the terms with these indices to one site's rows by Newton's method, with the site's own intercept.
+
+    Returns:
+        The estimates and their variances, which are robust if `clusters` is given. None if the site has too few
+        people, or if a term has no finite estimate here.
+    """
+    parameter_count = len(terms) + 1
+    if len(rows.people.unique()) < max(ENOUGH_PEOPLE, 3 * parameter_count):
         return None
-    weights = rows.x.new_zeros(rows.x.shape[1])
+
+    coefficients = rows.x.new_zeros(rows.x.shape[1])
     newton = Newton({})
     for step in range(MOST_STEPS):
-        own = family.likelihood(rows, weights, True)
-        summed = own.likelihood.of_terms(places)
-        if not step:
-            root, singular = torch.linalg.cholesky_ex(summed.information)
-            if singular or (root.diagonal().square() <= DISTINCT * rows.x[:, places].square().sum(0)).any():
-                return None
-        dispersion = float(summed.deviance) / (len(rows.y) - len(places) - 1) if family.gaussian else 1.0
-        if dispersion <= 0 or (verdict := newton.step(weights[places], summed, dispersion)) is Verdict.INFINITE:
+        evaluation = family.likelihood(rows, coefficients, True)
+        likelihood = evaluation.likelihood.of_terms(terms)
+        if step == 0 and _are_collinear(likelihood.information, rows.x[:, terms]):
             return None
-        weights[places] = newton.weights
+
+        dispersion = float(likelihood.deviance) / (len(rows.y) - parameter_count) if family.gaussian else 1.0
+        if dispersion <= 0:
+            return None
+        verdict = newton.step(coefficients[terms], likelihood, dispersion)
+        if verdict is Verdict.INFINITE:
+            return None
+
+        coefficients[terms] = newton.weights
         if verdict is Verdict.CONVERGED:
-            inverse = torch.linalg.inv(summed.information)
+            inverse = torch.linalg.inv(likelihood.information)
             if clusters is None:
                 return newton.weights, inverse.diagonal() * dispersion
-            return newton.weights, (inverse @ meat(own.scores[:, places], clusters) @ inverse).diagonal()
+            meat = sandwich_meat(evaluation.scores[:, terms], clusters)
+            return newton.weights, (inverse @ meat @ inverse).diagonal()
     return None
+
+
+def _are_collinear(information: Tensor, inputs_NP: Tensor) -> bool:
+    """Return whether a term is constant at the site, or follows from the terms before it."""
+    root, singular = torch.linalg.cholesky_ex(information)
+    if singular:
+        return True
+    unexplained = root.diagonal().square()
+    return bool((unexplained <= DISTINCT * inputs_NP.square().sum(0)).any())

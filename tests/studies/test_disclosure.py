@@ -185,7 +185,9 @@ def _noted(study: Federation, at: int, columns: Collection[str]) -> list[Row]:
         hashes: dict[str, int] = {}
         for row, row_id, used in zip(own, frozen["row_ids"].tolist(), complete, strict=True):
             hashes[row["id"]] = (hashes.get(row["id"], 0) + row_id * used) % 2**64
-        members = {*table.memory.answered()[label].tolist()} if table.memory and label else {*hashes.values()} - {0}
+        members = (
+            {*table.memory.remembered_sets()[label].tolist()} if table.memory and label else {*hashes.values()} - {0}
+        )
         rows += [row for row, used in zip(own, complete, strict=True) if used and hashes[row["id"]] in members]
     return rows
 
@@ -369,9 +371,9 @@ def _count_rows(self: SiteData, cells: Any, count: Any = SiteData.count) -> torc
 
 
 def _judge(keep: int) -> Callable[..., Any]:
-    """`judge` that finds all widespread sets usable, or none near."""
+    """A `find_usable_and_near` that finds all widespread sets usable, or none near."""
 
-    def judge(total: torch.Tensor, sets: Counts, judge: Any = differences.judge) -> Any:
+    def judge(total: torch.Tensor, sets: Counts, judge: Any = differences.find_usable_and_near) -> Any:
         used, near = judge(total, sets)
         return (used, near & False) if keep == 0 else (sets.widespread, near)
 
@@ -398,7 +400,7 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "refusals": (0, Counts, "require", lambda *_: None),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
-    "terms by outcome": (0, guards, "crossed", lambda *_: []),
+    "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", lambda *_: None),
     "pairs of terms": (0, Regression, "cells", _without("pair")),
     "nearly constant outcomes": (0, Regression, "cells", _without("varied")),
@@ -410,11 +412,11 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "categories of a network": (0, Network, "compute", _unmerged),
     "complements with padding": (1, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
     "hidden in all groups": (0, table_one, "_hide_across_groups", lambda *_: None),
-    "rounded counts of curves": (0, survival, "_rounded", lambda counts, limit: counts),
+    "rounded counts of curves": (0, survival, "_round_to_limit", lambda counts, limit: counts),
     "options": (0, RiskModel, "check_options", lambda *_: None),
-    "warning of near sets": (0, differences, "judge", _judge(0)),
-    "padding": (1, differences, "judge", _judge(0)),
-    "totals of a site": (0, differences, "judge", _judge(1)),
+    "warning of near sets": (0, differences, "find_usable_and_near", _judge(0)),
+    "padding": (1, differences, "find_usable_and_near", _judge(0)),
+    "totals of a site": (0, differences, "find_usable_and_near", _judge(1)),
     "frozen rows": (0, Memory, "frozen", lambda self: {}),
 }
 

@@ -1,0 +1,52 @@
+"""95 % intervals of a model's metrics, and of the difference between two models."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from .curves import Array, sigmoid
+
+NORMAL_REACH = 1.959963984540054  # standard errors on each side of a 95 % interval
+ERROR_METRICS = ("rmse", "mae", "r2", "loss")  # their ratios are positive, without an upper bound
+COUNTED_METRICS = ("accuracy", "recall", "specificity", "precision")  # shares of correct predictions
+
+
+def ratio_interval(name: str, ratio: float, standard_error: float, people: int) -> Array:
+    """Return the two ends of the interval for a metric's ratio.
+
+    The interval is symmetric in the logarithm for errors, and in the log-odds for shares from 0 to 1. If all people
+    have the same share, there is no standard error to use, and it is Wilson's interval for this number of people.
+    """
+    if name in ERROR_METRICS:
+        return ratio * np.exp(np.array([-1, 1]) * NORMAL_REACH * standard_error / (ratio or 1))
+    if standard_error < 1e-7 or not 0 < ratio < 1:
+        return _wilson_interval(ratio, people)
+
+    log_odds = math.log(ratio / (1 - ratio))
+    margin = NORMAL_REACH * standard_error / (ratio * (1 - ratio))
+    return sigmoid(log_odds + np.array([-margin, margin]))
+
+
+def difference_margin(name: str, difference: float, variance: float, people: int) -> float:
+    """Return the half-width of the interval for the paired difference of two models in a metric."""
+    margin = NORMAL_REACH * variance**0.5
+    has_variation = margin > 1e-6 * abs(difference)
+    if not has_variation:
+        margin = abs(difference)  # the interval reaches 0, so it shows no difference
+    if name in COUNTED_METRICS:
+        margin += 1 / people  # the continuity correction of McNemar's test
+    return margin
+
+
+def _wilson_interval(share: float, people: int) -> Array:
+    """Return the score interval for a share.
+
+    Source: Wilson 1927, "Probable Inference, the Law of Succession, and Statistical Inference".
+    """
+    z2_per_person = NORMAL_REACH**2 / people
+    binomial_variance = max(0, share * (1 - share))
+    margin = math.sqrt(z2_per_person * binomial_variance + z2_per_person**2 / 4)
+    ends = (share + z2_per_person / 2 + np.array([-margin, margin])) / (1 + z2_per_person)
+    return ends.clip(0, 1)
