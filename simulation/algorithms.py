@@ -15,42 +15,59 @@ from murmur.rounds.algorithms import resolve_installed, with_weighting
 
 from .algorithm_identity import fingerprint
 
-_OF_ALGORITHM = {"name", "options", "sha256", "mu", "population"}  # keys of [strategy] that an algorithm replaces
+# The keys of [strategy] that an algorithm replaces.
+_ALGORITHM_KEYS = {"name", "options", "sha256", "mu", "population"}
 
 
 def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algorithm | None]:
-    """The recipe's strategy for this algorithm, and the algorithm itself unless its fast version replaces it.
+    """Translate an algorithm object into the recipe's strategy.
 
-    base: its algorithm is replaced; its weighting and server optimizer are kept. FedProx, SCAFFOLD and FedNova stay
-    with an algorithm that leaves the sites' training to the recipe; raises OperatorError if it has no fast version.
+    Some included algorithms have a fast version in the engine, which the strategy alone selects.
+
+    Args:
+        algorithm: The caller's algorithm.
+        base: The strategy so far. Its algorithm is replaced; its weighting and server optimizer are kept. FedProx,
+            SCAFFOLD and FedNova stay in effect if `algorithm` leaves the sites' training to the recipe.
+
+    Returns:
+        The strategy, and the algorithm to run, or None if its fast version replaces it.
+
+    Raises:
+        OperatorError: If FedProx, SCAFFOLD or FedNova would stay in effect, but `algorithm` has no fast version.
     """
     if not isinstance(algorithm, Algorithm):  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
         raise OperatorError(f"algorithm is a {type(algorithm).__name__}: give an object, as in FedDyn(alpha=0.1)")
+
     base = base or Strategy()
-    included = _included_name(algorithm)
+    included_as = _included_name(algorithm)
     if base.custom or works_at_sites(algorithm):
-        base = Strategy.model_validate(base.model_dump(exclude=_OF_ALGORITHM)).with_given(base.given)
-    if included and (fast := fast_version(included, vars(algorithm), base)):
-        return fast, None
+        # Reset the base's algorithm to FedAvg. `given` is the caller's own Flower strategy, which a dump omits.
+        base = Strategy.model_validate(base.model_dump(exclude=_ALGORITHM_KEYS)).with_given(base.given)
+
+    if included_as and (fast_strategy := fast_version(included_as, vars(algorithm), base)):
+        return fast_strategy, None
     if base.name != "fedavg":
-        who = "FedAdam with bias_correction=False" if included == "fedadam" else type(algorithm).__name__
+        label = "FedAdam with bias_correction=False" if included_as == "fedadam" else type(algorithm).__name__
         raise OperatorError(
-            f'{who} can\'t be combined with strategy.name = "{base.name}": use "fedavg", and to '
+            f'{label} can\'t be combined with strategy.name = "{base.name}": use "fedavg", and to '
             f"keep the sites' training, subclass the algorithm in murmur.algorithms.{base.name}"
         )
-    name = included or type(algorithm).__name__.lower()
-    about = {
+
+    name = included_as or type(algorithm).__name__.lower()
+    algorithm_settings = {
         "name": f"my-{name}" if name in BUILT_IN else name,
         "options": options_of(algorithm),
-        "sha256": identity(included) if included else fingerprint(algorithm),
+        "sha256": identity(included_as) if included_as else fingerprint(algorithm),
     }
-    return with_weighting(algorithm, Strategy.model_validate(base.model_dump() | about)), algorithm
+    strategy = Strategy.model_validate(base.model_dump() | algorithm_settings)
+    return with_weighting(algorithm, strategy), algorithm
 
 
 def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
-    """An included algorithm, by its name in a recipe.
+    """Load the included algorithm that a strategy names, and return the completed strategy with it.
 
-    Raises OperatorError if it is missing or has another revision.
+    Raises:
+        OperatorError: If the algorithm is not installed, or has another revision.
     """
     files = installed({})
     if strategy.name not in files:
@@ -61,40 +78,53 @@ def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
     return resolve_installed(files[strategy.name], strategy)
 
 
-def resumed(strategy: Strategy, given: Algorithm | None) -> Algorithm | None:
-    """The algorithm of a resumed run; None if it is built into the engine.
+def resumed(strategy: Strategy, passed: Algorithm | None) -> Algorithm | None:
+    """Return the algorithm with which a run resumes, or None if it is built into the engine.
 
-    given: by the caller. Raises OperatorError unless it is the one that the run started with.
+    An included algorithm is loaded again. The caller's own has to be passed again, and is recognized by its hash.
+
+    Args:
+        strategy: The strategy that the run started with.
+        passed: The algorithm that the caller passes now, if any.
+
+    Raises:
+        OperatorError: If `passed` is not the algorithm that the run started with, or is needed and missing.
     """
     if not strategy.custom:
-        if given is not None:
+        if passed is not None:
             raise OperatorError(
-                f"the run began with {strategy.name}, not with {type(given).__name__}: leave the algorithm out, or "
+                f"the run began with {strategy.name}, not with {type(passed).__name__}: leave the algorithm out, or "
                 "start a new run"
             )
         return None
+
     files = installed({})
-    if strategy.name in files and digest(files[strategy.name]) == strategy.sha256:
-        began = named(strategy)[1]
-        if given is None or (_included_name(given) == strategy.name and vars(given) == vars(began)):
-            return began
-    elif given is None:
-        earlier = ", or use the release that started the run" if strategy.name in files else ""
+    began_with_included = strategy.name in files and digest(files[strategy.name]) == strategy.sha256
+    if began_with_included:
+        _, original = named(strategy)
+        if passed is None or (_included_name(passed) == strategy.name and vars(passed) == vars(original)):
+            return original
+    elif passed is None:
+        other_remedy = ", or use the release that started the run" if strategy.name in files else ""
         raise OperatorError(
-            f"the run has a custom algorithm, {strategy.name!r}: pass the same object as algorithm= again{earlier}"
+            f"the run has a custom algorithm, {strategy.name!r}: pass the same object as algorithm= again{other_remedy}"
         )
-    elif fingerprint(given) == strategy.sha256:
-        return given
+    elif fingerprint(passed) == strategy.sha256:
+        return passed
+
     raise OperatorError(
-        f"the run began with another {type(given).__name__}: its code or options have changed since. Restore them, "
+        f"the run began with another {type(passed).__name__}: its code or options have changed since. Restore them, "
         "or start a new run"
     )
 
 
-def resumed_flower(strategy: Strategy, passed: Strategy) -> Strategy:
-    """The strategy of a resumed run. If it is the caller's own Flower strategy, `passed` must have it again.
+def resumed_flower_strategy(strategy: Strategy, passed: Strategy) -> Strategy:
+    """Return the stored strategy of a resumed run, with the caller's own Flower strategy attached again.
 
-    Raises OperatorError without it.
+    Such an object can't be stored, so it is taken from `passed`, the strategy of the call that resumes the run.
+
+    Raises:
+        OperatorError: If the run needs such an object, and `passed` does not have it.
     """
     if not strategy.flower:
         return strategy
@@ -106,7 +136,9 @@ def resumed_flower(strategy: Strategy, passed: Strategy) -> Strategy:
 
 
 def _included_name(algorithm: Algorithm) -> str | None:
-    """The recipe name of an included algorithm; None for a subclass or a copy."""
-    kind = type(algorithm)
-    module = vars(sys.modules[kind.__module__]) if kind.__module__ in sys.modules else {}
-    return included_name(module.get("__file__") or "") if module.get(kind.__name__) is kind else None
+    """Return the recipe name of an included algorithm, or None for any other, including a subclass or a copy."""
+    cls = type(algorithm)
+    module_globals = vars(sys.modules[cls.__module__]) if cls.__module__ in sys.modules else {}
+    if module_globals.get(cls.__name__) is not cls:
+        return None
+    return included_name(module_globals.get("__file__") or "")

@@ -42,97 +42,170 @@ class Weights(NamedTuple):
 def train_baselines(
     federation: Federation, recipe: Recipe, init: Path | None = None
 ) -> tuple[dict[str, dict[str, Predictions]], Matrix, list[str]]:
-    """The arguments of `Baselines.of`, without the federated model's predictions. init: the run's first model."""
+    """Train each client alone, and one model on the pooled data if that is possible, and test these models.
+
+    Args:
+        federation: The clients.
+        recipe: The settings of the federated run.
+        init: The run's first model; by default, the task's for the seed.
+
+    Returns:
+        The arguments of `Baselines.of`, without the federated model's predictions. These are the predictions by
+        baseline (`ALONE`, `POOLED`) and testing client; the metrics by training client and testing client; and notes
+        on what was left out.
+
+    Raises:
+        OperatorError: If no client has both training and test data.
+    """
     tasks = {client: federation.task(client) for client in federation.ids}
-    trained, tested = ([client for client, task in tasks.items() if _data(task, s)] for s in ("train", "test"))
-    if not {*trained} & {*tested}:
+    training_clients = [client for client, task in tasks.items() if _read_split(task, "train")]
+    testing_clients = [client for client, task in tasks.items() if _read_split(task, "test")]
+    if not set(training_clients) & set(testing_clients):
         raise OperatorError("baselines need a client that has both training and test data")
-    notes = [
-        f"Clients without {split} data are left out of the means: {count}."
-        for split, count in (("training", len(tasks) - len(trained)), ("test", len(tasks) - len(tested)))
-        if count
-    ]
-    members = [tasks[c] for c in recipe.cohort.among(trained)]
-    personal = any(map(local_of, tasks.values()))
+
+    notes: list[str] = []
+    for split, clients in (("training", training_clients), ("test", testing_clients)):
+        if missing := len(tasks) - len(clients):
+            notes.append(f"Clients without {split} data are left out of the means: {missing}.")
+
+    pooled_tasks = [tasks[client] for client in recipe.cohort.among(training_clients)]
+    has_local_parts = any(map(local_of, tasks.values()))
     with TemporaryDirectory(prefix="murmur-") as folder:
-        models = {c: train_alone(tasks[c], c, recipe, Path(folder, ALONE, c), init) for c in trained}
-        predicted = {ALONE: dict[str, Predictions]()}
-        matrix = Matrix({c: {} for c in trained})
-        for at in tested:
-            chosen = [c for c in trained if c == at or not personal]
-            for c, one in zip(chosen, predictions(tasks[at], recipe, [models[c] for c in chosen]), strict=True):
-                matrix[c][at] = {name: estimate.value for name, estimate in by_name(measure(one).metrics).items()}
-                predicted[ALONE] |= {at: one} if c == at else {}
-        if personal:
+        models = {
+            client: train_alone(tasks[client], client, recipe, Path(folder, ALONE, client), init)
+            for client in training_clients
+        }
+
+        # Test every client's model at every client. A model with local parts works only where it was trained.
+        by_baseline = {ALONE: dict[str, Predictions]()}
+        matrix = Matrix({client: {} for client in training_clients})
+        for tester in testing_clients:
+            owners = [client for client in training_clients if client == tester or not has_local_parts]
+            owners_predictions = predictions(tasks[tester], recipe, [models[owner] for owner in owners])
+            for owner, predicted in zip(owners, owners_predictions, strict=True):
+                estimates = by_name(measure(predicted).metrics)
+                matrix[owner][tester] = {name: estimate.value for name, estimate in estimates.items()}
+                if owner == tester:
+                    by_baseline[ALONE][tester] = predicted
+
+        if has_local_parts:
             notes.append("There is no pooled model and no cross-site matrix: parts of the model stay at each client.")
-        elif trains_by_itself(members[0]) or any(isinstance(_data(task, "train"), Stream | Sets) for task in members):
+        elif not _can_pool(pooled_tasks):
             notes.append("There is no pooled model: custom loops, streams and mixed data sets can't be joined.")
         else:
-            pooled = train_pooled(members, recipe, Path(folder, POOLED), init)
-            predicted[POOLED] = {at: predictions(tasks[at], recipe, [pooled])[0] for at in tested}
-    return predicted, matrix, notes
+            pooled = train_pooled(pooled_tasks, recipe, Path(folder, POOLED), init)
+            by_baseline[POOLED] = {
+                tester: predictions(tasks[tester], recipe, [pooled])[0] for tester in testing_clients
+            }
+    return by_baseline, matrix, notes
 
 
 def train_alone(
     task: Task, client: str, recipe: Recipe, folder: Path, init: Path | None = None, own: Path | None = None
 ) -> Weights:
-    """Train with the recipe's rounds and settings, but without other clients, a strategy, masks or noise.
+    """Train one client with the recipe's rounds and settings, but without other clients, a strategy, masks or noise.
 
-    folder: a new one, for the result. init, own: the weights to start from; by default, the task's for the seed.
+    Args:
+        task: The client's task.
+        client: Its name.
+        recipe: The settings of the federated run.
+        folder: A folder for the result, which must not exist yet.
+        init: The model to start from; by default, the task's for the seed.
+        own: The client's local parts of the model to start from; by default, the task's.
+
+    Returns:
+        The files of the trained model.
+
+    Raises:
+        OperatorError: If the client has no training data.
     """
-    if not _data(task, "train"):
+    if not _read_split(task, "train"):
         raise OperatorError(f"{client} has no training data, so it can't train alone: evaluate the model instead")
-    stopping = ("metrics", "directions", "stop") if recipe.stop.patience else ()
-    values = {"metrics": ()} | recipe.model_dump(include={"name", "task", "rounds", "seed", "train", *stopping})
-    alone = {"secure": {"on": False}, "cohort": {"min": 1}, "strategy": {"weighting": "uniform"}}
-    settings = parse_recipe(values | alone | {"train": recipe.train.model_dump() | {"wire": "fp32"}})
+    solo_recipe = _recipe_for_one_client(recipe)
+
     folder.mkdir(parents=True)
-    state = LocalState(folder / "clients")
+    local_parts = LocalState(folder / "clients")
     if own is not None:
-        state.adopt(client, 0, shutil.copyfile(own, folder / "own"))
+        local_parts.adopt(client, 0, shutil.copyfile(own, folder / "own"))
+
     simulation = Simulation(
-        Federation({client: task}), settings, folder, "sequential", workers=0, ray="", keep=False, ideal=True, init=init
+        Federation({client: task}),
+        solo_recipe,
+        folder,
+        "sequential",
+        workers=0,
+        ray="",
+        keep_versions=False,
+        ideal=True,
+        init=init,
     )
+    rounds = simulation.finished_rounds
     with closing(simulation.trainer):
-        while len(simulation.done) < settings.rounds and not simulation.why_stop():
-            simulation.done.append(simulation.round(len(simulation.done) + 1))
-    return Weights(simulation.version, state.before(client, len(simulation.done) + 1))
+        while len(rounds) < solo_recipe.rounds and not simulation.why_stop():
+            rounds.append(simulation.run_round(len(rounds) + 1))
+    return Weights(simulation.version, local_parts.before(client, len(rounds) + 1))
 
 
 def train_pooled(tasks: Sequence[Task], recipe: Recipe, folder: Path, init: Path | None = None) -> Weights:
-    """`train_alone` on the data of all these tasks. With train.steps, it takes those of a whole cohort."""
-    train = recipe.train.model_copy(update={"steps": recipe.train.steps * len(tasks[: recipe.cohort.size or None])})
+    """Call `train_alone` on the data of all these tasks. With train.steps, a round has the steps of a whole cohort."""
+    cohort_size = min(recipe.cohort.size or len(tasks), len(tasks))
+    train = recipe.train.model_copy(update={"steps": recipe.train.steps * cohort_size})
+    pooled_recipe = recipe.model_copy(update={"train": train})
     with task_imports(tasks[0]):
-        return train_alone(cast(Task, _Pooled(tasks)), POOLED, recipe.model_copy(update={"train": train}), folder, init)
+        return train_alone(cast(Task, _Pooled(tasks)), POOLED, pooled_recipe, folder, init)
 
 
 def predict_at_clients(
     federation: Federation, recipe: Recipe, model: Path, state: LocalState | None = None
 ) -> dict[str, Predictions]:
-    """A federated model's predictions at the clients that have test data. state: their parts of the model."""
+    """Return a federated model's predictions at each client that has test data.
+
+    `state` has the clients' local parts of the model, if there are any.
+
+    Raises:
+        OperatorError: If no client has test data, or the run's algorithm gives each site its own weights.
+    """
     refuse_personal_weights(federation.algorithm)
-    tested = [client for client in federation.ids if _data(federation.task(client), "test")]
-    if not tested:
+    clients = [client for client in federation.ids if _read_split(federation.task(client), "test")]
+    if not clients:
         raise OperatorError("baselines are measured on the clients' test data, and none has any")
-    weights = {client: Weights(model, state and state.before(client, recipe.rounds + 1)) for client in tested}
-    return {client: predictions(federation.task(client), recipe, [weights[client]])[0] for client in tested}
+
+    after_last_round = recipe.rounds + 1
+    weights = {client: Weights(model, state.before(client, after_last_round) if state else None) for client in clients}
+    return {client: predictions(federation.task(client), recipe, [weights[client]])[0] for client in clients}
 
 
 def predictions(task: Task, recipe: Recipe, models: Sequence[Weights]) -> list[Predictions]:
-    """The predictions of each model for the task's test data."""
+    """Return the predictions of each model for the task's test data.
+
+    Raises:
+        OperatorError: If the task has its own loop, or no `model`.
+    """
     if optional(task, "work") or not optional(task, "model"):
         raise OperatorError("comparing models needs a task with model() and data(split), which a Flower app is not")
+
     session = Session()
-    results = list[Predictions]()
+    by_model = list[Predictions]()
     with task_imports(task):
         for model, own in models:
-            job = Job(id="compare", kind="evaluate", model=model, update=model.with_name("unused"), own=own, client="",
-                      train=recipe.train, mu=0.0, metrics=(), seed=recipe.seed, round=1)  # fmt: skip
+            job = Job(
+                id="compare",
+                kind="evaluate",
+                model=model,
+                update=model.with_name("unused"),
+                own=own,
+                client="",
+                train=recipe.train,
+                mu=0.0,
+                metrics=(),
+                seed=recipe.seed,
+                round=1,
+            )
             with seeded(0, session.ranks.device):  # the same test examples for every model
                 session.load(task, job)
             with seeded(0, session.ranks.device):
-                results.append(predict(session, job))
-    return results
+                by_model.append(predict(session, job))
+    return by_model
 
 
 def refuse_personal_weights(algorithm: Algorithm | None) -> None:
@@ -144,7 +217,29 @@ def refuse_personal_weights(algorithm: Algorithm | None) -> None:
         )
 
 
-def _data(task: Task, split: str) -> Any:
+def _recipe_for_one_client(recipe: Recipe) -> Recipe:
+    """Return a recipe with only the rounds, seed, training and early stopping of this one, for a single client."""
+    inherited = {"name", "task", "rounds", "seed", "train"}
+    if recipe.stop.patience:  # metrics are measured only if early stopping needs them
+        inherited |= {"metrics", "directions", "stop"}
+    replaced = {
+        "secure": {"on": False},
+        "cohort": {"min": 1},
+        "strategy": {"weighting": "uniform"},
+        "train": recipe.train.model_dump() | {"wire": "fp32"},
+    }
+    return parse_recipe({"metrics": ()} | recipe.model_dump(include=inherited) | replaced)
+
+
+def _can_pool(tasks: Sequence[Task]) -> bool:
+    """Return whether the tasks' training data can be joined: no custom loop, no streams, no mixed data sets."""
+    if trains_by_itself(tasks[0]):
+        return False
+    return not any(isinstance(_read_split(task, "train"), Stream | Sets) for task in tasks)
+
+
+def _read_split(task: Task, split: str) -> Any:
+    """Return the task's data set for a split, or None if it has none."""
     with task_imports(task), seeded(0, torch.device("cpu")):
         return read(task, split) if optional(task, "data") else None
 
@@ -163,13 +258,29 @@ class _Pooled:
         return member(self._tasks[0], name)
 
     def data(self, split: str) -> Any:
-        parts = [] if split == "test" else [one for task in self._tasks if (one := _data(task, split))]
-        readers = [reader for one in parts if (reader := rows_of(one))]
-        if parts and len(readers) == len(parts):  # tensors are read much faster
-            columns = [*zip(*(of(torch.arange(len(one))) for of, one in zip(readers, parts, strict=True)), strict=True)]
-            if all(len({tensor.shape[1:] for tensor in column}) == 1 for column in columns):
+        """Return the joined data of all tasks, or None if there is none. There is never any test data."""
+        if split == "test":
+            return None
+        datasets = [dataset for task in self._tasks if (dataset := _read_split(task, split))]
+        if not datasets:
+            return None
+
+        # If all data sets consist of tensors with rows of equal shapes, join the tensors, which are read much faster.
+        readers = [read_rows for dataset in datasets if (read_rows := rows_of(dataset))]
+        if len(readers) == len(datasets):
+            tensors_by_task = [
+                read_rows(torch.arange(len(dataset))) for read_rows, dataset in zip(readers, datasets, strict=True)
+            ]
+            columns = list(zip(*tensors_by_task, strict=True))  # for example, all inputs and all targets
+            if all(_same_row_shape(column) for column in columns):
                 return TensorDataset(*map(torch.cat, columns))
-        return ConcatDataset[Any](parts) if parts else None
+        return ConcatDataset[Any](datasets)
 
     def labels(self, split: str) -> torch.Tensor:
-        return torch.cat([classes(task, split, one) for task in self._tasks if (one := _data(task, split))])
+        """Return the class of each example of the joined data."""
+        labels = [classes(task, split, dataset) for task in self._tasks if (dataset := _read_split(task, split))]
+        return torch.cat(labels)
+
+
+def _same_row_shape(tensors: Sequence[torch.Tensor]) -> bool:
+    return len({tensor.shape[1:] for tensor in tensors}) == 1

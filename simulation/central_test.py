@@ -15,7 +15,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.rounds.early_stop import why_stop
 
 from .federation import Federation
-from .measuring import measured_on, totals_of
+from .measuring import evaluate_version, load_test_set
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -28,7 +28,7 @@ class CentralTest:
         task: Use this task's test data instead ("module:Class" or "file.py:Class", or the task itself).
         every: Number of rounds between tests; the first and the last version are always tested.
         patience: The run ends if `metric` has not improved in this many tests; 0: never.
-    metric: "name", or "name:min" or "name:max" to state its direction.
+        metric: "name", or "name:min" or "name:max" to state its direction.
     """
 
     clients: int = 0
@@ -46,43 +46,57 @@ class CentralTest:
 
 
 def hold_out(federation: Federation, count: int, seed: int) -> tuple[Federation, Federation]:
-    """The federation without `count` of its clients, and a federation of these; reproducible from the seed."""
+    """Split a federation into the clients that train and `count` held-out ones, reproducibly from the seed."""
     if count >= len(federation):
         raise OperatorError(f"{count} clients should be held out, but the federation has {len(federation)}")
-    held = set(random.Random(f"{seed}/held-out").sample(federation.ids, count))
-    return federation.of(c for c in federation.ids if c not in held), federation.of(held)
+    held_out = set(random.Random(f"{seed}/held-out").sample(federation.ids, count))
+    remaining = [client for client in federation.ids if client not in held_out]
+    return federation.of(remaining), federation.of(held_out)
 
 
 class CentralTestRunner:
     """Tests versions as a `CentralTest` says, and decides when the run ends."""
 
-    def __init__(self, test: CentralTest, held: Federation | None, recipe: Recipe) -> None:
-        """held: the clients that are held out. Raises OperatorError for a task that can't be evaluated here."""
+    def __init__(self, test: CentralTest, held_out: Federation | None, recipe: Recipe) -> None:
+        """Load the test data: that of the held-out clients if there are any, otherwise that of the test's task.
+
+        Raises:
+            OperatorError: If a task can't be evaluated here.
+        """
         self._test = test
         self._rounds = recipe.rounds
-        self._name = parse_metric(test.metric)[0]
+        self._stop_metric = parse_metric(test.metric)[0]
         self._directions = recipe.directions
-        self._metrics = tuple(dict.fromkeys((*recipe.metrics, self._name)))
-        if held:
-            tasks = {client: held.task(client) for client in held.ids}
+        self._metrics = tuple(dict.fromkeys((*recipe.metrics, self._stop_metric)))
+
+        if held_out:
+            tasks = {client: held_out.task(client) for client in held_out.ids}
         else:
             tasks = {"the test task": load_task(test.task, {}) if isinstance(test.task, str) else test.task}
-        self._members = [measured_on(task, "test", name) for name, task in tasks.items()]
-        self._module = built(self._members[0].task)
+        self._test_sets = [load_test_set(task, "test", name) for name, task in tasks.items()]
+        self._module = built(self._test_sets[0].task)
 
-    def due(self, n: int) -> bool:
+    def is_due(self, n: int) -> bool:
+        """Return whether version n is tested."""
         return n % self._test.every == 0 or n == self._rounds
 
     def test(self, version: Path) -> Totals:
-        """Sums and counts of the metrics over the whole test set."""
-        found = totals_of(version, self._module, self._members, self._metrics)
-        if self._test.patience and self._name not in found:
-            known = ", ".join(found) or "none"
-            raise OperatorError(f"the test measures no {self._name!r} to wait for: name one of {known}")
-        return found
+        """Return the sum and count of each metric over the whole test set."""
+        totals = evaluate_version(version, self._module, self._test_sets, self._metrics)
+        if self._test.patience and self._stop_metric not in totals:
+            metric_list = ", ".join(totals) or "none"
+            raise OperatorError(f"the test measures no {self._stop_metric!r} to wait for: name one of {metric_list}")
+        return totals
 
     def enough(self, tests: Sequence[tuple[int, Totals]]) -> str:
-        """Why the run ends now, empty if it continues. tests: of versions in order, empty for untested ones."""
-        name = self._name
-        values = [(n, totals[name][0] / totals[name][1]) for n, totals in tests if totals]
+        """Return why the run ends now, or "" if it continues.
+
+        Args:
+            tests: Each version's number with its test result, in order. The result is empty if it was not tested.
+        """
+        values: list[tuple[int, float]] = []
+        for version, totals in tests:
+            if totals:
+                total, count = totals[self._stop_metric]
+                values.append((version, total / count))
         return why_stop(self._test.metric, self._test.patience, values, self._directions, unit="tests")

@@ -12,32 +12,35 @@ from murmur.protocol.errors import OperatorError
 from .history import History
 from .workdir import memory_disk
 
-_last: list[History] = []  # at most one
+_interrupted: list[History] = []  # at most one
 
 
-def keep(history: History, error: BaseException) -> None:
-    """Keep the finished rounds of a simulation that ends with an error, and say so in the error."""
+def keep_interrupted(history: History, error: BaseException) -> None:
+    """Keep a history for `interrupted_history`, with a copy of its model, and add a note about it to the error."""
     folder = Path(mkdtemp(prefix="murmur-", dir=memory_disk()))
     try:
         history.model = Path(shutil.copy(history.model, folder))
     except OSError:  # the error itself is of more interest than a full disk
         return shutil.rmtree(folder)
+
     weakref.finalize(history, shutil.rmtree, folder, ignore_errors=True)  # also at exit
-    _last[:] = [history]
+    _interrupted[:] = [history]
     rounds = f"{len(history.rounds)} of {history.recipe.rounds} rounds are finished"
     error.add_note(f"{rounds}: murmur.interrupted_history() returns them")
 
 
-def forget() -> None:
-    _last.clear()
+def forget_interrupted() -> None:
+    _interrupted.clear()
 
 
 def interrupted_history() -> History:
-    """The finished rounds of the last `simulate` call of this process, if it was interrupted or failed.
+    """Return the finished rounds of the last `simulate` call of this process, if it was interrupted or failed.
 
-    Its model is the one after the last finished round, which was not evaluated: `final` is empty.
-    Raises OperatorError if there is none.
+    The history's model is the one after the last finished round. It was not evaluated, so `final` is empty.
+
+    Raises:
+        OperatorError: If that call was not interrupted, or had not finished a round.
     """
-    if not _last:
+    if not _interrupted:
         raise OperatorError("the last simulation was not interrupted, or had not finished a round")
-    return _last[0]
+    return _interrupted[0]

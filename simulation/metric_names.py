@@ -24,22 +24,28 @@ _NAME: TypeAdapter[str] = TypeAdapter(Name)
 
 
 def metric_names(task: Task) -> tuple[str, ...]:
-    """The names that the task's `metrics` and `scores` return for a few examples; empty if that fails.
+    """Return the names that the task's `metrics` and `scores` return for a few examples, or none if that fails.
 
-    The first round reports errors in the task, with the client's name.
+    Errors in the task are ignored here, because the first round reports them with the client's name.
     """
-    if (named := optional(task, "metric_names")) is not None:
-        return named()
-    if any(optional(task, own) for own in ("work", "evaluate")):
+    declared_names = optional(task, "metric_names")
+    if declared_names is not None:
+        return declared_names()
+    if optional(task, "work") or optional(task, "evaluate"):  # a custom loop can't be probed
         return ()
-    # Scores such as the AUC need several classes.
-    scores = _names(task, optional(task, "scores"), 256)
-    if optional(task, "scores") and not scores:
+
+    score_names = _probe_names(task, optional(task, "scores"), 256)  # scores such as the AUC need several classes
+    if optional(task, "scores") and not score_names:
         log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
-    return (*_names(task, optional(task, "metrics"), 1), *scores)
+    return (*_probe_names(task, optional(task, "metrics"), 1), *score_names)
 
 
-def _names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tuple[str, ...]:
+def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tuple[str, ...]:
+    """Call `measure(outputs, targets)` for an untrained model, and return the valid names in its result.
+
+    It gets at most `examples` examples, spread evenly over the task's test data, or else over its training data. If
+    anything fails, there are no names.
+    """
     if measure is None:
         return ()
     try:
@@ -47,17 +53,26 @@ def _names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tup
             dataset = read(task, "test") or read(task, "train")
             if dataset is None or isinstance(dataset, Stream | Sets):
                 return ()
-            rows = torch.arange(len(dataset))[:: -(-len(dataset) // examples)]  # pyright: ignore[reportArgumentType]: read() has checked it
-            model, batches = built(task).eval(), load(dataset, rows.split(1), collate=optional(task, "collate"))
-            pairs = [_pytree.tree_map_only(torch.Tensor, torch.atleast_1d, (model(x), y)) for x, y in batches]
-            found: Any = measure(*joined(pairs))
+            size = len(dataset)  # pyright: ignore[reportArgumentType]: read() has checked it
+            stride = -(-size // examples)  # rounded up
+            rows = torch.arange(size)[::stride]
+
+            # Run the model on one example at a time. Scalars get a dimension, along which they can be joined.
+            model = built(task).eval()
+            batches = load(dataset, rows.split(1), collate=optional(task, "collate"))
+            pairs = [
+                _pytree.tree_map_only(torch.Tensor, torch.atleast_1d, (model(inputs), target))
+                for inputs, target in batches
+            ]
+            measured: Any = measure(*joined(pairs))
     except Exception as error:
         log.debug("the task's metrics are not known before its first round", extra={"why": str(error)})
         return ()
-    return tuple(filter(_is_name, found)) if isinstance(found, Mapping) else ()
+    return tuple(filter(_is_valid_name, measured)) if isinstance(measured, Mapping) else ()
 
 
-def _is_name(name: object) -> bool:
+def _is_valid_name(name: object) -> bool:
+    """Return whether a recipe accepts this name for a metric, and warn if it does not."""
     try:
         _NAME.validate_python(name)
     except ValidationError:

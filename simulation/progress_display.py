@@ -15,24 +15,28 @@ from .history import Round
 
 
 @contextmanager
-def shown(rounds: int, *, on: bool) -> Generator[Callable[[Round], None]]:
-    """Show the progress of a run; yields what is to be called after each round."""
+def display_progress(rounds: int, *, on: bool) -> Generator[Callable[[Round], None]]:
+    """Show the progress of a run while the block lasts, and yield the function to call after each round."""
     if on and _in_notebook():
-        yield _Notebook(rounds).update
+        yield _NotebookBar(rounds).update
     elif on and sys.stderr.isatty():
-        with _terminal(rounds) as update:
+        with _terminal_bar(rounds) as update:
             yield update
     else:
         yield lambda _: None
 
 
-def _figures(done: Round) -> str:
-    figures = done.metrics | ({TRAIN_LOSS: done.train_loss} if done.trained else {})
-    return "  ".join(f"{name} {value:.4g}" for name, value in sorted(figures.items()))
+def _format_metrics(finished: Round) -> str:
+    """Return a round's metrics and training loss as one line."""
+    metrics = finished.metrics
+    if finished.trained:
+        metrics = metrics | {TRAIN_LOSS: finished.train_loss}
+    return "  ".join(f"{name} {value:.4g}" for name, value in sorted(metrics.items()))
 
 
 @contextmanager
-def _terminal(rounds: int) -> Generator[Callable[[Round], None]]:
+def _terminal_bar(rounds: int) -> Generator[Callable[[Round], None]]:
+    """Show a progress bar on standard error, and yield the function that advances it."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
     from rich.table import Column
@@ -42,21 +46,21 @@ def _terminal(rounds: int) -> Generator[Callable[[Round], None]]:
         BarColumn(),
         MofNCompleteColumn(),
         TimeRemainingColumn(compact=True, elapsed_when_finished=True),
-        TextColumn("{task.fields[said]}", style="dim", markup=False, table_column=Column(ratio=1, no_wrap=True)),
+        TextColumn("{task.fields[metrics]}", style="dim", markup=False, table_column=Column(ratio=1, no_wrap=True)),
     )
     with Progress(*columns, console=Console(stderr=True, highlight=False, emoji=False), expand=True) as bar:
-        task = bar.add_task("simulating", total=rounds, said="")
-        yield lambda done: bar.update(task, completed=done.n, said=_figures(done))
+        task = bar.add_task("simulating", total=rounds, metrics="")
+        yield lambda finished: bar.update(task, completed=finished.n, metrics=_format_metrics(finished))
 
 
 def _in_notebook() -> bool:
-    """Whether this process is the kernel of a notebook."""
-    found: Any = sys.modules.get("IPython")
-    shell = found.get_ipython() if found else None
+    """Return whether this process is the kernel of a notebook."""
+    ipython: Any = sys.modules.get("IPython")
+    shell = ipython.get_ipython() if ipython else None
     return shell is not None and hasattr(shell, "kernel")
 
 
-class _Notebook:
+class _NotebookBar:
     """A bar and a sentence in the cell's output, which change in place."""
 
     def __init__(self, rounds: int) -> None:
@@ -64,18 +68,19 @@ class _Notebook:
 
         self._rounds = rounds
         self._began = time.monotonic()
-        self._done = 0
-        self._figures = ""
+        self._finished_rounds = 0
+        self._metrics_text = ""
         self._display: Any = display(self, display_id=True)  # pyright: ignore
 
-    def update(self, done: Round) -> None:
-        self._done, self._figures = done.n, _figures(done)
+    def update(self, finished: Round) -> None:
+        self._finished_rounds = finished.n
+        self._metrics_text = _format_metrics(finished)
         self._display.update(self)
 
     def __repr__(self) -> str:
         seconds = time.monotonic() - self._began
-        said = f"{self._done} of {self._rounds} rounds, {seconds:.0f} s"
-        return f"{said}: {self._figures}" if self._figures else said
+        status = f"{self._finished_rounds} of {self._rounds} rounds, {seconds:.0f} s"
+        return f"{status}: {self._metrics_text}" if self._metrics_text else status
 
     def _repr_html_(self) -> str:
-        return f'<progress value="{self._done}" max="{self._rounds}"></progress> {escape(repr(self))}'
+        return f'<progress value="{self._finished_rounds}" max="{self._rounds}"></progress> {escape(repr(self))}'

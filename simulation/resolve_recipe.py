@@ -21,7 +21,7 @@ UNNAMED = {"name": "simulation", "task": "simulation"}  # for a federation witho
 Secure = Literal["real", "ideal", "off"] | bool | None
 
 
-def settle(
+def resolve_recipe(
     recipe: Recipe | None,
     federation: Federation,
     strategy: Strategy | None,
@@ -32,62 +32,100 @@ def settle(
     secure: Secure,
     dp: Dp | None,
 ) -> Recipe:
-    """The recipe with the arguments applied, adjusted to the federation's size.
+    """Return the recipe with the task's defaults and the arguments of `simulate` applied, fitted to the federation.
 
-    Without a recipe file, the metrics are the loss and all that the task measures.
+    An argument that is None leaves the recipe's setting as it is. Without a recipe file, the metrics are the loss and
+    everything that the task measures.
+
+    Raises:
+        OperatorError: If a setting is invalid, or the federation is too small for it.
     """
-    values: dict[str, Any] = {**UNNAMED, "secure": {"on": False}}
-    if recipe:
-        values = recipe.model_dump()
+    values: dict[str, Any] = recipe.model_dump() if recipe else {**UNNAMED, "secure": {"on": False}}
     if not recipe or "metrics" not in recipe.model_fields_set:
-        own = metric_names(federation.task(federation.ids[0]))
-        if own and (not recipe or {"name": recipe.name, "task": recipe.task} == UNNAMED):
-            values["metrics"] = tuple(dict.fromkeys(("loss", *own)))
-        elif recipe and (more := [name for name in own if name not in recipe.metrics]):
-            said = "the task measures more than is reported: name these in the recipe's metrics"
-            log.warning(f"{said}: {', '.join(more)}")
-    brought = recipe_defaults(federation.task(federation.ids[0]), recipe)
-    values |= brought | {"train": values.get("train", {}) | brought.get("train", {})}
+        _add_task_metrics(values, recipe, federation)
+    task_defaults = recipe_defaults(federation.task(federation.ids[0]), recipe)
+    train_with_defaults = values.get("train", {}) | task_defaults.get("train", {})
+    values |= task_defaults | {"train": train_with_defaults}
+
     if strategy:
         values["strategy"] = strategy.model_dump()
     if train:
         values["train"] = values.get("train", {}) | dict(train)
     if dp:
         values["dp"] = dp.model_dump()
-    values |= {name: value for name, value in (("rounds", rounds), ("seed", seed)) if value is not None}
+    if rounds is not None:
+        values["rounds"] = rounds
+    if seed is not None:
+        values["seed"] = seed
+
     if secure not in ("real", "ideal", "off", True, False, None):
         raise OperatorError(f'secure = "{secure}": "real", "ideal" or "off"')
-    masked = bool(values["secure"]["on"] if secure is None else secure not in ("off", False))
-    values["secure"]["on"] = masked
-    asked: dict[str, Any] = values.setdefault("cohort", {})
-    size = (min(asked.get("size", 0), len(federation)) if cohort is None else cohort) or len(federation)
-    if unknown := sorted({*asked.get("hold_out", ())} - {*federation.ids}):
+    if secure is not None:
+        values["secure"]["on"] = secure not in ("off", False)
+
+    _fit_cohort(values, federation, cohort)
+    if values.get("strategy", {}).get("name") == "scaffold":
+        values["strategy"] |= {"population": len(federation)}
+    resolved = parse_recipe(values)
+
+    # The caller's own Flower strategy is an object that `model_dump` omits, so it is attached again.
+    original_strategy = strategy or (recipe or resolved).strategy
+    return resolved.model_copy(update={"strategy": resolved.strategy.with_given(original_strategy.given)})
+
+
+def check_unchanged(original: Recipe, current: Recipe, settings: Iterable[str]) -> None:
+    """Raise OperatorError if a resumed run is given other values for these settings, such as "train.lr"."""
+    for name in settings:
+        before = attrgetter(name)(original)
+        after = attrgetter(name)(current)
+        if before != after:
+            raise OperatorError(
+                f"the run began with {name} = {before!r}, not {after!r}: resume it with its own settings, or start a "
+                "new run"
+            )
+
+
+def _add_task_metrics(values: dict[str, Any], recipe: Recipe | None, federation: Federation) -> None:
+    """Add the task's metrics to the values of an unnamed recipe. For any other, only warn about those it omits."""
+    task_metrics = metric_names(federation.task(federation.ids[0]))
+    is_unnamed = not recipe or {"name": recipe.name, "task": recipe.task} == UNNAMED
+    if task_metrics and is_unnamed:
+        values["metrics"] = tuple(dict.fromkeys(("loss", *task_metrics)))
+    elif recipe and (unreported := [name for name in task_metrics if name not in recipe.metrics]):
+        message = "the task measures more than is reported: name these in the recipe's metrics"
+        log.warning(f"{message}: {', '.join(unreported)}")
+
+
+def _fit_cohort(values: dict[str, Any], federation: Federation, requested_size: int | None) -> None:
+    """Set `cohort.size` and `cohort.min` in a recipe's values so that the federation can satisfy them.
+
+    A size of 0 means all clients. The recipe's size is reduced to that of the federation, but `requested_size`, which
+    overrides it, is refused if it is too large.
+
+    Raises:
+        OperatorError: If the cohort is too large for the federation or too small for masks, if `cohort.hold_out` names
+            an unknown client, or if there are groups without masks.
+    """
+    cohort: dict[str, Any] = values.setdefault("cohort", {})
+    size = min(cohort.get("size", 0), len(federation)) if requested_size is None else requested_size
+    size = size or len(federation)
+    if unknown := sorted(set(cohort.get("hold_out", ())) - set(federation.ids)):
         raise OperatorError(f"cohort.hold_out names {unknown[0]}, which is not a client of the federation")
+
+    masked = values["secure"]["on"]
     groups = values["secure"].get("groups", 0)
     if groups and not masked:
         raise OperatorError(
             f"secure.groups = {groups} needs masks: simulate with secure=True (--secure), or set secure.groups = "
             "0 to combine individual updates"
         )
-    fewest = SMALLEST_SUM * max(1, groups) if masked else 1
+
+    min_size = SMALLEST_SUM * max(1, groups) if masked else 1
     if size > len(federation):
         raise OperatorError(f"{size} clients per round, but the federation has only {len(federation)}")
-    if size < fewest:
+    if size < min_size:
         why = f"3 in each of {groups} groups" if groups else "because with two, each could derive the other's update"
-        raise OperatorError(f"{size} clients in a round: secure aggregation needs {fewest}, {why}")
-    if values.get("strategy", {}).get("name") == "scaffold":
-        values["strategy"] |= {"population": len(federation)}
-    asked |= {"size": size, "min": max(fewest, min(asked.get("min", fewest), size))}
-    found = parse_recipe(values)
-    given = (strategy or (recipe.strategy if recipe else found.strategy)).given
-    return found.model_copy(update={"strategy": found.strategy.with_given(given)})
+        raise OperatorError(f"{size} clients in a round: secure aggregation needs {min_size}, {why}")
 
-
-def check_unchanged(first: Recipe, now: Recipe, settings: Iterable[str]) -> None:
-    """Raise OperatorError if a resumed run is given other values for these settings, such as "train.lr"."""
-    for name in settings:
-        if (before := attrgetter(name)(first)) != (after := attrgetter(name)(now)):
-            raise OperatorError(
-                f"the run began with {name} = {before!r}, not {after!r}: resume it with its own settings, or start a "
-                "new run"
-            )
+    cohort["size"] = size
+    cohort["min"] = max(min_size, min(cohort.get("min", min_size), size))

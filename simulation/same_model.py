@@ -16,92 +16,111 @@ from murmur.clients.engine.randomness import seeded
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
 
-Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]
+Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]  # the dtype and shape of each tensor, by name
 
 
 class SameModel:
     """Compares each client's model with the first one's. Functions that can't depend on the client run only once.
 
-    interchangeable: the models differ only in tensors that a version replaces, and no task keeps anything of its model.
+    Attributes:
+        interchangeable: Whether the models differ only in tensors that a version replaces, and no task keeps a
+            reference to anything of its model. If so, the clients can take turns with one module.
     """
 
     def __init__(self) -> None:
-        self._first = ""
-        self._shapes: Shapes = {}
-        self._model: Any = None
-        self._attributes: list[Any] = []
+        self._first_client = ""
+        self._first_shapes: Shapes = {}
+        self._first_function: Any = None
+        self._first_attributes: list[Any] = []
         self.interchangeable = True
 
     def check(self, client: str, task: Task) -> None:
-        """Raise OperatorError if the client's model has other tensors than the first one's."""
+        """Raise OperatorError if the client's model has other tensors than the first one's; update `interchangeable`.
+
+        Tasks with their own loop or without a model are not checked.
+        """
         if optional(task, "work") is not None or optional(task, "model") is None:
             return
-        function = _independent(task.model)
-        if function is not None and function is self._model:
-            return
-        before = {**getattr(task, "__dict__", {})}
-        shapes, summary = _inspected(task)
-        keeps = any(value is not before.get(name) for name, value in getattr(task, "__dict__", {}).items())
-        if keeps or (self._first and summary != self._attributes):
+        function = _task_independent_function(task.model)
+        if function is not None and function is self._first_function:
+            return  # the same function creates the same model
+
+        # A task whose fields change while it creates its model may be keeping a part of that model.
+        fields_before = dict(getattr(task, "__dict__", {}))
+        shapes, model_attributes = _inspect_model(task)
+        fields_after = getattr(task, "__dict__", {})
+        task_changed = any(value is not fields_before.get(name) for name, value in fields_after.items())
+        if task_changed or (self._first_client and model_attributes != self._first_attributes):
             self.interchangeable = False
-        if not self._first:
-            self._first = client
-            self._shapes = shapes
-            self._model = function
-            self._attributes = summary
-        elif shapes != self._shapes:
-            names = (n for n in {**self._shapes, **shapes} if shapes.get(n) != self._shapes.get(n))
-            name = next(names)
+
+        if not self._first_client:
+            self._first_client = client
+            self._first_shapes = shapes
+            self._first_function = function
+            self._first_attributes = model_attributes
+        elif shapes != self._first_shapes:
+            first_shapes = self._first_shapes
+            name = next(name for name in first_shapes | shapes if shapes.get(name) != first_shapes.get(name))
             raise OperatorError(
-                f"{client} has another model than {self._first}: {name!r} is {_described(shapes.get(name))} and "
-                f"{_described(self._shapes.get(name))}. All sites need one architecture; tensors that the task names "
+                f"{client} has another model than {self._first_client}: {name!r} is {_describe(shapes, name)} and "
+                f"{_describe(first_shapes, name)}. All sites need one architecture; tensors that the task names "
                 "in `local` may differ"
             )
 
 
-def _independent(model: Any) -> Any:
-    """The function of `task.model` if it does not use the task; None if it may."""
+def _task_independent_function(model: Any) -> Any:
+    """Return the function behind `task.model` if its bytecode never uses `self`, or None if it may."""
     if not inspect.ismethod(model):
         return model
+
     function: Any = model.__func__
     code = getattr(function, "__code__", None)
     if code is None or not code.co_argcount or "__class__" in code.co_freevars:  # super() uses the task implicitly
         return None
-    task = code.co_varnames[0]
-    used = task in code.co_cellvars or any(task in _names(i.argval) for i in dis.get_instructions(code))
-    return None if used else function
+
+    self_name = code.co_varnames[0]
+    if self_name in code.co_cellvars:  # an inner function uses it
+        return None
+    uses_self = any(self_name in _operands(instruction) for instruction in dis.get_instructions(code))
+    return None if uses_self else function
 
 
-def _names(value: Any) -> tuple[Any, ...]:
-    """The names that an instruction uses; some load two variables."""
-    return value if isinstance(value, tuple) else (value,)
+def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
+    """Return the names or values that an instruction uses; some instructions load two variables."""
+    operand = instruction.argval
+    return operand if isinstance(operand, tuple) else (operand,)
 
 
-def _inspected(task: Task) -> tuple[Shapes, list[Any]]:
-    """The shapes and the attributes of the task's model, if possible without allocating weights."""
+def _inspect_model(task: Task) -> tuple[Shapes, list[Any]]:
+    """Create the task's model, if possible without allocating weights, and return its shapes and its attributes."""
     with task_imports(task), seeded(0, torch.device("cpu")):
         try:
             with torch.device("meta"):
                 module: Any = task.model()
-            summary = attributes(module, unsent=True)
+            model_attributes = attributes(module, unsent=True)
         except Exception:  # the constructor computes with weights, or the attributes need values
             torch.default_generator.manual_seed(0)
             module = task.model()
-            summary = attributes(module, unsent=True) if isinstance(module, nn.Module) else []
-    return _shapes(module, local_of(task)) if isinstance(module, nn.Module) else {}, summary
+            model_attributes = attributes(module, unsent=True) if isinstance(module, nn.Module) else []
+
+    shapes = _shared_shapes(module, local_of(task)) if isinstance(module, nn.Module) else {}
+    return shapes, model_attributes
 
 
-def _shapes(module: nn.Module, patterns: tuple[str, ...]) -> Shapes:
-    """Dtype and shape of each tensor that must be equal at all clients."""
-    tensors = {
-        name: t for name, t in module.state_dict().items() if isinstance(t, Tensor) and not nn.parameter.is_lazy(t)
-    }
-    return {
-        name: (t.dtype, tuple(t.shape))
-        for name, t in tensors.items()
-        if not nn.parameter.is_lazy(t) and not any(fnmatchcase(name, pattern) for pattern in patterns)
-    }
+def _shared_shapes(module: nn.Module, local_patterns: tuple[str, ...]) -> Shapes:
+    """Return the dtype and shape of each tensor that must be equal at all clients: all but local and lazy ones."""
+    shapes: Shapes = {}
+    for name, tensor in module.state_dict().items():
+        if not isinstance(tensor, Tensor) or nn.parameter.is_lazy(tensor):
+            continue
+        if not any(fnmatchcase(name, pattern) for pattern in local_patterns):
+            shapes[name] = (tensor.dtype, tuple(tensor.shape))
+    return shapes
 
 
-def _described(found: tuple[torch.dtype, tuple[int, ...]] | None) -> str:
-    return "missing" if found is None else f"{str(found[0]).removeprefix('torch.')}{list(found[1])}"
+def _describe(shapes: Shapes, name: str) -> str:
+    """Return a tensor's dtype and shape as in "float32[3, 4]", or "missing"."""
+    if name not in shapes:
+        return "missing"
+    dtype, shape = shapes[name]
+    return f"{str(dtype).removeprefix('torch.')}{list(shape)}"

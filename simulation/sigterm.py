@@ -13,16 +13,17 @@ from typing import Any
 def ended_by_sigterm() -> Generator[None]:
     """Raise an exception on SIGTERM, like Ctrl-C, so that temporary files and workers are cleaned up.
 
-    Only in the main thread, where Python allows it, and if there is no other handler.
+    This has no effect outside the main thread, where Python does not allow it, or if there is another handler.
     """
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+    in_main_thread = threading.current_thread() is threading.main_thread()
+    if not in_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
         yield
         return
 
-    def ended(number: int, _: Any) -> None:
-        raise SystemExit(128 + number)
+    def raise_exit(signal_number: int, _: Any) -> None:
+        raise SystemExit(128 + signal_number)  # the exit code that shells report for a signal
 
-    signal.signal(signal.SIGTERM, ended)
+    signal.signal(signal.SIGTERM, raise_exit)
     try:
         yield
     finally:

@@ -13,22 +13,27 @@ from .history import History
 
 
 def in_workdir(folder: Path | str | None, run: Callable[[Path], History]) -> History:
-    """Run in the given folder, or in a temporary one that is deleted with the history."""
-    place = Path(folder) if folder is not None else Path(mkdtemp(prefix="murmur-", dir=memory_disk()))
-    place.mkdir(parents=True, exist_ok=True)
+    """Call `run` with the given folder, or with a temporary one that lasts as long as the returned history."""
+    workdir = Path(folder) if folder is not None else Path(mkdtemp(prefix="murmur-", dir=memory_disk()))
+    workdir.mkdir(parents=True, exist_ok=True)
+
     try:
-        history = run(place)
+        history = run(workdir)
     except BaseException:
         if folder is None:
-            shutil.rmtree(place)
+            shutil.rmtree(workdir)
         raise
+
     if folder is None:
-        weakref.finalize(history, shutil.rmtree, place, ignore_errors=True)  # also at exit
+        weakref.finalize(history, shutil.rmtree, workdir, ignore_errors=True)  # also at exit
     return history
 
 
 def memory_disk() -> str | None:
-    """A folder in memory with enough space, if there is one: models and updates are written and read only once."""
+    """Return a folder in memory with more than 2 GiB of free space, or None if there is none.
+
+    It suits a simulation's models and updates, which are written and read only once.
+    """
     shm = Path("/dev/shm")
     if shm.is_dir() and os.access(shm, os.W_OK) and shutil.disk_usage(shm).free > 2 << 30:
         return str(shm)

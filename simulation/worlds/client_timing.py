@@ -11,12 +11,18 @@ from .devices import HOUR_S, Device
 from .settings import World
 
 LostBy = Literal["left", "hours", "crashed"]
-_CRASHES = 1000  # maximum number per training
+_MAX_CRASHES = 1000  # in one training; after these, the client drops out
+_MBIT_PER_BYTE = 8e-6
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Load:
-    """A client's work in a round. examples: to train on, over all epochs; units: number of epochs, or of steps."""
+    """A client's work in a round.
+
+    Attributes:
+        examples: The number of examples to train on, over all epochs.
+        units: The number of epochs, or of steps if the recipe counts these.
+    """
 
     down_bytes: int
     up_bytes: int
@@ -28,9 +34,11 @@ class Load:
 class ClientTiming:
     """When a client that starts at `begins_s` has the model, has trained and has delivered, in simulated seconds.
 
-    lost_s: when it drops out; infinity if it does not. lost_by: the reason: randomly, at the end of its online hours,
-    or by a crash.
-    version: the version that it trains from. units: amount of work in its update, which may be less than its load.
+    Attributes:
+        version: The version that it trains from.
+        lost_s: When it drops out; infinity if it does not.
+        lost_by: Why it drops out: it "left" at random, its online "hours" ended, or it "crashed".
+        units: The number of epochs or steps in its update, which may be less than that of its `load`.
     """
 
     client: str
@@ -58,11 +66,11 @@ class ClientTiming:
         return self.units < self.load.units
 
     def bytes_at(self, at_s: float) -> tuple[int, int]:
-        """Bytes downloaded and uploaded until then."""
+        """Return the bytes that the client has downloaded and uploaded by this time."""
         at_s = min(at_s, self.ends_s)
-        down = _share(at_s - self.begins_s, self.downloaded_s - self.begins_s)
-        up = _share(at_s - self.trained_s, self.uploaded_s - self.trained_s)
-        return round(self.load.down_bytes * down), round(self.load.up_bytes * up)
+        down_share = _completed_share(at_s - self.begins_s, self.downloaded_s - self.begins_s)
+        up_share = _completed_share(at_s - self.trained_s, self.uploaded_s - self.trained_s)
+        return round(self.load.down_bytes * down_share), round(self.load.up_bytes * up_share)
 
 
 def play(
@@ -78,31 +86,48 @@ def play(
     slow: int | None = None,
     until_s: float = math.inf,
 ) -> ClientTiming:
-    """The times of a client that starts at `begins_s`, when it is online.
+    """Simulate one client's download, training and upload, and whether it drops out on the way.
 
-    slow: the units that a straggler completes in the time in which others complete all.
-    until_s: it stops training early enough to deliver by then, after as many whole units as fit, at least one.
-    After a crash, a plain round's client resumes from its last checkpoint. A masked one has lost its keys and drops
-    out.
+    Args:
+        world: The rates of dropouts and crashes.
+        device: The client's speeds and online hours.
+        load: What it has to download, train on and upload.
+        client: Its name.
+        version: The version that it trains from.
+        begins_s: When it starts. It is online then.
+        draw: The source of randomness.
+        masked: Whether the round is masked. After a crash, a client in a masked round has lost its keys and drops out;
+            in a plain round, it resumes from its last checkpoint.
+        slow: For a straggler, the units (epochs or steps) that it completes in the time in which others complete all.
+        until_s: It stops training early enough to deliver by then, after as many whole units as fit, but at least one.
     """
-    down_s = 8e-6 * load.down_bytes / device.down_mbit_s
-    up_s = 8e-6 * load.up_bytes / device.up_mbit_s
+    down_s = _MBIT_PER_BYTE * load.down_bytes / device.down_mbit_s
+    up_s = _MBIT_PER_BYTE * load.up_bytes / device.up_mbit_s
     train_s = load.examples / device.examples_per_s
-    room = 1.0 if until_s == math.inf else (until_s - begins_s - down_s - up_s) / max(train_s, 1e-9)
-    fits = min(load.units, max(1, int(load.units * room + 1e-9)))
-    train_s *= fits / load.units
+
+    # Shorten the training to the units that fit before `until_s`.
+    share_that_fits = 1.0
+    if until_s != math.inf:
+        share_that_fits = (until_s - begins_s - down_s - up_s) / max(train_s, 1e-9)
+    units = min(load.units, max(1, int(load.units * share_that_fits + 1e-9)))
+    train_s *= units / load.units
+
     leaves = draw.random() < world.dropout
-    when = draw.random()
-    crashed_s, took_s = _crashes(world, train_s, draw, masked)
+    leaves_after_share = draw.random()  # of its whole time
+    fatal_crash_s, train_with_restarts_s = _simulate_crashes(world, train_s, draw, masked)
     downloaded_s = begins_s + down_s
-    trained_s = downloaded_s + took_s
+    trained_s = downloaded_s + train_with_restarts_s
     uploaded_s = trained_s + up_s
-    lost: list[tuple[float, LostBy]] = [(downloaded_s + crashed_s, "crashed")]
+
+    # The earliest cause of a dropout applies.
+    dropouts: list[tuple[float, LostBy]] = [(downloaded_s + fatal_crash_s, "crashed")]
     if leaves:
-        lost.append((begins_s + when * (down_s + took_s + up_s), "left"))
-    if (away_s := device.until(begins_s)) < uploaded_s:
-        lost.append((away_s, "hours"))
-    lost_s, lost_by = min(lost)
+        dropouts.append((begins_s + leaves_after_share * (down_s + train_with_restarts_s + up_s), "left"))
+    offline_s = device.until(begins_s)
+    if offline_s < uploaded_s:
+        dropouts.append((offline_s, "hours"))
+    lost_s, lost_by = min(dropouts)
+
     return ClientTiming(
         client=client,
         version=version,
@@ -112,26 +137,39 @@ def play(
         uploaded_s=uploaded_s,
         lost_s=lost_s,
         lost_by=lost_by,
-        units=fits if slow is None else min(slow, fits),
+        units=units if slow is None else min(slow, units),
         load=load,
     )
 
 
-def _crashes(world: World, train_s: float, draw: random.Random, masked: bool) -> tuple[float, float]:
-    """When a crash makes the client drop out, in seconds of training (infinity: never), and the training's duration."""
+def _simulate_crashes(world: World, train_s: float, draw: random.Random, masked: bool) -> tuple[float, float]:
+    """Draw the crashes of a training that would take `train_s` without any.
+
+    In a masked round, the first crash is fatal. In a plain round, the client restarts from its last checkpoint, and
+    gives up only after `_MAX_CRASHES`.
+
+    Returns:
+        How long after the start of training the client drops out (infinity if it does not), and how long the training
+        takes with restarts and repeated work.
+    """
     if not world.crashes_per_h:
         return math.inf, train_s
-    clock_s = done_s = 0.0
-    for _ in range(_CRASHES):
-        gap_s = -math.log(1 - draw.random()) * HOUR_S / world.crashes_per_h
-        if done_s + gap_s >= train_s:
-            return math.inf, clock_s + train_s - done_s
+
+    elapsed_s = 0.0
+    saved_s = 0.0  # the training up to the last checkpoint
+    for _ in range(_MAX_CRASHES):
+        until_crash_s = -math.log(1 - draw.random()) * HOUR_S / world.crashes_per_h  # exponentially distributed
+        if saved_s + until_crash_s >= train_s:
+            return math.inf, elapsed_s + train_s - saved_s
         if masked:
-            return gap_s, train_s
-        clock_s += gap_s + world.restart_s
-        done_s = (done_s + gap_s) // world.checkpoint_s * world.checkpoint_s
-    return clock_s, math.inf
+            return until_crash_s, train_s
+        elapsed_s += until_crash_s + world.restart_s
+        saved_s = (saved_s + until_crash_s) // world.checkpoint_s * world.checkpoint_s
+    return elapsed_s, math.inf
 
 
-def _share(part: float, whole: float) -> float:
-    return min(1.0, max(0.0, part / whole)) if whole > 0 else float(part >= 0)
+def _completed_share(elapsed_s: float, duration_s: float) -> float:
+    """Return how much of a transfer is complete, from 0 to 1. `elapsed_s` is negative before it begins."""
+    if duration_s > 0:
+        return min(1.0, max(0.0, elapsed_s / duration_s))
+    return 1.0 if elapsed_s >= 0 else 0.0

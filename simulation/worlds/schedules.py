@@ -10,25 +10,29 @@ import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from murmur.aggregation.selection import select
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 
 from .client_timing import ClientTiming, Load, play
-from .devices import HOUR_S, Devices
+from .devices import HOUR_S, TOLERANCE_S, Devices
 from .settings import Buffered, World
 
-_TIMINGS = 100  # limit per required update, for worlds in which hardly any client succeeds
-Loads = Callable[[str], Load]  # a client's work in a round
+_MAX_TIMINGS_PER_UPDATE = 100  # ends an attempt in a world in which hardly any client succeeds
+Loads = Callable[[str], Load]  # returns a client's work in a round
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Plan:
-    """An attempt at a round. stints: all client work that ended in it, including late clients.
+    """The course of one attempt at round n, in simulated time.
 
-    asked: the cohort, in the order of ids; heard: those whose updates create version n. reason: why there is none.
+    Attributes:
+        asked: The selected clients, in the order of their ids.
+        heard: The timings of the clients whose updates create version n.
+        timings: All client work that ended in this attempt, including that of late and lost clients.
+        reason: Why the attempt creates no version; empty if it does.
     """
 
     n: int
@@ -52,12 +56,15 @@ class Plan:
 
     @property
     def by_version(self) -> dict[int, tuple[str, ...]]:
-        """The same clients by the version that they trained from, oldest first."""
-        versions = sorted({timing.version for timing in self.heard})
-        return {v: tuple(sorted(t.client for t in self.heard if t.version == v)) for v in versions}
+        """The clients whose updates count, by the version that they trained from, oldest first."""
+        clients_by_version: dict[int, tuple[str, ...]] = {}
+        for version in sorted({timing.version for timing in self.heard}):
+            clients = [timing.client for timing in self.heard if timing.version == version]
+            clients_by_version[version] = tuple(sorted(clients))
+        return clients_by_version
 
     def staleness(self, version: int) -> int:
-        """Number of versions created since this one."""
+        """Return the number of versions that were created since this one."""
         return self.n - 1 - version
 
 
@@ -65,7 +72,7 @@ class RoundSchedule(Protocol):
     """Creates plans in order; the clock is at the end of the last one."""
 
     @property
-    def oldest(self) -> int | None:
+    def oldest_version(self) -> int | None:
         """The oldest version from which a client still trains; None if there is none."""
         ...
 
@@ -73,7 +80,7 @@ class RoundSchedule(Protocol):
 
 
 def schedule(world: World, recipe: Recipe, devices: Devices, loads: Loads) -> RoundSchedule:
-    """The schedule for a world; raises OperatorError if the recipe does not support it."""
+    """Return the schedule for a world, or raise OperatorError if the world does not support the recipe."""
     world.check(recipe)
     if world.buffered:
         return _Asynchronous(world, world.buffered, recipe, devices, loads)
@@ -83,7 +90,7 @@ def schedule(world: World, recipe: Recipe, devices: Devices, loads: Loads) -> Ro
 class _Synchronous:
     """Synchronous rounds: each selects online clients, and closes when enough have delivered or others time out."""
 
-    oldest = None
+    oldest_version = None
 
     def __init__(self, world: World, recipe: Recipe, devices: Devices, loads: Loads) -> None:
         self._world = world
@@ -93,20 +100,28 @@ class _Synchronous:
         self._now_s = world.starts_h * HOUR_S
 
     def plan(self, n: int, attempt: int) -> Plan:
+        """Plan the next attempt at round n, and advance the clock to its end.
+
+        It starts as soon as enough clients are online. With over-selection (`cohort.goal`), only the first updates
+        count. If fewer than `cohort.min` arrive in time, the plan has a `reason`.
+        """
         recipe = self._recipe
-        cohort = self._recipe.cohort
-        begins_s, there = self._gather(cohort.min)
-        selected = select(there, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
-        slow = self._stragglers(n, attempt, selected)
-        timings = [self._timing(client, n, attempt, begins_s, slow.get(client)) for client in selected]
-        counted = [t for t in timings if not t.lost and (self._keeps_partial or not t.partial)]
-        ends_s = self._close(begins_s, timings, counted)
-        heard = sorted((t for t in counted if t.uploaded_s <= ends_s + 1e-6), key=lambda t: (t.uploaded_s, t.client))
+        cohort = recipe.cohort
+        begins_s, online = self._wait_for_clients(cohort.min)
+        selected = select(online, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
+        straggler_units = self._draw_stragglers(n, attempt, selected)
+        timings = [self._time_client(client, n, attempt, begins_s, straggler_units.get(client)) for client in selected]
+
+        usable = [timing for timing in timings if not timing.lost and (self._keeps_partial or not timing.partial)]
+        ends_s = self._closing_time(begins_s, timings, usable)
+        delivered = [timing for timing in usable if timing.uploaded_s <= ends_s + TOLERANCE_S]
+        delivered.sort(key=lambda timing: (timing.uploaded_s, timing.client))
         if cohort.goal:
-            heard = heard[: cohort.goal]
-        reason = f"{len(heard)} of {len(selected)} clients delivered, {cohort.min} are needed"
-        if len(heard) >= cohort.min:
-            reason = ""
+            delivered = delivered[: cohort.goal]
+
+        reason = ""
+        if len(delivered) < cohort.min:
+            reason = f"{len(delivered)} of {len(selected)} clients delivered, {cohort.min} are needed"
         self._now_s = ends_s
         return Plan(
             n=n,
@@ -114,29 +129,39 @@ class _Synchronous:
             begins_s=begins_s,
             ends_s=ends_s,
             asked=selected,
-            heard=tuple(heard),
+            heard=tuple(delivered),
             timings=tuple(timings),
             reason=reason,
         )
 
-    def _gather(self, fewest: int) -> tuple[float, list[str]]:
-        """The first time from now on with enough clients online, and these clients."""
+    def _wait_for_clients(self, minimum: int) -> tuple[float, list[str]]:
+        """Return the first time from now on at which at least `minimum` clients are online, and those clients."""
         at_s = self._now_s
-        while len(there := self._devices.there(at_s)) < fewest:
+        online = self._devices.online_at(at_s)
+        while len(online) < minimum:
             at_s = self._devices.next_arrival(at_s)
-            if at_s > self._now_s + self._devices.period_s:
+            if at_s > self._now_s + self._devices.period_s:  # from here on, the online hours repeat
                 raise OperatorError(
-                    f"there are never {fewest} clients online together (cohort.min): lower it, or set longer "
+                    f"there are never {minimum} clients online together (cohort.min): lower it, or set longer "
                     "hours (world.online, or the trace)"
                 )
-        return at_s, there
+            online = self._devices.online_at(at_s)
+        return at_s, online
 
     @property
     def _keeps_partial(self) -> bool:
         return self._world.keeps_partial(self._recipe)
 
-    def _timing(self, client: str, n: int, attempt: int, begins_s: float, slow: int | None) -> ClientTiming:
+    def _time_client(
+        self, client: str, n: int, attempt: int, begins_s: float, straggler_units: int | None
+    ) -> ClientTiming:
+        """Simulate the times of one client in an attempt at round n.
+
+        `straggler_units` is the number of epochs or steps that it completes if it is a straggler, otherwise None. If
+        partial updates count, the client stops training early enough to meet the round's deadline.
+        """
         world = self._world
+        deliver_by_s = begins_s + world.deadline_s if world.deadline_s and self._keeps_partial else math.inf
         return play(
             world,
             self._devices[client],
@@ -146,27 +171,43 @@ class _Synchronous:
             begins_s=begins_s,
             draw=random.Random(f"{self._recipe.seed}/world/{n}/{attempt}/{client}"),
             masked=self._recipe.secure.on,
-            slow=slow,
-            until_s=begins_s + world.deadline_s if world.deadline_s and self._keeps_partial else math.inf,
+            slow=straggler_units,
+            until_s=deliver_by_s,
         )
 
-    def _stragglers(self, n: int, attempt: int, asked: Sequence[str]) -> dict[str, int]:
-        """The units of work that each straggler completes: fewer than all, and at least one if there are several."""
-        draw = random.Random(f"{self._recipe.seed}/world/stragglers/{n}/{attempt}")
-        slow = sorted(draw.sample(asked, round(self._world.stragglers * len(asked))))
-        units = {client: self._loads(client).units for client in slow}
-        return {client: draw.randint(1, n - 1) if n > 1 else 0 for client, n in units.items()}
+    def _draw_stragglers(self, n: int, attempt: int, selected: Sequence[str]) -> dict[str, int]:
+        """Return the stragglers, each with the epochs or steps it completes: not all, but at least one of several."""
+        rng = random.Random(f"{self._recipe.seed}/world/stragglers/{n}/{attempt}")
+        count = round(self._world.stragglers * len(selected))
+        stragglers = sorted(rng.sample(selected, count))
+        full_units = {client: self._loads(client).units for client in stragglers}
+        return {client: rng.randint(1, units - 1) if units > 1 else 0 for client, units in full_units.items()}
 
-    def _close(self, begins_s: float, timings: Sequence[ClientTiming], counted: Sequence[ClientTiming]) -> float:
-        """When the round closes. It waits for updates that count, and for silent clients until their timeout."""
-        goal = self._recipe.cohort.goal
+    def _closing_time(self, begins_s: float, timings: Sequence[ClientTiming], usable: Sequence[ClientTiming]) -> float:
+        """Return when the round closes: when it has reached its goal or has nothing to wait for, or at its deadline.
+
+        It waits for the `usable` updates, and for lost clients until their timeout.
+        """
+        cohort = self._recipe.cohort
+        deliveries_s = sorted(timing.uploaded_s for timing in usable)
+        timeouts_s = [timing.lost_s + cohort.patience_s for timing in timings if timing.lost]
+        if cohort.goal and len(deliveries_s) >= cohort.goal:
+            ends_s = deliveries_s[cohort.goal - 1]
+        elif deliveries_s or timeouts_s:
+            ends_s = max(deliveries_s + timeouts_s)
+        else:
+            ends_s = max((timing.ends_s for timing in timings), default=begins_s)
+
         deadline_s = self._world.deadline_s
-        delivered = sorted(t.uploaded_s for t in counted)
-        given_up = [t.lost_s + self._recipe.cohort.patience_s for t in timings if t.lost]
-        ends_s = max([*delivered, *given_up], default=max((t.ends_s for t in timings), default=begins_s))
-        if goal and len(delivered) >= goal:
-            ends_s = delivered[goal - 1]
         return min(ends_s, begins_s + deadline_s) if deadline_s else ends_s
+
+
+class _BusySlot(NamedTuple):
+    """One of the `cohort.size` slots of asynchronous rounds, while a client occupies it. It sorts by `free_s`."""
+
+    free_s: float  # when the client has delivered or timed out
+    client: str
+    timing: ClientTiming
 
 
 class _Asynchronous:
@@ -176,6 +217,7 @@ class _Asynchronous:
     """
 
     def __init__(self, world: World, buffered: Buffered, recipe: Recipe, devices: Devices, loads: Loads) -> None:
+        """Start the clock. Raise OperatorError if the buffer is larger than the federation."""
         self._world = world
         self._buffered = buffered
         self._recipe = recipe
@@ -183,9 +225,10 @@ class _Asynchronous:
         self._loads = loads
         self._now_s = world.starts_h * HOUR_S
         self._working: set[str] = set()
-        self._free: list[tuple[float, str, ClientTiming]] = []  # when each place becomes free
-        self._newest: dict[str, int] = {}  # the version from which each client delivered last
-        self._begun = 0
+        self._busy_slots: list[_BusySlot] = []  # a heap
+        self._last_delivered: dict[str, int] = {}  # the version from which each client delivered last
+        self._started_jobs = 0  # part of the seeds
+
         if buffered.size > len(devices):
             raise OperatorError(
                 f"world.buffered.size = {buffered.size} exceeds the number of clients: the federation has "
@@ -193,63 +236,84 @@ class _Asynchronous:
             )
 
     @property
-    def oldest(self) -> int | None:
-        return min((timing.version for _, _, timing in self._free), default=None)
+    def oldest_version(self) -> int | None:
+        return min((slot.timing.version for slot in self._busy_slots), default=None)
 
     def plan(self, n: int, attempt: int) -> Plan:
-        size = self._buffered.size
+        """Advance the clock until the buffer has enough updates for version n, and return what happened until then.
+
+        Updates of lost clients and those that are too stale don't count. If the buffer can't be filled, the plan has a
+        `reason`.
+        """
+        newest_version = n - 1
+        buffer_size = self._buffered.size
+        max_staleness = self._buffered.most_stale  # 0: no limit
+        max_timings = _MAX_TIMINGS_PER_UPDATE * max(buffer_size, self._recipe.cohort.size)
         begins_s = self._now_s
-        heard = list[ClientTiming]()
+
+        buffer = list[ClientTiming]()
         timings = list[ClientTiming]()
-        most = _TIMINGS * max(size, self._recipe.cohort.size)
-        while len(heard) < size and len(timings) < most:
-            if (timing := self._next(n - 1)) is None:
+        while len(buffer) < buffer_size and len(timings) < max_timings:
+            timing = self._wait_for_next_client(newest_version)
+            if timing is None:
                 break
             timings.append(timing)
-            too_stale = self._buffered.most_stale and n - 1 - timing.version > self._buffered.most_stale
+            too_stale = max_staleness and newest_version - timing.version > max_staleness
             if not timing.lost and not too_stale:
-                heard.append(timing)
+                buffer.append(timing)
+
         reason = ""
-        if len(heard) < size:
-            reason = f"{len(heard)} of {len(timings)} clients delivered, {size} are needed, and no more come"
+        if len(buffer) < buffer_size:
+            reason = f"{len(buffer)} of {len(timings)} clients delivered, {buffer_size} are needed, and no more come"
         return Plan(
             n=n,
             attempt=attempt,
             begins_s=begins_s,
             ends_s=self._now_s,
             asked=tuple(sorted({timing.client for timing in timings})),
-            heard=tuple(heard),
+            heard=tuple(buffer),
             timings=tuple(timings),
             reason=reason,
         )
 
-    def _next(self, version: int) -> ClientTiming | None:
-        """The next client whose place becomes free, and advance the clock; None if no client works or comes online."""
-        since_s = self._now_s
-        while True:
-            self._begin(version)
-            places = self._recipe.cohort.size - len(self._working)
-            comes_s = self._devices.next_arrival(self._now_s) if places else math.inf
-            if self._free and self._free[0][0] <= comes_s:
-                self._now_s, client, timing = heapq.heappop(self._free)
-                self._working.remove(client)
-                if not timing.lost:
-                    self._newest[client] = timing.version
-                return timing
-            if not self._free and comes_s > since_s + self._devices.period_s:
-                return None
-            self._now_s = comes_s
+    def _wait_for_next_client(self, version: int) -> ClientTiming | None:
+        """Advance the clock until a client has delivered or timed out, free its slot, and return its timing.
 
-    def _begin(self, version: int) -> None:
-        """Fill the free places with online clients that have not yet trained from this version."""
-        if (places := self._recipe.cohort.size - len(self._working)) <= 0:
+        Meanwhile, clients that come online fill the free slots and train from `version`. The result is None if no
+        client is working, and none can start within a whole period of the online hours.
+        """
+        waiting_since_s = self._now_s
+        while True:
+            self._fill_free_slots(version)
+            free_slots = self._recipe.cohort.size - len(self._working)
+            arrival_s = self._devices.next_arrival(self._now_s) if free_slots else math.inf
+
+            if self._busy_slots and self._busy_slots[0].free_s <= arrival_s:
+                slot = heapq.heappop(self._busy_slots)
+                self._now_s = slot.free_s
+                self._working.remove(slot.client)
+                if not slot.timing.lost:
+                    self._last_delivered[slot.client] = slot.timing.version
+                return slot.timing
+
+            if not self._busy_slots and arrival_s > waiting_since_s + self._devices.period_s:
+                return None
+            self._now_s = arrival_s
+
+    def _fill_free_slots(self, version: int) -> None:
+        """Start random online clients on this version, unless they are working or have already delivered from it."""
+        free_slots = self._recipe.cohort.size - len(self._working)
+        if free_slots <= 0:
             return
+
         idle = [
-            c for c in self._devices.there(self._now_s) if c not in self._working and self._newest.get(c, -1) < version
+            client
+            for client in self._devices.online_at(self._now_s)
+            if client not in self._working and self._last_delivered.get(client, -1) < version
         ]
-        draw = random.Random(f"{self._recipe.seed}/world/begin/{self._begun}")
-        for client in sorted(draw.sample(idle, min(places, len(idle)))):
-            self._begun += 1
+        rng = random.Random(f"{self._recipe.seed}/world/begin/{self._started_jobs}")
+        for client in sorted(rng.sample(idle, min(free_slots, len(idle)))):
+            self._started_jobs += 1
             timing = play(
                 self._world,
                 self._devices[client],
@@ -257,8 +321,8 @@ class _Asynchronous:
                 client=client,
                 version=version,
                 begins_s=self._now_s,
-                draw=random.Random(f"{self._recipe.seed}/world/stint/{self._begun}"),
+                draw=random.Random(f"{self._recipe.seed}/world/stint/{self._started_jobs}"),
             )
-            free_s = timing.ends_s + (self._recipe.cohort.patience_s if timing.lost else 0.0)
+            timeout_s = self._recipe.cohort.patience_s if timing.lost else 0.0  # until the server notices the loss
             self._working.add(client)
-            heapq.heappush(self._free, (free_s, client, timing))
+            heapq.heappush(self._busy_slots, _BusySlot(timing.ends_s + timeout_s, client, timing))
