@@ -66,29 +66,48 @@ def audit_run(
 ) -> Audit:
     """Run the recipe once with canaries in the federation and all clients in every round.
 
-    federation, recipe, clients, options: as for `simulate`.
-    examples: maximum number of real examples per client; with few, the audit is fast and memorization easy.
-    seed: of coins and canaries; the run itself uses the recipe's.
-    With unit "client", all clients have equal weights, so that canaries with a single example count as much as others.
-    Raises OperatorError for recipes that can't be audited.
+    A fair coin decides whether each canary takes part. The better the final model reveals these coins, the higher the
+    lower bound on epsilon that the audit finds.
+
+    Args:
+        federation: The clients, as for `simulate`.
+        recipe: The settings; by default the folder's recipe, or all defaults.
+        unit: Whether canaries are examples or whole clients. With "client", all clients have equal weights, so that
+            canaries with a single example count as much as others.
+        canaries: The number of canaries, of which about half take part.
+        examples: The maximum number of real examples per client. With few, the audit is fast and memorization easy.
+        clients: The number of clients, as for `simulate`.
+        rounds: Overrides the recipe's number of rounds.
+        seed: The seed of the coins and the canaries; the run itself uses the recipe's.
+        delta: The delta for the bound on epsilon.
+        confidence: The confidence level of that bound.
+        secure: Whether updates are masked.
+        options: Arguments of the function that creates the federation.
+        on_round: Called after each round.
+
+    Raises:
+        OperatorError: If the recipe or the clients' data can't be audited, or the run diverges.
     """
+    folder_recipe = None
     if isinstance(federation, str | Path):
-        made, found = find_federation(str(federation), clients, options)
+        real_clients, folder_recipe = find_federation(str(federation), clients, options)
     else:
-        made = as_federation(federation, clients, options)
-        found = None
-    settled = recipe or found or parse_recipe({"name": "audit", "task": "audit"})
+        real_clients = as_federation(federation, clients, options)
+    recipe = recipe or folder_recipe or parse_recipe({"name": "audit", "task": "audit"})
+
     rng = np.random.default_rng(seed)
     included_M = rng.random(canaries) < 0.5
     if unit == "example":
-        plan: _Examples | _Clients = _Examples(made, included_M, rng, examples)
+        experiment: _Examples | _CanaryClients = _Examples(real_clients, included_M, rng, examples)
     else:
-        settled = settled.model_copy(update={"strategy": settled.strategy.model_copy(update={"weighting": "uniform"})})
-        plan = _Clients(made, included_M, seed, examples, settled)
+        uniform_strategy = recipe.strategy.model_copy(update={"weighting": "uniform"})
+        recipe = recipe.model_copy(update={"strategy": uniform_strategy})
+        experiment = _CanaryClients(real_clients, included_M, seed, examples, recipe)
+
     with TemporaryDirectory(prefix="murmur-audit-") as folder:
         history = simulate(
-            plan.clients,
-            settled,
+            experiment.clients,
+            recipe,
             rounds=rounds,
             cohort=0,
             secure=secure,
@@ -96,7 +115,8 @@ def audit_run(
             folder=folder,
             progress=False,
         )
-        scores_M = plan.scores(load_file(Path(folder) / "version-0.safetensors"), history.state_dict())
+        scores_M = experiment.scores(load_file(Path(folder) / "version-0.safetensors"), history.state_dict())
+
     if not np.isfinite(scores_M).all():
         raise OperatorError("the run diverged, so its final model has no finite scores: lower train.lr")
     finding = audit(scores_M, included_M, delta=delta, confidence=confidence)
@@ -107,67 +127,81 @@ class _Examples:
     """Canary examples, equally many at each client. Those excluded by the coins are not used in training."""
 
     def __init__(self, federation: Federation, included_M: Array, rng: np.random.Generator, examples: int) -> None:
+        """Turn some of each client's examples into canaries, and create `clients`, the tasks to simulate.
+
+        Each client trains on at most `examples` of its other examples, and on its canaries that are in `included_M`.
+        """
         self._task = federation.task(federation.ids[0])
         self._canaries: dict[int, Pair] = {}
         self.clients: dict[str, Task] = {}
-        for k, client in enumerate(federation.ids):
+        for position, client in enumerate(federation.ids):
             task = federation.task(client)
-            mine = range(k, len(included_M), len(federation))
+            numbers = range(position, len(included_M), len(federation))  # the canaries go to the clients in turn
+            count = len(numbers)
             train = _train_data(task, client)
-            if len(train) <= len(mine):
+            if len(train) <= count:
                 raise OperatorError(
-                    f"{client} has {len(train)} examples, which leaves none in addition to {len(mine)} canaries"
+                    f"{client} has {len(train)} examples, which leaves none in addition to {count} canaries"
                 )
+
+            # A canary is a random example with shuffled inputs and the target of another one.
             order = rng.permutation(len(train)).tolist()
-            taken = [train[i] for i in order[: len(mine)]]
-            targets = _dealt_anew([y for _, y in taken])
-            for m, (x, _), target in zip(mine, taken, targets, strict=True):
-                self._canaries[m] = (_shuffled(x, rng), target)
-            own = [train[i] for i in order[len(mine) : len(mine) + examples]]
-            self.clients[client] = _With(task, own + [self._canaries[m] for m in mine if included_M[m]])
+            originals = [train[row] for row in order[:count]]
+            new_targets = _dealt_anew([target for _, target in originals])
+            for number, (inputs, _), target in zip(numbers, originals, new_targets, strict=True):
+                self._canaries[number] = (_shuffle_elements(inputs, rng), target)
+
+            real_examples = [train[row] for row in order[count : count + examples]]
+            included_canaries = [self._canaries[number] for number in numbers if included_M[number]]
+            self.clients[client] = _TaskWithData(task, real_examples + included_canaries)
 
     @torch.no_grad()
     def scores(self, first: Tensors, last: Tensors) -> Array:
-        """(M,): the lower the loss in the final model, the more likely the canary took part."""
+        """Return each canary's negative loss in the final model, (M,): the higher, the more likely it took part."""
         model = built(self._task)
         objective = Objective(self._task)
         model.load_state_dict(last)
         model.eval()
+
         collate = optional(self._task, "collate") or default_collate
-        found: list[float] = []
-        for m in range(len(self._canaries)):
-            inputs, target = collate([self._canaries[m]])
-            found.append(-float(objective.loss(model(inputs), target)))
-        return np.array(found)
+        scores: list[float] = []
+        for number in range(len(self._canaries)):
+            inputs, target = collate([self._canaries[number]])
+            scores.append(-float(objective.loss(model(inputs), target)))
+        return np.array(scores)
 
 
-class _Clients:
+class _CanaryClients:
     """Canary clients: each one's loss decreases along its random direction only."""
 
     def __init__(self, federation: Federation, included_M: Array, seed: int, examples: int, recipe: Recipe) -> None:
+        """Create `clients`: the real ones with at most `examples` examples each, and the canaries in `included_M`."""
         self._seed = seed
         self._count = len(included_M)
-        norm = recipe.dp.clip_norm if recipe.dp.mode != "off" else 1.0
-        # SGD's update has this norm, with one step per epoch
-        push = norm / (recipe.train.lr * recipe.train.steps_over(1))
         self._model = federation.task(federation.ids[0]).model
+
+        # With a gradient of this norm and one step per epoch, SGD gives a canary's update the norm `update_norm`.
+        update_norm = recipe.dp.clip_norm if recipe.dp.mode != "off" else 1.0
+        gradient_norm = update_norm / (recipe.train.lr * recipe.train.steps_over(1))
+
         self.clients: dict[str, Task] = {}
         for client in federation.ids:
             task = federation.task(client)
             train = _train_data(task, client)
-            own = [train[i] for i in range(min(examples, len(train)))]
-            self.clients[client] = _With(task, own, model=self._pushed)
-        for m in np.flatnonzero(included_M).tolist():
-            self.clients[f"zz-canary-{m:06d}"] = _Canary(self._pushed, m, push)
+            real_examples = [train[row] for row in range(min(examples, len(train)))]
+            self.clients[client] = _TaskWithData(task, real_examples, model=self._make_model)
+        for number in np.flatnonzero(included_M).tolist():
+            self.clients[f"zz-canary-{number:06d}"] = _Canary(self._make_model, number, gradient_norm)
 
-    def _pushed(self) -> nn.Module:
+    def _make_model(self) -> nn.Module:
         return _Pushed(uncompiled(self._model()), self._seed)
 
     def scores(self, first: Tensors, last: Tensors) -> Array:
-        """(M,): the larger the change along a canary's direction, the more likely it took part."""
-        names = [name for name, p in self._pushed().named_parameters() if p.requires_grad]
-        moved_D = torch.cat([(last[name] - first[name]).flatten() for name in names])
-        return np.array([float(moved_D @ _direction(self._seed, m, len(moved_D))) for m in range(self._count)])
+        """Return how far the model moved along each canary's direction, (M,); far suggests that it took part."""
+        names = [name for name, parameter in self._make_model().named_parameters() if parameter.requires_grad]
+        change_D = torch.cat([(last[name] - first[name]).flatten() for name in names])
+        scores = [float(change_D @ _direction(self._seed, number, len(change_D))) for number in range(self._count)]
+        return np.array(scores)
 
 
 class _Pushed(nn.Module):
@@ -181,31 +215,35 @@ class _Pushed(nn.Module):
     def forward(self, inputs: Any) -> Any:
         if not (isinstance(inputs, dict) and "canary" in inputs):
             return self.model(inputs)
-        flat_D = torch.cat([p.flatten() for p in self.model.parameters() if p.requires_grad])
-        return torch.stack([flat_D @ _direction(self._seed, int(m), len(flat_D)) for m in inputs["canary"]])
+        weights_D = torch.cat([parameter.flatten() for parameter in self.model.parameters() if parameter.requires_grad])
+        outputs = [weights_D @ _direction(self._seed, int(number), len(weights_D)) for number in inputs["canary"]]
+        return torch.stack(outputs)
 
 
 class _Canary:
-    """A client with one example, its number, whose gradient is `-push` times its direction."""
+    """A client with one example, its number, whose gradient is `-gradient_norm` times its direction."""
 
-    def __init__(self, model: Callable[[], nn.Module], number: int, push: float) -> None:
+    def __init__(self, model: Callable[[], nn.Module], number: int, gradient_norm: float) -> None:
         self.model = model
         self._number = number
-        self._push = push
+        self._gradient_norm = gradient_norm
 
     def data(self, split: str) -> Dataset[Any] | None:
-        return _data([({"canary": torch.tensor(self._number)}, torch.tensor(0))]) if split == "train" else None
+        if split != "train":
+            return None
+        inputs = {"canary": torch.tensor(self._number)}
+        return _as_dataset([(inputs, torch.tensor(0))])
 
     def loss(self, output: Tensor, target: Tensor) -> Tensor:
-        return -self._push * output.sum()
+        return -self._gradient_norm * output.sum()
 
 
-class _With:
+class _TaskWithData:
     """A task with other training data and no test data; perhaps with a wrapped model."""
 
     def __init__(self, task: Task, train: list[Pair], *, model: Callable[[], nn.Module] | None = None) -> None:
         self._task = task
-        self._train = _data(train)
+        self._train = _as_dataset(train)
         self.model = model or task.model
 
     def data(self, split: str) -> Dataset[Any] | None:
@@ -216,6 +254,8 @@ class _With:
 
 
 class _Pairs(Dataset[Any]):
+    """A data set of (inputs, target) pairs in a list."""
+
     def __init__(self, pairs: list[Pair]) -> None:
         self._pairs = pairs
 
@@ -226,22 +266,24 @@ class _Pairs(Dataset[Any]):
         return self._pairs[index]
 
 
-def _data(pairs: list[Pair]) -> Dataset[Any]:
-    """The pairs as a data set; stacked if possible, which trains many times faster."""
+def _as_dataset(pairs: list[Pair]) -> Dataset[Any]:
+    """Return the pairs as a data set, stacked into tensors if possible, which trains many times faster."""
     inputs, targets = zip(*pairs, strict=True)
     for values in (inputs, targets):
-        if not all(isinstance(v, Tensor) and v.shape == values[0].shape for v in values):
+        if not all(isinstance(value, Tensor) and value.shape == values[0].shape for value in values):
             return _Pairs(pairs)
     return TensorDataset(torch.stack(inputs), torch.stack(targets))
 
 
 def _direction(seed: int, number: int, size: int) -> Tensor:
-    """A random unit vector, (D,), reproducible from seed and number."""
-    drawn_D = torch.randn(size, generator=torch.Generator().manual_seed(derive_seed("canary", seed, number)))
-    return drawn_D / drawn_D.norm()
+    """Return a canary's random unit vector, (D,), which is reproducible from the seed and the canary's number."""
+    generator = torch.Generator().manual_seed(derive_seed("canary", seed, number))
+    normal_D = torch.randn(size, generator=generator)
+    return normal_D / normal_D.norm()
 
 
 def _train_data(task: Task, client: str) -> Any:
+    """Return the task's training data, or raise OperatorError unless it is a single map-style data set."""
     with task_imports(task):
         data = task.data("train")
     if data is None:
@@ -251,18 +293,27 @@ def _train_data(task: Task, client: str) -> Any:
     return data
 
 
-def _shuffled(value: Any, rng: np.random.Generator) -> Any:
-    """A tensor with its elements shuffled; other values are unchanged."""
+def _shuffle_elements(value: Any, rng: np.random.Generator) -> Any:
+    """Return a tensor with its elements shuffled; other values are unchanged."""
     if not isinstance(value, Tensor):
         return value
-    return value.flatten()[torch.from_numpy(rng.permutation(value.numel()))].reshape(value.shape)
+    order = torch.from_numpy(rng.permutation(value.numel()))
+    return value.flatten()[order].reshape(value.shape)
 
 
 def _dealt_anew(targets: list[Any]) -> list[Any]:
-    """The targets, sorted if they are numbers and shifted by half, so that all classes change if each is small."""
-    numbers = [float(y) if isinstance(y, Tensor | float | int) and np.ndim(y) == 0 else 0.0 for y in targets]
-    order = np.argsort(numbers, kind="stable").tolist()
-    dealt = list(targets)
-    for i, at in enumerate(order):
-        dealt[at] = targets[order[(i + len(order) // 2) % len(order)]]
-    return dealt
+    """Return the targets permuted so that every example gets another class, if each class is small enough.
+
+    In sorted order, each example takes the target half the list away. Targets other than numbers are not sorted.
+    """
+    sort_keys = [
+        float(target) if isinstance(target, Tensor | float | int) and np.ndim(target) == 0 else 0.0
+        for target in targets
+    ]
+    order = np.argsort(sort_keys, kind="stable").tolist()
+
+    permuted = list(targets)
+    for rank, index in enumerate(order):
+        opposite_rank = (rank + len(order) // 2) % len(order)
+        permuted[index] = targets[order[opposite_rank]]
+    return permuted

@@ -9,19 +9,27 @@ from torch.nn.functional import cross_entropy, nll_loss
 
 
 def accuracy(output: Any, target: Tensor, criterion: object = cross_entropy) -> dict[str, tuple[Tensor, Tensor]]:
-    """Correct predictions and labelled targets; nothing unless one dimension of the output clearly has the classes.
+    """Return the metric "accuracy" as (correct predictions, labelled targets), or nothing if the classes are unclear.
 
-    A single score may be a logit, a probability or a count, so it has no accuracy.
+    The classes are clear if exactly one candidate dimension of the output has several entries and leaves the target's
+    shape when it is removed. A single score may be a logit, a probability or a count, so it has no accuracy. Targets
+    that are not a class, or are the criterion's `ignore_index`, don't count.
     """
     if not isinstance(output, Tensor) or output.ndim < 2:
         return {}
-    if target.ndim == output.ndim:
+    if target.ndim == output.ndim:  # it may have a dimension of size 1 instead of the classes
         target = target.squeeze((1, -1) if target.ndim > 2 else 1)
-    of_torch = criterion in (cross_entropy, nll_loss) or isinstance(criterion, nn.CrossEntropyLoss | nn.NLLLoss)
-    shape, possible = output.shape, {1} if of_torch else {1, output.ndim - 1}  # images (N, C, …), tokens (N, …, C)
-    dims = [dim for dim in possible if shape[dim] > 1 and shape[:dim] + shape[dim + 1 :] == target.shape]
-    if len(dims) != 1:
+
+    # Torch's losses have the classes in dimension 1, as in images (N, C, …). Others may have them last: (N, …, C).
+    is_torch_loss = criterion in (cross_entropy, nll_loss) or isinstance(criterion, nn.CrossEntropyLoss | nn.NLLLoss)
+    candidates = {1} if is_torch_loss else {1, output.ndim - 1}
+    shape = output.shape
+    class_dims = [dim for dim in candidates if shape[dim] > 1 and shape[:dim] + shape[dim + 1 :] == target.shape]
+    if len(class_dims) != 1:
         return {}
+    (class_dim,) = class_dims
+
     target = target.long()
-    labelled = (target >= 0) & (target < shape[dims[0]]) & (target != getattr(criterion, "ignore_index", -1))
-    return {"accuracy": (((output.argmax(dims[0]) == target) & labelled).sum(), labelled.sum())}
+    labelled = (target >= 0) & (target < shape[class_dim]) & (target != getattr(criterion, "ignore_index", -1))
+    correct = (output.argmax(class_dim) == target) & labelled
+    return {"accuracy": (correct.sum(), labelled.sum())}

@@ -5,7 +5,7 @@ Neither package is imported here, so neither has to be installed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, cast
@@ -19,7 +19,18 @@ from murmur.protocol.errors import OperatorError
 
 from ..federation import Federation, numbered
 from ..partitioning import Array, Partition, by_group
-from .arrays import Loss, Metrics, Model, check_share, held_out, maker, named, names_of, plain, usual
+from .arrays import (
+    Loss,
+    Metrics,
+    Model,
+    check_test_share,
+    client_names,
+    model_factory,
+    split_train_test,
+    to_client_names,
+    to_tensor,
+    with_default_loss,
+)
 
 
 def from_huggingface(
@@ -36,7 +47,7 @@ def from_huggingface(
     test: float = 0.0,
     seed: int = 0,
 ) -> Federation:
-    """Clients with data from Hugging Face, for `simulate`. A client's columns are read when they are first needed.
+    """Create clients with data from Hugging Face, for `simulate`. A client's columns are read when first needed.
 
     Args:
         source: A `datasets.Dataset` with `by`; a mapping of clients' names to data sets, or to dicts of them with
@@ -55,61 +66,86 @@ def from_huggingface(
     Raises:
         OperatorError: For an invalid source, and for invalid columns when a client is first used.
     """
-    check_share(test)
-    wanted = (features,) if isinstance(features, str) else tuple(features)
-    loss, metrics = usual(loss, metrics)
-    common = partial(
-        _Columns, features=wanted, label=label, model=maker(model), loss=loss, metrics=metrics, transform=transform,
-        test=test, seed=seed,
-    )  # fmt: skip
-    loads = _clients(source, by, split)
-    tasks: dict[str, Callable[[], Any]] = {name: partial(common, name=name, load=load) for name, load in loads}
+    check_test_share(test)
+    feature_columns = (features,) if isinstance(features, str) else tuple(features)
+    loss, metrics = with_default_loss(loss, metrics)
+    make_task = partial(
+        _Columns,
+        features=feature_columns,
+        label=label,
+        model=model_factory(model),
+        loss=loss,
+        metrics=metrics,
+        transform=transform,
+        test=test,
+        seed=seed,
+    )
+    tasks: dict[str, Callable[[], Any]] = {
+        name: partial(make_task, name=name, load=load) for name, load in _client_loaders(source, by, split).items()
+    }
     return Federation(tasks)
 
 
-def _clients(source: Any, by: str | Partition | None, split: str) -> Iterator[tuple[str, Callable[[], Any]]]:
-    """Each client's name, and a function that returns its data set."""
+def _client_loaders(source: Any, by: str | Partition | None, split: str) -> dict[str, Callable[[], Any]]:
+    """Return, by client name, a function that loads the client's data set.
+
+    The source is one data set, which `by` divides; or a mapping or sequence with one entry per client; or an object of
+    flwr-datasets, from which `split` is used.
+    """
     if _is_dataset(source):
-        yield from _divided(source, by)
-        return
+        return _divide_dataset(source, by)
     if by is not None:
         raise OperatorError("by divides one data set, and this source is divided already: leave it out")
+
     if isinstance(source, Mapping):
-        given = cast(Mapping[str, Any], source)
-        if given.keys() <= {"train", "test", "validation"}:
+        datasets = cast(Mapping[str, Any], source)
+        if datasets.keys() <= {"train", "test", "validation"}:
             raise OperatorError('this is one data set in splits: give source["train"], and by= to divide it')
-        yield from zip(named(given), (partial(given.__getitem__, key) for key in given), strict=True)
-        return
-    if not hasattr(source, "load_partition"):
-        if not (hasattr(source, "__len__") and hasattr(source, "__getitem__")):
-            raise OperatorError(
-                f"a {type(source).__name__} is not a data set, a partitioner, or a mapping or sequence of data "
-                "sets; load a streamed data set first"
-            )
-        yield from zip(numbered(len(source)), (partial(source.__getitem__, n) for n in range(len(source))), strict=True)
-        return
+        return {
+            name: partial(datasets.__getitem__, key)
+            for name, key in zip(to_client_names(datasets), datasets, strict=True)
+        }
+
+    if hasattr(source, "load_partition"):
+        return _flower_loaders(source, split)
+
+    if not (hasattr(source, "__len__") and hasattr(source, "__getitem__")):
+        raise OperatorError(
+            f"a {type(source).__name__} is not a data set, a partitioner, or a mapping or sequence of data "
+            "sets; load a streamed data set first"
+        )
+    return {name: partial(source.__getitem__, number) for number, name in enumerate(numbered(len(source)))}
+
+
+def _flower_loaders(source: Any, split: str) -> dict[str, Callable[[], Any]]:
+    """Return each client's loader from a partitioner of flwr-datasets, or from a split of its `FederatedDataset`."""
     load = source.load_partition
     partitioner = source
-    if (each := getattr(source, "partitioners", None)) is not None:
-        if split not in each:
-            raise OperatorError(f"the data set is divided in {', '.join(each) or 'no split'}, not in {split!r}")
+    partitioners_by_split = getattr(source, "partitioners", None)  # only a FederatedDataset has them
+    if partitioners_by_split is not None:
+        if split not in partitioners_by_split:
+            splits = ", ".join(partitioners_by_split) or "no split"
+            raise OperatorError(f"the data set is divided in {splits}, not in {split!r}")
         load = partial(load, split=split)
-        partitioner = each[split]
+        partitioner = partitioners_by_split[split]
+
+    # Clients are named after the values of the column that divides the data, if there is one.
     count = int(partitioner.num_partitions)
-    ids = getattr(partitioner, "partition_id_to_natural_id", None) or {}
-    names = named([ids[n] for n in range(count)]) if ids else numbered(count)
-    yield from zip(names, (partial(load, n) for n in range(count)), strict=True)
+    natural_ids = getattr(partitioner, "partition_id_to_natural_id", None)
+    names = to_client_names([natural_ids[number] for number in range(count)]) if natural_ids else numbered(count)
+    return {name: partial(load, number) for number, name in enumerate(names)}
 
 
-def _divided(dataset: Any, by: str | Partition | None) -> Iterator[tuple[str, Callable[[], Any]]]:
+def _divide_dataset(dataset: Any, by: str | Partition | None) -> dict[str, Callable[[], Any]]:
+    """Return each client's loader for its rows of one data set, which is divided by a column or a partition."""
     if by is None:
         raise OperatorError("one data set is one client: give by, a column with the clients or a Partition")
     if isinstance(by, str):
-        column = _read(dataset, (by,))[by]
+        column = _read_columns(dataset, (by,))[by]
         if column.dtype == object and any(value is None for value in column):
             raise OperatorError(f"column {by!r} has rows without a value, which belong to no client: filter them out")
         by = by_group(column)
-    yield from zip(names_of(by), (partial(dataset.select, part) for part in by.parts), strict=True)
+    return {name: partial(dataset.select, rows) for name, rows in zip(client_names(by), by.parts, strict=True)}
 
 
 @dataclass(kw_only=True)
@@ -132,35 +168,42 @@ class _Columns:
 
     @cached_property
     def _splits(self) -> dict[str, TensorDataset]:
+        """The client's data by split: the source's own splits, or else its rows divided by the share `test`."""
         try:
-            given = self.load()
-            if isinstance(given, Mapping):
-                return self._ready(cast(Mapping[str, Any], given))
-            if not _is_dataset(given):
-                raise OperatorError(f"a {type(given).__name__} is not a data set")
-            whole = self._tensors(given)
+            loaded = self.load()
+            if isinstance(loaded, Mapping):
+                return self._convert_splits(cast(Mapping[str, Any], loaded))
+            if not _is_dataset(loaded):
+                raise OperatorError(f"a {type(loaded).__name__} is not a data set")
+            all_rows = self._to_tensors(loaded)
         except OperatorError as error:
             raise OperatorError(f"{self.name}: {error}") from None
-        trains, tests = held_out(len(whole), self.test, self.seed)
-        if not len(tests):
-            return {"train": whole}
-        return {"train": TensorDataset(*whole[trains]), "test": TensorDataset(*whole[tests])}
 
-    def _ready(self, given: Mapping[str, Any]) -> dict[str, TensorDataset]:
-        if "train" not in given:
-            raise OperatorError(f"its splits are {', '.join(given)}: one has to be 'train'")
-        if self.test and "test" in given:
+        train_rows, test_rows = split_train_test(len(all_rows), self.test, self.seed)
+        if not len(test_rows):
+            return {"train": all_rows}
+        return {"train": TensorDataset(*all_rows[train_rows]), "test": TensorDataset(*all_rows[test_rows])}
+
+    def _convert_splits(self, splits: Mapping[str, Any]) -> dict[str, TensorDataset]:
+        if "train" not in splits:
+            raise OperatorError(f"its splits are {', '.join(splits)}: one has to be 'train'")
+        if self.test and "test" in splits:
             raise OperatorError("it has a split 'test' already: leave test= out")
-        return {split: self._tensors(given[split]) for split in ("train", "validation", "test") if split in given}
+        return {split: self._to_tensors(splits[split]) for split in ("train", "validation", "test") if split in splits}
 
-    def _tensors(self, dataset: Any) -> TensorDataset:
-        columns = _read(dataset, (*self.features, self.label))
+    def _to_tensors(self, dataset: Any) -> TensorDataset:
+        """Read the feature and label columns into (inputs, targets), or raise OperatorError if they are unusable."""
+        columns = _read_columns(dataset, (*self.features, self.label))
         for name, values in columns.items():
-            if values.dtype.kind not in "biuf" and not (self.transform and name != self.label):
-                raise OperatorError(f"column {name!r} {_what_is_wrong(values)}")
-        parts = [columns[name] for name in self.features]
-        held = parts[0] if len(parts) == 1 else np.stack(parts, 1).astype(np.float32)
-        inputs = torch.as_tensor(self.transform(held)) if self.transform else plain(held)
+            is_numeric = values.dtype.kind in "biuf"
+            is_transformed = self.transform and name != self.label
+            if not is_numeric and not is_transformed:
+                raise OperatorError(f"column {name!r} {_why_not_numeric(values)}")
+
+        feature_columns = [columns[name] for name in self.features]
+        features = feature_columns[0] if len(feature_columns) == 1 else np.stack(feature_columns, 1).astype(np.float32)
+        inputs = torch.as_tensor(self.transform(features)) if self.transform else to_tensor(features)
+
         targets = torch.from_numpy(np.array(columns[self.label]))
         if len(inputs) != len(targets):
             raise OperatorError(f"transform made {len(inputs)} inputs of {len(targets)} rows")
@@ -169,14 +212,14 @@ class _Columns:
         return TensorDataset(inputs, targets.float() if targets.is_floating_point() else targets.long())
 
 
-def _read(dataset: Any, names: tuple[str, ...]) -> dict[str, Array]:
+def _read_columns(dataset: Any, names: tuple[str, ...]) -> dict[str, Array]:
     if missing := [name for name in names if name not in dataset.column_names]:
         raise OperatorError(f"there is no column {missing[0]!r}; there are {', '.join(dataset.column_names)}")
     rows = dataset.select_columns(list(dict.fromkeys(names))).with_format("numpy")[:]
     return {name: np.asarray(rows[name]) for name in names}
 
 
-def _what_is_wrong(values: Array) -> str:
+def _why_not_numeric(values: Array) -> str:
     if values.dtype.kind in "US":
         return "holds text: make numbers of it first, as class_encode_column or a tokenizer does, or by transform"
     return "has rows of different shapes, or without a value: pad, crop or filter them first, or by transform"

@@ -10,12 +10,15 @@ import numpy as np
 from ..partitioning import Partition
 
 MOST = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
-NAMED = 12  # classes with their own colour; the others share the last one
+MAX_COLOURS = 12  # classes with their own colour; the others share the last one
+
+# Sizes in pixels
 WIDTH = 760
-LEFT = 120
-BAR = 12
-STEP = 17
-TOP = 64
+LEFT_MARGIN = 120
+BAR_HEIGHT = 12
+ROW_HEIGHT = 17
+TOP_MARGIN = 64
+
 # Paul Tol's muted scheme and three more, distinguishable with colour blindness; tooltips have the figures.
 COLOURS = (
     "#88ccee", "#cc6677", "#117733", "#ddcc77", "#332288", "#aa4499", "#44aa99", "#999933", "#882255", "#d95f02",
@@ -26,54 +29,73 @@ STYLE = """text{font:12px system-ui,sans-serif;fill:#1c2b2d}.dim{fill:#5d6f72}.b
 
 
 def picture(partition: Partition, labels: Any = None) -> str:
-    """A complete SVG file in the reader's light or dark theme. labels: (N,), whose classes divide the bars."""
+    """Return a complete SVG file, in the reader's light or dark theme, with one bar for each client's examples.
+
+    With `labels`, one for each example, the bars are divided by class. Of more than `MOST` clients, some are selected
+    evenly from the smallest to the largest.
+    """
     sizes = partition.sizes
-    shown = np.arange(len(partition))
-    if len(shown) > MOST:
-        shown = np.argsort(sizes, kind="stable")[np.linspace(0, len(shown) - 1, MOST).round().astype(int)]
+    clients = np.arange(len(partition))
+    if len(clients) > MOST:
+        ranks = np.linspace(0, len(clients) - 1, MOST).round().astype(int)
+        clients = np.argsort(sizes, kind="stable")[ranks]
+
+    # K = clients, C = classes. Without labels, there is a single unnamed class.
     counts_KC = partition.counts(labels) if labels is not None else sizes[:, None]
-    classes = [str(c) for c in np.unique(np.asarray(labels)).tolist()] if labels is not None else []
-    height = TOP + STEP * len(shown) + 24
-    scale = (WIDTH - LEFT - 70) / max(int(sizes.max()), 1)
-    found = [
+    classes = [str(label) for label in np.unique(np.asarray(labels)).tolist()] if labels is not None else []
+
+    height = TOP_MARGIN + ROW_HEIGHT * len(clients) + 24
+    pixels_per_example = (WIDTH - LEFT_MARGIN - 70) / max(int(sizes.max()), 1)
+    elements = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" '
-        f'role="img" aria-label="{escape(_said(partition), quote=True)}">',
+        f'role="img" aria-label="{escape(_summarize(partition), quote=True)}">',
         f'<style>{STYLE}</style><rect class="back" width="100%" height="100%"/>',
         f'<text x="12" y="22">{escape(partition.described)}</text>',
-        *_legend(classes),
+        *_draw_legend(classes),
     ]
-    for row, k in enumerate(shown):
-        y = TOP + STEP * row
-        x = float(LEFT)
-        name = partition.names[k] if partition.names else str(k)
-        found.append(f'<text class="dim" x="{LEFT - 8}" y="{y + BAR - 2}" text-anchor="end">{escape(name[:16])}</text>')
-        for c, count in enumerate(counts_KC[k].tolist()):
-            if count:
-                told = f"{count} of class {classes[c]}" if classes else f"{count} examples"
-                found.append(
-                    f'<rect x="{x:.1f}" y="{y}" width="{count * scale:.1f}" height="{BAR}" fill="{_colour(c)}">'
-                    f"<title>{escape(f'{name}: {told}')}</title></rect>"
-                )
-                x += count * scale
-        found.append(f'<text class="dim" x="{x + 6:.1f}" y="{y + BAR - 2}">{sizes[k]}</text>')
-    return "\n".join([*found, "</svg>", ""])
+
+    # Each row has the client's name, a rectangle for each of its classes, and its size.
+    for row, client in enumerate(clients):
+        y = TOP_MARGIN + ROW_HEIGHT * row
+        text_y = y + BAR_HEIGHT - 2
+        name = partition.names[client] if partition.names else str(client)
+        elements.append(
+            f'<text class="dim" x="{LEFT_MARGIN - 8}" y="{text_y}" text-anchor="end">{escape(name[:16])}</text>'
+        )
+
+        x = float(LEFT_MARGIN)
+        for class_index, count in enumerate(counts_KC[client].tolist()):
+            if not count:
+                continue
+            width = count * pixels_per_example
+            tooltip = f"{name}: {count} of class {classes[class_index]}" if classes else f"{name}: {count} examples"
+            elements.append(
+                f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{BAR_HEIGHT}" fill="{_colour(class_index)}">'
+                f"<title>{escape(tooltip)}</title></rect>"
+            )
+            x += width
+        elements.append(f'<text class="dim" x="{x + 6:.1f}" y="{text_y}">{sizes[client]}</text>')
+    return "\n".join([*elements, "</svg>", ""])
 
 
-def _said(partition: Partition) -> str:
+def _summarize(partition: Partition) -> str:
     facts = partition.facts()
-    shown = f"; {MOST} of the clients are shown" if len(partition) > MOST else ""
-    return f"{partition.described}: {facts['smallest']:.0f} to {facts['largest']:.0f} examples each{shown}"
+    summary = f"{partition.described}: {facts['smallest']:.0f} to {facts['largest']:.0f} examples each"
+    if len(partition) > MOST:
+        summary += f"; {MOST} of the clients are shown"
+    return summary
 
 
-def _legend(classes: list[str]) -> list[str]:
-    found: list[str] = []
-    for c, name in enumerate(classes[:NAMED]):
-        x = 12 + 60 * c
-        last = c == NAMED - 1 and len(classes) > NAMED
-        found.append(f'<rect x="{x}" y="36" width="10" height="10" fill="{_colour(c)}"/>')
-        found.append(f'<text class="dim" x="{x + 14}" y="45">{escape("others" if last else name[:6])}</text>')
-    return found
+def _draw_legend(classes: list[str]) -> list[str]:
+    elements: list[str] = []
+    for class_index, name in enumerate(classes[:MAX_COLOURS]):
+        x = 12 + 60 * class_index
+        shares_colour = class_index == MAX_COLOURS - 1 and len(classes) > MAX_COLOURS
+        label = "others" if shares_colour else name[:6]
+        elements.append(f'<rect x="{x}" y="36" width="10" height="10" fill="{_colour(class_index)}"/>')
+        elements.append(f'<text class="dim" x="{x + 14}" y="45">{escape(label)}</text>')
+    return elements
 
 
-def _colour(c: int) -> str:
-    return COLOURS[min(c, NAMED - 1)]
+def _colour(class_index: int) -> str:
+    return COLOURS[min(class_index, MAX_COLOURS - 1)]

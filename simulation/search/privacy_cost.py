@@ -12,48 +12,51 @@ from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.privacy.dp.plan import epsilon_of
 from murmur.protocol.recipe import Recipe
 
-# the ledger that protects whole clients; the others belong to one client each and protect its examples
+# The name of the ledger that protects whole clients. The others belong to one client each, and protect its examples.
 ALL_CLIENTS = "clients"
 ADAPTIVE = "later trials were chosen by what earlier ones gave; each trial's own noise was fixed before it began"
 
-Spent = Mapping[str, tuple[PrivacyEvent, ...]]
+Spent = Mapping[str, tuple[PrivacyEvent, ...]]  # privacy events by the name of their ledger
 
 
 def joined(events: tuple[PrivacyEvent, ...]) -> tuple[PrivacyEvent, ...]:
-    """The same events, with equal ones merged."""
+    """Return the same events, with equal ones merged into one with their total count."""
     counts: Counter[PrivacyEvent] = Counter()
     for event in events:
         counts[replace(event, count=1)] += event.count
     return tuple(replace(event, count=n) for event, n in counts.items())
 
 
-def together(*ledgers: Spent) -> dict[str, tuple[PrivacyEvent, ...]]:
-    """The events of several trials, combined by ledger."""
-    names = sorted({whose for ledger in ledgers for whose in ledger})
-    return {whose: joined(tuple(e for ledger in ledgers for e in ledger.get(whose, ()))) for whose in names}
+def combine_ledgers(*trials: Spent) -> dict[str, tuple[PrivacyEvent, ...]]:
+    """Return the events of several trials together, by ledger."""
+    combined: dict[str, tuple[PrivacyEvent, ...]] = {}
+    for ledger in sorted({ledger for trial in trials for ledger in trial}):
+        events = tuple(event for trial in trials for event in trial.get(ledger, ()))
+        combined[ledger] = joined(events)
+    return combined
 
 
 def epsilons(recipe: Recipe, spent: Spent) -> dict[str, Epsilon]:
-    """The epsilon of each ledger at the recipe's delta, by RDP, which allows adaptive composition.
+    """Return the epsilon of each ledger at the recipe's delta, by RDP, which allows adaptive composition.
 
     Source: Feldman and Zrnic 2021, "Individual Privacy Accounting via a Rényi Filter", theorem 4.3, arXiv:2008.11193.
     """
-    found: dict[str, Epsilon] = {}
-    for whose, events in spent.items():
-        if whose == ALL_CLIENTS:
-            said = epsilon_of(recipe, events)
+    by_ledger: dict[str, Epsilon] = {}
+    for ledger, events in spent.items():
+        if ledger == ALL_CLIENTS:
+            bound = epsilon_of(recipe, events)
         else:
-            said = epsilon(events, recipe.dp.delta, unit="example", assumptions=ASSUMPTIONS)
-        found[whose] = replace(said, assumptions=(*said.assumptions, ADAPTIVE))
-    return found
+            bound = epsilon(events, recipe.dp.delta, unit="example", assumptions=ASSUMPTIONS)
+        by_ledger[ledger] = replace(bound, assumptions=(*bound.assumptions, ADAPTIVE))
+    return by_ledger
 
 
-def written(spent: Spent) -> dict[str, Any]:
-    """Ledgers as JSON values."""
-    return {whose: [e.to_json() for e in joined(events)] for whose, events in spent.items()}
+def spent_to_json(spent: Spent) -> dict[str, Any]:
+    """Return ledgers as JSON values."""
+    return {ledger: [event.to_json() for event in joined(events)] for ledger, events in spent.items()}
 
 
 def read_spent(attributes: Mapping[str, Any]) -> Spent:
     """Read ledgers from a trial's attributes."""
-    kept: Mapping[str, Any] = attributes.get("spent", {})
-    return {whose: tuple(PrivacyEvent.from_json(e) for e in events) for whose, events in kept.items()}
+    stored: Mapping[str, Any] = attributes.get("spent", {})
+    return {ledger: tuple(PrivacyEvent.from_json(event) for event in events) for ledger, events in stored.items()}

@@ -26,7 +26,7 @@ from murmur.protocol.errors import MurmurError, NotAllowed, NotAuthenticated, Op
 from murmur.protocol.metrics import lower_is_better, parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
 
-from .privacy_cost import Spent, epsilons, read_spent, together, written
+from .privacy_cost import Spent, combine_ledgers, epsilons, read_spent, spent_to_json
 from .space import Space, Value, grid, with_changes
 
 if TYPE_CHECKING:
@@ -35,9 +35,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FILE = "search.sqlite"
-TRIALS = 20  # default if neither the caller nor a grid sets the number
+DEFAULT_TRIALS = 20  # if neither the caller nor a grid sets the number
+_FAILED = "failed: "  # the prefix of a stored reason that tells a failed trial from a pruned one
 
 Pruner = Literal["median", "halving", "none"]
+Direction = Literal["maximize", "minimize"]
 
 
 class Pruned(Exception):
@@ -48,22 +50,28 @@ class Backend(Protocol):
     """Runs trials: in a simulation, or on a coordinator with real clients."""
 
     def cost(self, recipe: Recipe) -> Spent:
-        """Privacy cost of a whole run of this recipe, by ledger."""
+        """Return the privacy cost of a whole run of this recipe, by ledger."""
         ...
 
     def run(self, attempt: RunningTrial) -> Mapping[str, float]:
-        """Run the attempt's recipe, reporting on the way. Returns the final version's metrics.
+        """Run the trial's recipe, report each version's metrics to the trial, and return those of the final version.
 
-        Stops the run and re-raises on `Pruned`; a MurmurError fails only this trial.
+        If a report raises `Pruned`, stop the run and re-raise it. A MurmurError fails only this trial.
         """
         ...
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Trial:
-    """A finished trial. value: the metric of its last measured version; None for a failed one.
+    """A finished trial.
 
-    version: that version. reason: why it was pruned or failed. run: its id on a coordinator.
+    Attributes:
+        n: Its number, from 1.
+        params: The values that it tried, by dotted name.
+        value: The metric of its last measured version; None for a failed trial.
+        version: The number of that version.
+        reason: Why it was pruned or failed.
+        run: Its id on a coordinator.
     """
 
     n: int
@@ -80,13 +88,15 @@ class Trial:
 class Search:
     """The state of a search: its trials in order, and their total privacy cost.
 
-    best: the completed trial with the best value. recipe: its recipe's values, as in a file.
-    epsilons: by client, or one for all clients; empty without differential privacy.
-    stopped: why it ended before its last trial, empty if it did not.
+    Attributes:
+        best: The completed trial with the best value.
+        recipe: The values of that trial's recipe, as in a file.
+        epsilons: The cost by client, or one for all clients; empty without differential privacy.
+        stopped: Why the search ended before its last trial; empty if it did not.
     """
 
     metric: str
-    direction: Literal["maximize", "minimize"]
+    direction: Direction
     seed: int
     trials: tuple[Trial, ...]
     best: Trial | None
@@ -95,15 +105,15 @@ class Search:
     stopped: str = ""
 
     def to_json(self) -> dict[str, Any]:
-        """Everything as JSON values."""
+        """Return everything as JSON values."""
         return {
             "metric": self.metric,
             "direction": self.direction,
             "seed": self.seed,
-            "trials": [asdict(t) for t in self.trials],
+            "trials": [asdict(trial) for trial in self.trials],
             "best": asdict(self.best) if self.best else None,
             "recipe": dict(self.recipe),
-            "epsilon": {whose: e.to_json() for whose, e in self.epsilons.items()},
+            "epsilon": {ledger: epsilon.to_json() for ledger, epsilon in self.epsilons.items()},
             "stopped": self.stopped,
         }
 
@@ -114,19 +124,19 @@ class RunningTrial:
     def __init__(self, trial: optuna.Trial, recipe: Recipe, metric: str, pruner: str) -> None:
         self._trial = trial
         self._metric = metric
-        self._pruner = pruner
-        self._said = dict(trial.storage.get_trial(trial._trial_id).intermediate_values)  # pyright: ignore[reportPrivateUsage]: Optuna's own way to it
+        self._pruner_name = pruner
+        self._reported = dict(trial.storage.get_trial(trial._trial_id).intermediate_values)  # pyright: ignore[reportPrivateUsage]: Optuna's own way to it
         self.n = trial.number + 1
         self.recipe = recipe
 
     def report(self, version: int, metrics: Mapping[str, float]) -> None:
-        """Report the metrics of a version; raises Pruned if the trial should end."""
-        if version in self._said or not math.isfinite(metrics.get(self._metric, math.nan)):
+        """Report the metrics of a version, and raise Pruned if the trial should end. Repeated reports are ignored."""
+        if version in self._reported or not math.isfinite(metrics.get(self._metric, math.nan)):
             return
-        self._said[version] = metrics[self._metric]
+        self._reported[version] = metrics[self._metric]
         self._trial.report(metrics[self._metric], version)
         if self._trial.should_prune():
-            raise Pruned(f"behind the others at version {version} ({self._pruner})")
+            raise Pruned(f"behind the others at version {version} ({self._pruner_name})")
 
     @property
     def spent(self) -> Spent:
@@ -135,12 +145,14 @@ class RunningTrial:
 
     def spend(self, spent: Spent) -> None:
         """Store the total privacy cost of this trial so far."""
-        self.keep("spent", written(spent))
+        self.keep("spent", spent_to_json(spent))
 
     def keep(self, name: str, value: Any) -> None:
+        """Store a JSON value with the trial."""
         self._trial.set_user_attr(name, value)
 
     def kept(self, name: str) -> Any:
+        """Return the value that is stored under this name, or None."""
         return self._trial.user_attrs.get(name)
 
 
@@ -160,69 +172,95 @@ def search(
 ) -> Search:
     """Try values from the space in the base recipe until there are `trials` trials, including those of earlier calls.
 
-    metric: for example "accuracy", "loss", "auc:max" or "ece:min"; without a suffix, the recipe or the name decides.
-    trials: 0 means one for each point of a grid, otherwise 20. A space of at most `trials` combinations is tried
-    completely.
-    budget: the epsilon that all trials together may spend, 0 for no limit. A trial that could exceed it is not started.
-    Raises OperatorError if the folder has another search, or another process is running this one.
+    Args:
+        base: The values of the recipe that each trial changes.
+        space: The settings to vary.
+        backend: Runs the trials.
+        folder: Where the search is stored. A search that it already holds is resumed.
+        metric: For example "accuracy", "loss", "auc:max" or "ece:min". Without a suffix, the recipe or the name decides
+            the direction.
+        trials: 0 means one for each point of a grid, otherwise 20. A space of at most `trials` combinations is tried
+            completely.
+        seed: The seed of the order of a grid, and of the sampler.
+        pruner: The rule that ends unpromising trials early.
+        budget: The epsilon that all trials together may spend; 0 for no limit. A trial that could exceed it is not
+            started, and the search stops.
+        on_start: Called with the number and the values of each trial before it runs.
+        on_trial: Called with each finished trial.
+
+    Raises:
+        OperatorError: If the folder has another search, or another process is running this one.
     """
-    optuna = _optuna()
-    name = parse_metric(metric)[0]
-    wanted = "minimize" if lower_is_better(metric, parse_recipe(deepcopy(dict(base))).directions) else "maximize"
+    optuna = _import_optuna()
+    metric_name = parse_metric(metric)[0]
+    directions = parse_recipe(deepcopy(dict(base))).directions
+    requested_direction = "minimize" if lower_is_better(metric, directions) else "maximize"
+
+    # A grid that fits into the number of trials is tried in random order. Otherwise, the sampler chooses the values.
     points = grid(space)
-    most = trials or len(points) or TRIALS
-    if len(points) > most:
+    max_trials = trials or len(points) or DEFAULT_TRIALS
+    if len(points) > max_trials:
         points = []
+    elif points:
+        max_trials = len(points)
     random.Random(seed).shuffle(points)
-    stopped = ""
-    with _held(folder), _storage(folder / FILE) as storage:
+
+    with _lock_search(folder), _open_storage(folder / FILE) as storage:
         study = optuna.create_study(
             storage=storage,
             study_name="murmur",
             load_if_exists=True,
-            direction=wanted,
-            pruner=_pruner(pruner),
+            direction=requested_direction,
+            pruner=_make_pruner(pruner),
         )
-        about = {"recipe": base, "space": {k: repr(d) for k, d in space.items()}, "metric": metric, "seed": seed}
-        _same_search(study, folder, json.loads(json.dumps(about | {"pruner": pruner})))
+        dimensions = {name: repr(dimension) for name, dimension in space.items()}
+        definition = {"recipe": base, "space": dimensions, "metric": metric, "seed": seed, "pruner": pruner}
+        _check_same_search(study, folder, json.loads(json.dumps(definition)))
+
         direction = "minimize" if study.direction.name == "MINIMIZE" else "maximize"  # a stored search keeps its own
-        if direction != wanted:
-            log.warning(f"the search in {folder} continues to {direction} {name}; to {wanted} it, give another --dir")
+        if direction != requested_direction:
+            log.warning(
+                f"the search in {folder} continues to {direction} {metric_name}; to {requested_direction} it, give "
+                "another --dir"
+            )
         for point in points:
             study.enqueue_trial(point, skip_if_exists=True)
-        most = min(most, len(points) or most)
-        while not stopped:
-            trial = _next(study, seed, most)
+
+        stop_reason = ""
+        while not stop_reason:
+            trial = _next_trial(study, seed, max_trials)
             if trial is None:
                 break
-            params = {k: dimension.suggest(trial, k) for k, dimension in space.items()}
+            params = {name: dimension.suggest(trial, name) for name, dimension in space.items()}
             if on_start:
                 on_start(trial.number + 1, params)
-            stopped = _try(study, trial, with_changes(base, params), backend, name, pruner, budget)
-            if on_trial and not stopped:
-                on_trial(_trial(study.get_trials(deepcopy=False)[trial.number]))
-        return _found(study, base, name, direction, seed, stopped)
+            stop_reason = _run_trial(study, trial, with_changes(base, params), backend, metric_name, pruner, budget)
+            if on_trial and not stop_reason:
+                on_trial(_summarize_trial(study.get_trials(deepcopy=False)[trial.number]))
+        return _summarize_search(study, base, metric_name, direction, seed, stop_reason)
 
 
 # Trials
 
 
-def _next(study: optuna.Study, seed: int, most: int) -> optuna.Trial | None:
-    """The interrupted trial of a killed process, or a new one; None if there are enough."""
-    optuna = _optuna()
+def _next_trial(study: optuna.Study, seed: int, max_trials: int) -> optuna.Trial | None:
+    """Seed the sampler, and return the trial that a killed process left, or a new one; None if there are enough."""
+    optuna = _import_optuna()
     states = optuna.trial.TrialState
-    known = study.get_trials(deepcopy=False)
-    left = next((t for t in known if t.state == states.RUNNING), None)
-    number = left.number if left else sum(t.state != states.WAITING for t in known)
-    # Depends on the trial's number, so that a resumed search continues with the same values.
-    drawn = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
-    study.sampler = optuna.samplers.TPESampler(seed=drawn)
-    if left:
-        return optuna.trial.Trial(study, left._trial_id)  # pyright: ignore[reportPrivateUsage]: there is no other way
-    return study.ask() if number < most else None
+    trials = study.get_trials(deepcopy=False)
+    interrupted = next((trial for trial in trials if trial.state == states.RUNNING), None)
+    number = interrupted.number if interrupted else sum(trial.state != states.WAITING for trial in trials)
+
+    # The seed depends on the trial's number, so that a resumed search continues with the same values.
+    sampler_seed = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
+    study.sampler = optuna.samplers.TPESampler(seed=sampler_seed)
+
+    if interrupted:
+        return optuna.trial.Trial(study, interrupted._trial_id)  # pyright: ignore[reportPrivateUsage]: there is no other way
+    return study.ask() if number < max_trials else None
 
 
-def _try(
+def _run_trial(
     study: optuna.Study,
     trial: optuna.Trial,
     values: Mapping[str, Any],
@@ -231,46 +269,56 @@ def _try(
     pruner: str,
     budget: float,
 ) -> str:
-    """Run a trial and report it to the study. Returns why the search must stop before it, otherwise nothing."""
-    states = _optuna().trial.TrialState
+    """Run a trial with the recipe `values`, and tell the study whether it completed, was pruned or failed.
+
+    Returns:
+        "", or the reason to stop the search if the trial could exceed the privacy `budget`. It is then not run.
+    """
+    states = _import_optuna().trial.TrialState
     began = monotonic()
     state = states.PRUNED
     value = None
     reason = ""
     try:
         recipe = parse_recipe(deepcopy(dict(values)), where=f"trial {trial.number + 1}")
-        if over := _over_budget(study, recipe, backend, budget):
-            return over
-        attempt = RunningTrial(trial, recipe, metric, pruner)
-        final = backend.run(attempt)
-        value = final.get(metric)
+        if stop_reason := _why_over_budget(study, recipe, backend, budget):
+            return stop_reason
+
+        running_trial = RunningTrial(trial, recipe, metric, pruner)
+        final_metrics = backend.run(running_trial)
+        value = final_metrics.get(metric)
         if value is None:
-            known = ", ".join(sorted(final)) or "none"
-            raise OperatorError(f"the run has no metric {metric!r} (it has: {known}): name it in the recipe's metrics")
+            names = ", ".join(sorted(final_metrics)) or "none"
+            raise OperatorError(f"the run has no metric {metric!r} (it has: {names}): name it in the recipe's metrics")
         if not math.isfinite(value):
             raise OperatorError(f"{metric} is not finite")
         state = states.COMPLETE
-        attempt.keep("version", recipe.rounds)
+        running_trial.keep("version", recipe.rounds)
     except Pruned as pruned:
         reason = str(pruned)
     except (Unavailable, NotAuthenticated, NotAllowed):
         raise  # not the trial's fault: it resumes when the coordinator is back
     except MurmurError as error:
         # Reported as pruned, because the sampler ignores failed trials and would try similar values again.
-        reason, value = f"failed: {error.detail}", None
+        reason = f"{_FAILED}{error.detail}"
+        value = None
+
     trial.set_user_attr("reason", reason)
     trial.set_user_attr("seconds", trial.user_attrs.get("seconds", 0.0) + monotonic() - began)
     study.tell(trial, value if state == states.COMPLETE else None, state=state)
     return ""
 
 
-def _over_budget(study: optuna.Study, recipe: Recipe, backend: Backend, budget: float) -> str:
+def _why_over_budget(study: optuna.Study, recipe: Recipe, backend: Backend, budget: float) -> str:
+    """Return a reason to stop if a whole run of this recipe could take any ledger over the budget, otherwise ""."""
     if not budget:
         return ""
-    spent = [read_spent(t.user_attrs) for t in study.get_trials(deepcopy=False)]
+
+    spent_by_trial = [read_spent(trial.user_attrs) for trial in study.get_trials(deepcopy=False)]
     cost = backend.cost(recipe)
-    after = epsilons(recipe, {k: v for k, v in together(*spent, cost).items() if k in cost})
-    worst = max(after.values(), key=lambda e: e.value, default=None)
+    spent_afterwards = combine_ledgers(*spent_by_trial, cost)
+    charged_ledgers = {ledger: events for ledger, events in spent_afterwards.items() if ledger in cost}
+    worst = max(epsilons(recipe, charged_ledgers).values(), key=lambda epsilon: epsilon.value, default=None)
     if worst is None or worst.value <= budget:
         return ""
     return (
@@ -282,54 +330,63 @@ def _over_budget(study: optuna.Study, recipe: Recipe, backend: Backend, budget: 
 # Study
 
 
-def _trial(frozen: optuna.trial.FrozenTrial) -> Trial:
+def _summarize_trial(frozen: optuna.trial.FrozenTrial) -> Trial:
+    """Convert Optuna's record of a finished trial. Failed trials are stored as pruned, with a prefix in the reason."""
     attributes = frozen.user_attrs
-    said = frozen.intermediate_values
     reason: str = attributes.get("reason", "")
-    complete = frozen.state.name == "COMPLETE"
-    failed = reason.startswith("failed: ")
-    last = max(said, default=0)
+    last_reported = max(frozen.intermediate_values, default=0)
+
+    if frozen.state.name == "COMPLETE":
+        state = "complete"
+        value = frozen.value
+    elif reason.startswith(_FAILED):
+        state = "failed"
+        value = None
+    else:
+        state = "pruned"
+        value = frozen.intermediate_values.get(last_reported)
+
     return Trial(
         n=frozen.number + 1,
-        state="complete" if complete else "failed" if failed else "pruned",
+        state=state,
         params=dict(frozen.params),
-        value=frozen.value if complete else None if failed else said.get(last),
-        version=attributes.get("version", last),
+        value=value,
+        version=attributes.get("version", last_reported),
         seconds=attributes.get("seconds", 0.0),
-        reason=reason.removeprefix("failed: "),
+        reason=reason.removeprefix(_FAILED),
         run=attributes.get("run", ""),
     )
 
 
-def _found(
-    study: optuna.Study,
-    base: Mapping[str, Any],
-    metric: str,
-    direction: Literal["maximize", "minimize"],
-    seed: int,
-    stopped: str,
+def _summarize_search(
+    study: optuna.Study, base: Mapping[str, Any], metric: str, direction: Direction, seed: int, stop_reason: str
 ) -> Search:
-    known = study.get_trials(deepcopy=False)
-    over = tuple(_trial(t) for t in known if t.state.is_finished())
+    """Return the study's finished trials, the best of them, and the privacy cost of all, even of unfinished ones."""
+    all_trials = study.get_trials(deepcopy=False)
+    finished = tuple(_summarize_trial(trial) for trial in all_trials if trial.state.is_finished())
+    complete = [trial for trial in finished if trial.state == "complete"]
     sign = 1 if direction == "maximize" else -1
-    complete = [t for t in over if t.state == "complete"]
-    best = max(complete, key=lambda t: sign * (t.value or 0.0), default=None)  # the first of equal ones
-    spent = together(*(read_spent(t.user_attrs) for t in known))
+    best = max(complete, key=lambda trial: sign * (trial.value or 0.0), default=None)  # the first of equal ones
+
+    spent = combine_ledgers(*(read_spent(trial.user_attrs) for trial in all_trials))
     return Search(
         metric=metric,
         direction=direction,
         seed=seed,
-        trials=over,
+        trials=finished,
         best=best,
         recipe=with_changes(base, best.params if best else {}),
         epsilons=epsilons(parse_recipe(deepcopy(dict(base))), spent),
-        stopped=stopped,
+        stopped=stop_reason,
     )
 
 
-def _pruner(name: Pruner) -> optuna.pruners.BasePruner:
-    """Source: Li et al. 2020, "A System for Massively Parallel Hyperparameter Tuning" (ASHA), for "halving"."""
-    pruners = _optuna().pruners
+def _make_pruner(name: Pruner) -> optuna.pruners.BasePruner:
+    """Return Optuna's pruner of this name.
+
+    Source: Li et al. 2020, "A System for Massively Parallel Hyperparameter Tuning" (ASHA), for "halving".
+    """
+    pruners = _import_optuna().pruners
     if name == "median":
         return pruners.MedianPruner(n_startup_trials=4, n_warmup_steps=2)
     if name == "halving":
@@ -340,7 +397,7 @@ def _pruner(name: Pruner) -> optuna.pruners.BasePruner:
 
 
 @contextmanager
-def _storage(path: Path) -> Generator[optuna.storages.RDBStorage]:
+def _open_storage(path: Path) -> Generator[optuna.storages.RDBStorage]:
     """Open a SQLite file that survives a killed process. A power loss may cost the last trial."""
     from sqlalchemy import event
 
@@ -348,7 +405,7 @@ def _storage(path: Path) -> Generator[optuna.storages.RDBStorage]:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = NORMAL")  # otherwise, each stored value waits for the disk
 
-    storage = _optuna().storages.RDBStorage(f"sqlite:///{path.resolve()}")
+    storage = _import_optuna().storages.RDBStorage(f"sqlite:///{path.resolve()}")
     event.listen(storage.engine, "connect", on_connect)
     storage.engine.dispose()  # reopen connections that lack these settings
     try:
@@ -358,17 +415,21 @@ def _storage(path: Path) -> Generator[optuna.storages.RDBStorage]:
         storage.engine.dispose()
 
 
-def _same_search(study: optuna.Study, folder: Path, about: dict[str, Any]) -> None:
-    before = study.user_attrs.get("search")
-    if before is None:
-        study.set_user_attr("search", about)
-    elif before != about:
-        differs = ", ".join(sorted(k for k in about if before.get(k) != about[k]))
-        raise OperatorError(f"{folder} holds a search with another {differs}: give another --dir, or remove the folder")
+def _check_same_search(study: optuna.Study, folder: Path, definition: dict[str, Any]) -> None:
+    """Store the definition of a new search, or raise OperatorError if the stored one differs."""
+    stored = study.user_attrs.get("search")
+    if stored is None:
+        study.set_user_attr("search", definition)
+    elif stored != definition:
+        differences = ", ".join(sorted(key for key in definition if stored.get(key) != definition[key]))
+        raise OperatorError(
+            f"{folder} holds a search with another {differences}: give another --dir, or remove the folder"
+        )
 
 
 @contextmanager
-def _held(folder: Path) -> Generator[None]:
+def _lock_search(folder: Path) -> Generator[None]:
+    """Create and lock the search's folder, or raise OperatorError if another process has locked it."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as file:
         try:
@@ -378,7 +439,7 @@ def _held(folder: Path) -> Generator[None]:
         yield
 
 
-def _optuna() -> Any:
+def _import_optuna() -> Any:
     try:
         import optuna
     except ImportError:

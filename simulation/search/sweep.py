@@ -19,8 +19,8 @@ from murmur.web.curves import curves
 from murmur.web.svg import INKS, Point, Series
 
 Value = int | float | str | bool
-DRAWN = len(INKS)  # distinguishable lines
-NAME = {"name": "sweep", "task": "sweep"}
+MAX_CURVES = len(INKS)  # as many as can be told apart
+_PLACEHOLDER_RECIPE = {"name": "sweep", "task": "sweep"}  # the least that parses, to get all defaults
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -41,38 +41,44 @@ class SweepResult:
 
 
 def axes(values: Mapping[str, Any], where: str = "") -> dict[str, tuple[Value, ...]]:
-    """The settings of a recipe that have a list of values to try, by dotted name."""
-    return _axes(values, parse_recipe(dict(NAME)).model_dump(), where)
+    """Return the settings of a recipe that have a list of values to try, by dotted name with the prefix `where`."""
+    return _find_axes(values, parse_recipe(dict(_PLACEHOLDER_RECIPE)).model_dump(), where)
 
 
-def _axes(values: Mapping[str, Any], defaults: Mapping[str, Any], where: str) -> dict[str, tuple[Value, ...]]:
-    found: dict[str, tuple[Value, ...]] = {}
+def _find_axes(values: Mapping[str, Any], defaults: Mapping[str, Any], prefix: str) -> dict[str, tuple[Value, ...]]:
+    """Search nested tables for lists in settings whose default is a single value."""
+    varied: dict[str, tuple[Value, ...]] = {}
     for name, value in values.items():
         default = defaults.get(name)
         if isinstance(value, Mapping) and isinstance(default, Mapping):
-            found |= _axes(value, default, f"{where}{name}.")
+            varied |= _find_axes(value, default, f"{prefix}{name}.")
         elif isinstance(value, list) and isinstance(default, Value):
             if not value:
-                raise OperatorError(f"{where}{name} is an empty list: there is nothing to try")
-            found[f"{where}{name}"] = tuple(dict.fromkeys(value))
-    return found
+                raise OperatorError(f"{prefix}{name} is an empty list: there is nothing to try")
+            varied[f"{prefix}{name}"] = tuple(dict.fromkeys(value))
+    return varied
 
 
 def grid(varied: Mapping[str, Sequence[Value]]) -> list[dict[str, Value]]:
-    """Every combination; the last name's values change fastest."""
+    """Return every combination of the values. Those of the last name change fastest."""
     return [dict(zip(varied, chosen, strict=True)) for chosen in product(*varied.values())]
 
 
 def ranked(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
-    """Trials sorted by `metric`, "name", "name:min" or "name:max"; those without it are last.
+    """Return the trials from the best to the worst final value of a metric. Those without a finite value are last.
 
-    Without a suffix, the recipe or the name decides. Raises OperatorError for a metric that no trial has.
+    `metric` is "name", "name:min" or "name:max". Without a suffix, the recipe or the name decides the direction.
+
+    Raises:
+        OperatorError: If the trials have metrics, but none has this one.
     """
     name = parse_metric(metric)[0]
-    if trials and not any(name in t.final for t in trials) and any(t.final for t in trials):
-        has = ", ".join(sorted({n for t in trials for n in t.final}))
-        raise OperatorError(f"no metric {name!r}: there are {has}")
-    directions = stated_directions(t.history.get("recipe", {}).get("directions", {}) for t in trials if t.history)
+    measured = {measured_name for trial in trials for measured_name in trial.final}
+    if measured and name not in measured:
+        raise OperatorError(f"no metric {name!r}: there are {', '.join(sorted(measured))}")
+
+    recipes = [trial.history.get("recipe", {}) for trial in trials if trial.history]
+    directions = stated_directions(recipe.get("directions", {}) for recipe in recipes)
     sign = 1.0 if lower_is_better(metric, directions) else -1.0
 
     def key(trial: SweepResult) -> float:
@@ -83,64 +89,74 @@ def ranked(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
 
 
 def columns(trials: Sequence[SweepResult]) -> tuple[list[str], list[str]]:
-    """The names of settings and of metrics that the trials have, in order."""
-    params = list(dict.fromkeys(name for t in trials for name in t.params))
-    return params, sorted({name for t in trials for name in t.final})
+    """Return the names of the settings and those of the metrics that the trials have, in the order of the columns."""
+    params = list(dict.fromkeys(name for trial in trials for name in trial.params))
+    metrics = sorted({name for trial in trials for name in trial.final})
+    return params, metrics
 
 
 def rows(trials: Sequence[SweepResult]) -> list[list[Any]]:
-    """One row per trial: settings, final metrics, rounds, seconds, run, why it failed."""
+    """Return one row per trial: its settings, final metrics, rounds, seconds, run, and why it failed."""
     params, metrics = columns(trials)
-    found: list[list[Any]] = []
-    for t in trials:
-        done = t.history["rounds"] if t.history else []
-        row = [*(t.params.get(n) for n in params), *(t.final.get(n) for n in metrics), len(done)]
-        run = t.history.get("run", "") if t.history else ""
-        found.append([*row, round(sum(r["seconds"] for r in done), 2), run, t.reason])
-    return found
+    table: list[list[Any]] = []
+    for trial in trials:
+        settings = [trial.params.get(name) for name in params]
+        final_metrics = [trial.final.get(name) for name in metrics]
+        rounds = trial.history["rounds"] if trial.history else []
+        seconds = round(sum(record["seconds"] for record in rounds), 2)
+        run = trial.history.get("run", "") if trial.history else ""
+        table.append([*settings, *final_metrics, len(rounds), seconds, run, trial.reason])
+    return table
 
 
 def table_csv(trials: Sequence[SweepResult]) -> str:
-    """One line per trial."""
+    """Return a CSV table with one row per trial."""
     params, metrics = columns(trials)
-    return _csv([[*params, *metrics, "rounds", "seconds", "run", "reason"], *rows(trials)])
+    return _to_csv([[*params, *metrics, "rounds", "seconds", "run", "reason"], *rows(trials)])
 
 
 def curves_csv(trials: Sequence[SweepResult]) -> str:
-    """One line per version of each trial: its settings, the version, its metrics."""
+    """Return a CSV table with one row per version of each trial: its settings, the version, and its metrics."""
     params, metrics = columns(trials)
-    found: list[list[Any]] = [[*params, "version", *metrics]]
-    for t in trials:
-        for n, measured in enumerate(t.history["versions"] if t.history else ()):
-            found.append([*(t.params.get(name) for name in params), n, *(measured.get(name) for name in metrics)])
-    return _csv(found)
+    table: list[list[Any]] = [[*params, "version", *metrics]]
+    for trial in trials:
+        settings = [trial.params.get(name) for name in params]
+        versions = trial.history["versions"] if trial.history else ()
+        for n, measured in enumerate(versions):
+            table.append([*settings, n, *(measured.get(name) for name in metrics)])
+    return _to_csv(table)
 
 
-def _csv(lines: list[list[Any]]) -> str:
-    out = io.StringIO()
-    cells = ([safe(cell) if isinstance(cell, str) else cell for cell in line] for line in lines)  # numbers stay exact
-    csv.writer(out, lineterminator="\n").writerows(cells)
-    return out.getvalue()
+def _to_csv(table: list[list[Any]]) -> str:
+    """Return a table as CSV. Texts are made safe for spreadsheets; numbers stay exact."""
+    output = io.StringIO()
+    writer = csv.writer(output, lineterminator="\n")
+    for row in table:
+        writer.writerow([safe(cell) if isinstance(cell, str) else cell for cell in row])
+    return output.getvalue()
 
 
 def picture(trials: Sequence[SweepResult], metric: str) -> str:
-    """A complete SVG file with the metric by version, of the first trials that have it."""
+    """Return a complete SVG file with the metric by version, for the first trials that have it. Rank them first."""
     name = parse_metric(metric)[0]
-    shown = [t for t in trials if name in t.final][:DRAWN]
+    drawn_trials = [trial for trial in trials if name in trial.final][:MAX_CURVES]
     series: list[Series] = []
-    for ink, t in zip(INKS, shown, strict=False):
-        assert t.history is not None
-        by_version = [(n, v[name]) for n, v in enumerate(t.history["versions"]) if name in v]
-        points = [Point(x=n, y=y, note=f"{t.label}: {y:.4g} at version {n}") for n, y in by_version]
-        series.append(Series(name=t.label, points=points, ink=ink))
-    said = f"{name} by version" + (f", the best {len(shown)} of {len(trials)}" if len(trials) > len(shown) else "")
-    return curves(said, {"": series}, x_label="version")
+    for ink, trial in zip(INKS, drawn_trials, strict=False):
+        assert trial.history is not None
+        by_version = [(n, metrics[name]) for n, metrics in enumerate(trial.history["versions"]) if name in metrics]
+        points = [Point(x=n, y=value, note=f"{trial.label}: {value:.4g} at version {n}") for n, value in by_version]
+        series.append(Series(name=trial.label, points=points, ink=ink))
+
+    title = f"{name} by version"
+    if len(trials) > len(drawn_trials):
+        title += f", the best {len(drawn_trials)} of {len(trials)}"
+    return curves(title, {"": series}, x_label="version")
 
 
 def notebook(title: str, metric: str) -> str:
-    """A Jupyter notebook (nbformat 4.5) that shows table.csv, curves.csv and sweep.svg; it needs no library."""
+    """Return a Jupyter notebook (nbformat 4.5) that shows table.csv, curves.csv and sweep.svg, without any library."""
     name = parse_metric(metric)[0]
-    cells = [
+    sources = [
         ("markdown", f"# {title}\n\nThe files beside this notebook: `table.csv`, `curves.csv`, `sweep.svg`."),
         ("code", 'from IPython.display import SVG\n\nSVG(filename="sweep.svg")'),
         (
@@ -154,10 +170,14 @@ def notebook(title: str, metric: str) -> str:
             f'[(row["version"], row["{name}"]) for row in curves if row["{name}"]]',
         ),
     ]
-    made = [
-        {"id": f"cell-{i}", "cell_type": kind, "metadata": {}, "source": source.splitlines(keepends=True)}
-        | ({"outputs": [], "execution_count": None} if kind == "code" else {})
-        for i, (kind, source) in enumerate(cells)
-    ]
+
+    cells: list[dict[str, Any]] = []
+    for number, (cell_type, source) in enumerate(sources):
+        lines = source.splitlines(keepends=True)
+        cell: dict[str, Any] = {"id": f"cell-{number}", "cell_type": cell_type, "metadata": {}, "source": lines}
+        if cell_type == "code":
+            cell |= {"outputs": [], "execution_count": None}
+        cells.append(cell)
+
     kernel = {"kernelspec": {"display_name": "Python 3", "language": "python", "name": "python3"}}
-    return json.dumps({"cells": made, "metadata": kernel, "nbformat": 4, "nbformat_minor": 5}, indent=1) + "\n"
+    return json.dumps({"cells": cells, "metadata": kernel, "nbformat": 4, "nbformat_minor": 5}, indent=1) + "\n"
