@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from murmur.aggregation.algorithm.installed import digest, installed
 from murmur.protocol.algorithms import stated
@@ -47,7 +47,7 @@ from ..site.stop_switch import refusal
 from ..task_code import task_code
 from ..trainer.multi_node import Nodes
 from ..trainer.trainer import Trainer
-from .agent_state import AgentState, Trains
+from .agent_state import AgentState, JobRunner
 from .conversation import Conversation
 from .coordinator_api import Link
 from .enrolment import agent_info, enrol
@@ -60,22 +60,29 @@ log = logging.getLogger(__name__)
 
 APPROVAL_S = 5.0  # between two checks whether an admin has approved the key
 REFUSED_S = 60.0  # after a response that requires human action
-SHORTEST_S = 0.05  # minimum between two polls
-LONGEST_S = 3600.0
+MIN_POLL_PAUSE_S = 0.05  # limits of the pause between two polls, whatever the coordinator asks for
+MAX_POLL_PAUSE_S = 3600.0
 SWITCH_S = 0.5  # between two checks of the site's stop switch
 IDLE_S = 60.0  # after its last job, a trainer gives its GPU memory back
 FAREWELL_S = 3.0  # for reporting unfinished work at the end
 
 
-class Keeps(Trains, Protocol):
-    """A trainer with the methods for its whole lifetime."""
+class ManagedTrainer(JobRunner, Protocol):
+    """A trainer that the agent also starts and closes."""
 
     def warm(self) -> None: ...
 
     def close(self) -> None: ...
 
 
-MakeTrainer = Callable[[str, TaskEntry], Keeps]
+MakeTrainer = Callable[[str, TaskEntry], ManagedTrainer]
+
+
+class _ActiveConversation(NamedTuple):
+    """A conversation and the thread that runs it."""
+
+    conversation: Conversation
+    thread: threading.Thread
 
 
 class Agent:
@@ -84,14 +91,18 @@ class Agent:
     def __init__(
         self, settings: Settings, *, link: Link | None = None, make_trainer: MakeTrainer | None = None
     ) -> None:
-        """link, make_trainer: for tests, and for agents inside another process.
+        """Lock the client's directory, and prepare its connection, its trainers and the site's page.
 
-        Raises OperatorError if the directory does not belong to an enrolled client, or another agent uses it.
+        `link` and `make_trainer` replace the defaults in tests, and for agents inside another process.
+
+        Raises:
+            OperatorError: The directory does not belong to an enrolled client, or another agent uses it.
         """
         self.settings = settings
         identity = load_identity(settings.key_file)
         self._lock = _lock(settings.directory / "agent.lock")
         self._site = AgentState(settings, identity)
+
         self._link = link or Link(
             settings.coordinator,
             name=settings.name,
@@ -100,23 +111,33 @@ class Agent:
             proxy=settings.proxy,
         )
         self._link.before_sending = self._site.before_sending
-        files = installed(settings.algorithms)
-        self._link.algorithms = ",".join(stated(name, digest(file)) for name, file in files.items())
+        algorithm_files = installed(settings.algorithms)
+        self._link.algorithms = ",".join(stated(name, digest(file)) for name, file in algorithm_files.items())
         self._site.link = self._link
         self._site.use_policy(settings.policy)
-        make = make_trainer or self._make_trainer
-        self._trainers: Mapping[str, Keeps] = {name: make(name, entry) for name, entry in settings.tasks.items()}
+
+        make_trainer = make_trainer or self._make_trainer
+        self._trainers: Mapping[str, ManagedTrainer] = {
+            name: make_trainer(name, entry) for name, entry in settings.tasks.items()
+        }
         self._info = agent_info(settings)
-        self._reports_code = True
+        self._reports_code = True  # whether polls carry the hashes of the tasks' code
         port = settings.site.port
         self.page = SitePage(self._site, port) if port != "off" else None
-        self._conversations: dict[str, tuple[Conversation, threading.Thread]] = {}
-        self._changing = threading.Lock()  # held while a conversation starts or ends, and while the agent stops
+
+        self._conversations: dict[str, _ActiveConversation] = {}  # by assignment id
+        self._conversations_lock = (
+            threading.Lock()
+        )  # held while a conversation starts or ends, and while the agent stops
         self._stopped = threading.Event()
         self._waiting_for_approval = False
 
     def run(self) -> None:
-        """Run until stopped; raises ProtocolMismatch if the coordinator needs another release."""
+        """Start the trainers, the site's page and the background threads, then poll for work until `stop` is called.
+
+        Raises:
+            ProtocolMismatch: The coordinator needs another release.
+        """
         facts = {"client": self.settings.name, "url": self.settings.coordinator}
         log.info("agent started", extra={**facts, "tasks": sorted(self._trainers)})
         try:
@@ -125,49 +146,60 @@ class Agent:
             if self.page is not None:
                 self.page.start()
                 log.info("site page", extra={"url": self.page.url, "link": "murmur client site prints it"})
-            threading.Thread(target=self._watch_site, name="switch", daemon=True).start()
+
+            threading.Thread(target=self._enforce_switch_and_hours, name="switch", daemon=True).start()
             self._site.reporter.send(self._link)  # before the first poll, so that no round asks a site that can't work
             threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
-            steward = self._site.steward.run
-            threading.Thread(target=steward, args=(self._link, self._stopped), name="steward", daemon=True).start()
-            self._info = self._info.model_copy(update={"defaults": app_defaults(self.settings.tasks, self._stopped)})
+            steward = self._site.steward
+            threading.Thread(target=steward.run, args=(self._link, self._stopped), name="steward", daemon=True).start()
+
+            flower_defaults = app_defaults(self.settings.tasks, self._stopped)
+            self._info = self._info.model_copy(update={"defaults": flower_defaults})
             while not self._stopped.is_set():
-                self._stopped.wait(self._ask())
+                pause_s = self._poll_once()
+                self._stopped.wait(pause_s)
         finally:
             self._close()
             log.info("agent stopped", extra=facts)
 
     def stop(self) -> None:
-        """End `run` from another thread; reports unfinished work if the coordinator can be reached."""
+        """End `run` from another thread, and report unfinished work if the coordinator can be reached."""
         self._site.reporter.shutting_down = True
         farewell = threading.Thread(target=self._site.reporter.send, args=(self._link,), daemon=True)
         farewell.start()
         farewell.join(FAREWELL_S / 2)
-        with self._changing:
+
+        with self._conversations_lock:
             self._stopped.set()
-            talks = list(self._conversations.values())
-        for conversation, _ in talks:
+            active = list(self._conversations.values())
+        for conversation, _ in active:
             conversation.cancel(Unavailable("the agent is stopping"))
-        for _, thread in talks:
+        for _, thread in active:
             thread.join(FAREWELL_S)
         self._link.abort()
 
-    def _watch_site(self) -> None:
+    def _enforce_switch_and_hours(self) -> None:
         """End current work soon after the site was stopped, pause it outside its hours, and free idle GPUs."""
-        before = None
+        previous_code = None
         while not self._stopped.wait(SWITCH_S):
-            wait = self._site.reporter.site_wait()
-            code = wait and wait.code
-            if code != before and "stopped" in (code, before):
-                log.warning("stopped by the site" if code == "stopped" else "resumed by the site")
-            elif code != before and wait and code == "hours":
-                log.info("outside the site's hours", extra={"until": wait.detail})
-            before = code
-            for conversation, _ in list(self._conversations.values()) if wait else ():
+            wait = self._site.reporter.site_wait()  # None while the site may work
+            code = wait.code if wait else None
+            if code != previous_code:
                 if code == "stopped":
-                    conversation.cancel(refusal())
-                else:
-                    conversation.pause()
+                    log.warning("stopped by the site")
+                elif previous_code == "stopped":
+                    log.warning("resumed by the site")
+                elif wait and code == "hours":
+                    log.info("outside the site's hours", extra={"until": wait.detail})
+            previous_code = code
+
+            if wait:
+                for conversation, _ in list(self._conversations.values()):
+                    if code == "stopped":
+                        conversation.cancel(refusal())
+                    else:
+                        conversation.pause()
+
             for task, trainer in self._trainers.items():
                 if wait or self._site.turns.unused_s(task) > IDLE_S:
                     trainer.free_gpu()  # has no effect during a job
@@ -176,13 +208,17 @@ class Agent:
         while not self._stopped.wait(SWITCH_S):
             self._site.reporter.send(self._link)
 
-    def _ask(self) -> float:
-        """Poll once and handle the response; returns the seconds until the next poll. A stopped site does not poll."""
+    def _poll_once(self) -> float:
+        """Poll the coordinator once, act on its response, and return the seconds to wait before the next poll.
+
+        A stopped site does not poll. Of the coordinator's errors, only ProtocolMismatch is raised and ends the agent.
+        """
         if self._site.switch.stopped():
             return SWITCH_S
+
         busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
         try:
-            work = self._link.poll(Poll(info=self._about(), busy=busy))
+            work = self._link.poll(Poll(info=self._current_info(), busy=busy))
         except NotApproved:
             if not self._waiting_for_approval:
                 self._waiting_for_approval = True
@@ -194,62 +230,73 @@ class Agent:
         except PrivacyRefusal:
             return SWITCH_S  # the site was stopped meanwhile
         except Unavailable:
-            return SHORTEST_S  # only an aborted connection raises this here
+            return MIN_POLL_PAUSE_S  # only an aborted connection raises this here
         except NotAuthenticated as error:
             log.error("the coordinator does not accept this client", extra={"why": error.detail})
             return REFUSED_S
         except MurmurError as error:
-            if isinstance(error, BadRequest) and self._reports_code:  # an older coordinator
+            # An older coordinator rejects fields that it does not know, so omit them one after the other.
+            if isinstance(error, BadRequest) and self._reports_code:
                 self._reports_code = False
-                return SHORTEST_S
-            if isinstance(error, BadRequest) and self._info.defaults:  # an older coordinator
+                return MIN_POLL_PAUSE_S
+            if isinstance(error, BadRequest) and self._info.defaults:
                 self._info = self._info.model_copy(update={"defaults": {}})
-                return SHORTEST_S
+                return MIN_POLL_PAUSE_S
             log.error("the coordinator refused a poll", extra={"code": error.code, "why": error.detail})
             return REFUSED_S
+
         if self._waiting_for_approval:
             self._waiting_for_approval = False
             log.info("this client was approved")
-        for key in work.void:
-            if (void := self._conversations.get(key)) is not None:
-                void[0].cancel(TooLate("cancelled by the coordinator"))
-        if work.assignment is not None:
-            if work.model:
-                self._site.models.keep(work.assignment, work.model)
-            self._begin(work.assignment)
-        return min(LONGEST_S, max(SHORTEST_S, work.next_poll_s))
 
-    def _about(self) -> AgentInfo:
+        for assignment_id in work.void:
+            if (active := self._conversations.get(assignment_id)) is not None:
+                active.conversation.cancel(TooLate("cancelled by the coordinator"))
+        if work.assignment is not None:
+            if work.model:  # a small model comes with its assignment
+                self._site.models.keep(work.assignment, work.model)
+            self._start_conversation(work.assignment)
+            self._start_conversation(work.assignment)
+        return min(MAX_POLL_PAUSE_S, max(MIN_POLL_PAUSE_S, work.next_poll_s))
+
+    def _current_info(self) -> AgentInfo:
+        """Return the agent's description for a poll, with the current state of its studies and its tasks' code."""
         studies = self._site.studies.look()
         tasks = self.settings.tasks if self._reports_code else {}
         codes = {name: code for name, entry in tasks.items() if (code := task_code(entry.reference))}
         return self._info.model_copy(update={"studies": studies, "code": codes})
 
-    def _begin(self, assignment: Assignment) -> None:
+    def _start_conversation(self, assignment: Assignment) -> None:
+        """Start a conversation about an assignment in a new thread, unless it already has one.
+
+        The coordinator raises an assignment's `fence` each time it assigns it again. A higher fence replaces the
+        earlier conversation.
+        """
         earlier = self._conversations.get(assignment.id)
-        if earlier is not None and earlier[0].assignment.fence >= assignment.fence:
+        if earlier is not None and earlier.conversation.assignment.fence >= assignment.fence:
             return
+
         trainer = self._trainers.get(assignment.task)
         # Created before the earlier one ends, so that it can take over its files.
         conversation = Conversation(assignment, site=self._site, link=self._link, trainer=trainer)
         if earlier is not None:
-            before, thread = earlier
-            before.cancel(TooLate("it was assigned again"))
-            thread.join(FAREWELL_S)
+            earlier.conversation.cancel(TooLate("it was assigned again"))
+            earlier.thread.join(FAREWELL_S)
 
-        def talk() -> None:
+        def converse() -> None:
             try:
                 with self._site.models.holding(assignment):
                     conversation.run()
             finally:
-                with self._changing:
-                    if self._conversations.get(assignment.id, (None,))[0] is conversation:
+                with self._conversations_lock:
+                    current = self._conversations.get(assignment.id)
+                    if current is not None and current.conversation is conversation:
                         del self._conversations[assignment.id]
 
-        thread = threading.Thread(target=talk, name=f"conversation {assignment.id}", daemon=True)
-        with self._changing:
+        thread = threading.Thread(target=converse, name=f"conversation {assignment.id}", daemon=True)
+        with self._conversations_lock:
             if not self._stopped.is_set():
-                self._conversations[assignment.id] = (conversation, thread)
+                self._conversations[assignment.id] = _ActiveConversation(conversation, thread)
                 thread.start()
 
     def _make_trainer(self, name: str, entry: TaskEntry) -> Trainer:
@@ -257,8 +304,9 @@ class Agent:
         workdir.mkdir(parents=True, exist_ok=True)
         if name in self.settings.studies:
             return Trainer(entry.reference, table_options(self.settings, name), processes=1, workdir=workdir)
-        start = shlex.join(("murmur", "client", "ranks", "--dir", str(self.settings.directory), "--task", name))
-        nodes = Nodes(workdir, self.settings.nodes, start) if self.settings.nodes > 1 else None
+
+        ranks_command = shlex.join(("murmur", "client", "ranks", "--dir", str(self.settings.directory), "--task", name))
+        nodes = Nodes(workdir, self.settings.nodes, ranks_command) if self.settings.nodes > 1 else None
         return Trainer(entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
 
     def _close(self) -> None:
@@ -286,9 +334,17 @@ def _lock(path: Path) -> int:
 
 
 def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | None = None) -> int:
-    """Run a directory's agent until SIGTERM or SIGINT; returns the exit code. Raises OperatorError before it starts.
+    """Run a directory's agent until SIGTERM or SIGINT.
 
-    tasks: in addition to those of its client.toml; their files are relative to the current folder.
+    Args:
+        argv: The command line's arguments; by default those of this process.
+        tasks: Tasks in addition to those of client.toml. Their files are relative to the current folder.
+
+    Returns:
+        The exit code: 1 if the agent could not continue, otherwise 0.
+
+    Raises:
+        OperatorError: The agent can't start.
     """
     parser = argparse.ArgumentParser(
         prog="murmur.clients.agent.agent", description="Run the agent of an enrolled client."
@@ -297,6 +353,7 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
     parser.add_argument("--verbose", action="store_true", help="log more")
     options = parser.parse_args(argv)
     logs.of_service(logging.DEBUG if options.verbose else logging.INFO)
+
     if options.dir.exists():
         require_writable(options.dir)
     enrol_once(options.dir)
@@ -304,7 +361,7 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
     ended = threading.Event()
     failures = list[MurmurError]()
 
-    def run() -> None:
+    def run_agent() -> None:
         try:
             agent.run()
         except MurmurError as error:
@@ -319,14 +376,16 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, on_signal)
-    thread = threading.Thread(target=run, name="agent")
+    thread = threading.Thread(target=run_agent, name="agent")
     thread.start()
     if agent.page is not None and sys.stderr.isatty():  # only for a person at the terminal, not for logs
         sys.stderr.write(f"this site's own page (the link logs in once): {agent.page.link()}\n")
+
     while not ended.wait(0.5):  # a signal that reaches another thread does not wake this one, which runs its handler
         pass
     agent.stop()
     thread.join()
+
     for failure in failures:
         log.error("the agent cannot continue", extra={"code": failure.code, "why": failure.detail})
     return 1 if failures else 0

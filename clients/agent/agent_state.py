@@ -30,11 +30,12 @@ from .studies import SiteStudies
 from .turns import Turns
 from .work_folders import WorkStore
 
-AT_START = ("resume", "min_people", "require_padding", "totals_agreed")  # of the policy; trainers and stores keep these
-LONG_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
+# Settings of the policy that only change with a restart, because trainers and stores keep their values.
+AT_START = ("resume", "min_people", "require_padding", "totals_agreed")
+LONG_JOB_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
 
 
-class Trains(Protocol):
+class JobRunner(Protocol):
     """The part of `clients.trainer.Trainer` that a conversation uses."""
 
     def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result: ...
@@ -45,13 +46,20 @@ class Trains(Protocol):
 
 
 class AgentState:
-    """Shared state of an agent's conversations.
+    """The state that an agent's conversations and the site's page share.
 
-    front: progress of the job that trains. Waiting conversations repeat it for coordinators of earlier releases.
-    trained: the trainer of the last job.
+    Attributes:
+        memory: The journal of other clients' keys, and of the sums that this client helped to unmask.
+        own: The state of each run that stays at this site between rounds.
+        ledger: What the site's data sets have spent on differential privacy.
+        record: The site's record of requests, decisions and sent messages.
+        front: The progress of the job that is training. Waiting conversations repeat it for coordinators of earlier
+            releases.
+        trained: The trainer of the last job, which may still hold GPU memory.
     """
 
     def __init__(self, settings: Settings, identity: Identity) -> None:
+        """Open the site's stores in the client's folders. Raise OperatorError if the journal or ledger is damaged."""
         settings.workdir.mkdir(parents=True, exist_ok=True)
         self.settings = settings
         self.identity = identity
@@ -66,21 +74,27 @@ class AgentState:
         self.turns = Turns(settings.studies)
         self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns)
         self.front = Progress(phase="waiting")
-        self.trained: Trains | None = None
+        self.trained: JobRunner | None = None
         self.steward = Steward(settings, self.record)
         self.link: Link | None = None  # set by the agent
 
     def use_policy(self, policy: SitePolicy) -> None:
         """Apply a policy to further assignments, except for the settings in `AT_START`."""
-        policy = policy.model_copy(update={name: getattr(self.settings.policy, name) for name in AT_START})
+        unchanged = {name: getattr(self.settings.policy, name) for name in AT_START}
+        policy = policy.model_copy(update=unchanged)
         self.settings = self.settings.model_copy(update={"policy": policy})
         self.memory.require(policy.min_clients, policy.totals_agreed)
+
         if self.link:
             allowed = {COMPARE: policy.compare_metrics, CREATE: policy.create_models}
-            self.link.allows = tuple(word for word, on in allowed.items() if on)
+            self.link.allows = tuple(feature for feature, is_allowed in allowed.items() if is_allowed)
 
     def before_sending(self, request: httpx.Request) -> None:
-        """Record a message before it is sent. A stopped site only sends that it was stopped."""
+        """Record a request before it is sent, or prevent it by raising an error.
+
+        A stopped site only says that it was stopped: it may report its availability and failed assignments, and ask
+        for the token that this needs. Any other request raises PrivacyRefusal.
+        """
         path = route(request.url.path)
         if self.switch.stopped() and path != ROUTE and describe(request).kind not in {"failure", "token"}:
             raise refusal()
@@ -88,12 +102,14 @@ class AgentState:
 
 
 def coarse(step: int, steps: int, took_s: float) -> tuple[int, int]:
-    """The step rounded to hundredths of the job, or thousandths for a long one.
+    """Return a job's progress as (parts done, parts in all), in hundredths, or in thousandths for a long job.
 
-    The exact number would reveal how many examples the site has, which a masked round hides. If the total is unknown,
-    the job counts something else: see `clients.flower`.
+    The exact number of steps would reveal how many examples the site has, which a masked round hides. If `steps` is 0,
+    the total is unknown and the job counts something else (see `clients.flower`), so `step` is returned as it is.
     """
     if not steps:
         return step, 0
-    parts = 100 if not step or took_s * steps / step < LONG_S else 1000
+
+    is_short = not step or took_s * steps / step < LONG_JOB_S
+    parts = 100 if is_short else 1000
     return parts * step // max(steps, 1), parts

@@ -22,30 +22,36 @@ from .turns import Turns
 
 log = logging.getLogger(__name__)
 
-ASK_S = 2.0  # between two questions for new requests, with policy.ask
+ASK_S = 2.0  # between two checks for new requests, with policy.ask
 RETRY_S = 15.0  # between two tries to read data that did not fit
-UNFIT_S = 300.0  # after the last try: so long, rounds that can do without this site don't ask it
-_UNREADABLE = {e.__name__ for e in (FileNotFoundError, PermissionError, IsADirectoryError, NotADirectoryError)}
+UNFIT_S = 300.0  # for this long after the last try, rounds that can do without this site don't ask it
+_FILE_ERRORS = {error.__name__ for error in (FileNotFoundError, PermissionError, IsADirectoryError, NotADirectoryError)}
 
 
 class Reporter:
-    """Thread-safe. understood: the coordinator takes reports, so it will wait for this site."""
+    """The thread-safe sender of this site's availability.
+
+    Attributes:
+        understood: Whether the coordinator accepts such reports, and so will wait for this site.
+        shutting_down: Whether the agent is about to end.
+    """
 
     def __init__(self, policy: Callable[[], SitePolicy], switch: Switch, record: Record, turns: Turns) -> None:
         self._policy = policy
         self._switch = switch
         self._record = record
         self._turns = turns
-        self.understood = self.shutting_down = False
-        self._unfit: dict[str, tuple[Wait, float]] = {}  # by run, with its time
-        self._open: frozenset[str] | None = None  # runs that have not ended; None until the coordinator names them
+        self.understood = False
+        self.shutting_down = False
+        self._unfit: dict[str, tuple[Wait, float]] = {}  # by run: why its data can't be used, and when it was tried
+        self._open_runs: frozenset[str] | None = None  # runs that have not ended; None until the coordinator names them
         self._sending = threading.Lock()
-        self._sent: Availability | None = None
+        self._last_report: Availability | None = None
         self._repeat_at = 0.0
         self._retry_at = 0.0
 
     def site_wait(self) -> Wait | None:
-        """Why no job may run now."""
+        """Return why no job may run now, or None if the site may work."""
         if self._switch.stopped():
             return Wait(code="stopped")
         if self.shutting_down:
@@ -54,54 +60,81 @@ class Reporter:
         return Wait(code="hours", detail=begins) if begins else None
 
     def waits_after(self, run: str, error: MurmurError) -> bool:
-        """Whether a job waits after this error, because the staff can fix its cause: a missing file, or unfit data."""
-        kind = error.kind if isinstance(error, TrainerFailed) else error.facts.get("cause")
-        code = "data" if isinstance(error, ContractViolated) else "file" if kind in _UNREADABLE else None
-        if code is None or not self.understood:
+        """Return whether a job should wait after this error instead of failing. If so, report the wait from now on.
+
+        It waits if the staff can fix the cause, which is a missing file or unfit data, and the coordinator accepts
+        reports of availability.
+        """
+        cause = error.kind if isinstance(error, TrainerFailed) else error.facts.get("cause")
+        if isinstance(error, ContractViolated):
+            code = "data"
+        elif cause in _FILE_ERRORS:
+            code = "file"
+        else:
             return False
-        detail = describe(error, share=self._policy().share_errors)[1]
+        if not self.understood:
+            return False
+
+        _, detail = describe(error, share=self._policy().share_errors)
         self._unfit[run] = Wait(code=code, detail=detail), time.monotonic()
         return True
 
-    def fits(self, run: str) -> None:
+    def clear_wait(self, run: str) -> None:
+        """Stop reporting that a run waits for the site's data."""
         self._unfit.pop(run, None)
 
     def current(self) -> Availability:
-        runs = {run: wait for run, (wait, at) in self._unfit.copy().items() if time.monotonic() - at < UNFIT_S}
-        runs |= {run: Wait(code="busy") for run in sorted(self._turns.behind())}
+        """Return what keeps this site from working, and its decisions about runs if they need approval."""
+        run_waits = {
+            run: wait for run, (wait, tried_at) in self._unfit.copy().items() if time.monotonic() - tried_at < UNFIT_S
+        }
+        run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.behind())}
+
         decisions: dict[str, Decision] | None = None
         if self._policy().ask:
             newest: dict[str, Decision] = {consent.run: consent.state for consent in self._record.consents()}
-            relevant = [run for run in newest if self._open is None or run in self._open]
+            relevant = [run for run in newest if self._open_runs is None or run in self._open_runs]
             decisions = {run: newest[run] for run in relevant[-MOST_RUNS:]}
-        return Availability(site=self.site_wait(), runs=runs, decisions=decisions)
+        return Availability(site=self.site_wait(), runs=run_waits, decisions=decisions)
 
     def send(self, link: Channel) -> None:
-        """Report if it is due. A report that fails is repeated by a later call."""
+        """Report the site's availability if it has changed or is due again.
+
+        A report that fails is repeated by a later call.
+        """
         with self._sending:
             now = time.monotonic()
             try:
                 report = self.current()
-                if now < self._retry_at or (report == self._sent and now < self._repeat_at):
+                is_up_to_date = report == self._last_report and now < self._repeat_at
+                if now < self._retry_at or is_up_to_date:
                     return
                 self._exchange(link, report)
             except NotFound:  # a coordinator of an earlier release, until it is upgraded
-                self.understood, self._retry_at = False, now + 10 * REPEAT_S
+                self.understood = False
+                self._retry_at = now + 10 * REPEAT_S
             except MurmurError as error:  # polls meet the same error, and log it
                 log.debug("availability not reported", extra={"why": error.detail})
                 self._retry_at = now + jitter.uniform(1, 2) * ASK_S
             else:
-                asks = report.decisions is not None and not report.absent
-                self._repeat_at = math.inf if report == Availability() else now + (ASK_S if asks else REPEAT_S)
-                self.understood, self._sent = True, report
+                if report == Availability():  # nothing keeps the site from working
+                    self._repeat_at = math.inf
+                elif report.decisions is not None and not report.absent:  # responses bring new requests for approval
+                    self._repeat_at = now + ASK_S
+                else:
+                    self._repeat_at = now + REPEAT_S
+                self.understood = True
+                self._last_report = report
 
     def _exchange(self, link: Channel, report: Availability) -> None:
-        self._sent = None  # if the response is lost, it is unknown what the coordinator has
-        answer = link.bearer("POST", ROUTE, OpenRuns, body=message_json(report), tries=1)
+        """Send a report. If runs need approval, record the new requests in the response and withdraw ended ones."""
+        self._last_report = None  # if the response is lost, it is unknown what the coordinator has
+        open_runs = link.bearer("POST", ROUTE, OpenRuns, body=message_json(report), tries=1)
         if report.decisions is None:
             return
-        for request in answer.requests:
+
+        for request in open_runs.requests:
             if self._record.request(request) == "waiting":
                 log.warning("waiting for this site's approval", extra={"run": request.run})
-        self._open = frozenset(answer.runs)
-        self._record.withdraw({*report.decisions} - self._open)
+        self._open_runs = frozenset(open_runs.runs)
+        self._record.withdraw({*report.decisions} - self._open_runs)

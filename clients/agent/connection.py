@@ -23,21 +23,28 @@ _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USE
 
 
 def make_transport(ca: Path | None, *, proxy: str = "", verify: bool = True) -> httpx.HTTPTransport:
-    """The agent's transport. ca: the only trusted CA; None for the machine's own.
+    """Return the HTTP transport for requests to the coordinator.
 
-    verify: False only for fetching the CA certificate itself, whose fingerprint is checked afterwards.
+    Args:
+        ca: The certificate of the only trusted CA; None to trust the machine's CAs.
+        proxy: The URL of a proxy, or empty.
+        verify: False only for fetching the CA certificate itself, whose fingerprint is checked afterwards.
     """
-    context = ssl.create_default_context() if ca is None else _only(ca)
+    context = ssl.create_default_context() if ca is None else _context_trusting_only(ca)
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
+
     # The server closes idle connections after 75 s. Closing them earlier here avoids writing to a closed one.
     limits = httpx.Limits(keepalive_expiry=60)
     return _Transport(verify=context, proxy=proxy or None, socket_options=socket_options(), limits=limits)
 
 
 class _Transport(httpx.HTTPTransport):
-    """Closes idle connections when one is lost: they probably died with it, and each would cost another 15 s."""
+    """A transport that closes idle connections when one is lost.
+
+    They probably died with it, and each would cost another 15 s.
+    """
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         try:
@@ -49,7 +56,7 @@ class _Transport(httpx.HTTPTransport):
             raise
 
 
-def _only(ca: Path) -> ssl.SSLContext:
+def _context_trusting_only(ca: Path) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=str(ca))
     except (OSError, ssl.SSLError) as error:
@@ -57,24 +64,26 @@ def _only(ca: Path) -> ssl.SSLContext:
 
 
 def socket_options() -> list[Option]:
-    """Options for every connection: keep-alive, and BBR if the kernel supports it.
+    """Return the options for every connection: keep-alive, and BBR if the kernel supports it.
 
     With a round-trip time of 200 ms and 1 % loss, one stream reaches 3.2 MB/s with BBR and 0.075 MB/s with CUBIC.
+    Each option is tried on an unconnected socket, and omitted if the system refuses it.
     """
-    wanted: list[Option] = [
+    candidates: list[Option] = [
         (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     ]
     for name, value in _KEEPALIVE.items():
         if (option := getattr(socket, name, None)) is not None:  # macOS has other names for some
-            wanted.append((socket.IPPROTO_TCP, option, value))
+            candidates.append((socket.IPPROTO_TCP, option, value))
     if (congestion := getattr(socket, "TCP_CONGESTION", None)) is not None:
-        wanted.append((socket.IPPROTO_TCP, congestion, b"bbr"))
+        candidates.append((socket.IPPROTO_TCP, congestion, b"bbr"))
+
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as scratch:
-        return [option for option in wanted if _taken(scratch, option)]
+        return [option for option in candidates if _try_option(scratch, option)]
 
 
-def _taken(scratch: socket.socket, option: Option) -> bool:
+def _try_option(scratch: socket.socket, option: Option) -> bool:
     try:
         scratch.setsockopt(*option)
     except OSError as error:
@@ -84,19 +93,19 @@ def _taken(scratch: socket.socket, option: Option) -> bool:
 
 
 class Connections:
-    """Tracks open sockets, so that a long poll can be ended immediately."""
+    """The open sockets, tracked so that a long poll can be ended immediately."""
 
     def __init__(self) -> None:
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
     def trace(self, event: str, info: dict[str, Any]) -> None:
-        """httpcore's "trace" extension; records each new connection, before and after TLS."""
+        """Remember each new connection's socket, before and after TLS. This is httpcore's "trace" extension."""
         if event.endswith((".connect_tcp.complete", ".start_tls.complete")):
             connected = info["return_value"].get_extra_info("socket")
             if isinstance(connected, socket.socket):
                 self._sockets.add(connected)
 
-    def shut(self) -> None:
+    def shut_down(self) -> None:
         """Close every connection; threads that read from one get an error immediately."""
         for connected in list(self._sockets):
             try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import quote
 
@@ -38,11 +39,11 @@ from murmur.protocol.views.run_request import RunRequest
 from .requests import assignment_path, message_json, parse_answer
 from .transfers import Transfers
 
-LONGEST_WAIT_S = 240  # of a poll; fewer requests by idle agents
+LONGEST_WAIT_S = 240  # of a poll; a long wait means few requests from idle agents
 SHORTEST_WAIT_S = 20
 GRACE_S = 40.0  # additional time for a response after the requested wait
-CUT_S = 15.0  # if a poll is interrupted later than this, the wait was probably too long for a proxy
-GATEWAY = frozenset({502, 503, 504})  # from a proxy, if there is no problem document
+PROXY_CUTOFF_S = 15.0  # if a poll is interrupted later than this, the wait was probably too long for a proxy
+GATEWAY_STATUSES = frozenset({502, 503, 504})  # from a proxy, if there is no problem document
 
 log = logging.getLogger(__name__)
 
@@ -54,33 +55,41 @@ class Link(Transfers):
     or after the maximum number of attempts.
     """
 
-    _polls = 0
-    _cloned = False
+    _polls = 0  # sent by this process so far
+    _cloned = False  # the last poll's response said that another machine uses this client's identity
     algorithms = ""  # of this site, in the format of `ALGORITHMS_HEADER`
     allows: tuple[str, ...] = ()  # words of `KNOWS_HEADER` that depend on the site's policy
     inline_bytes = 0  # `Complete` may contain updates of up to this size, as last announced by the coordinator
-    # requested duration of a poll. Halved for the lifetime of this process if a proxy interrupts it
+    # The requested duration of a poll. It is halved for the lifetime of this process if a proxy interrupts a poll.
     _wait_s = LONGEST_WAIT_S
 
     def manifests(self, run: str, after: int = 0) -> list[str]:
-        """The manifests of a run in which this client was selected, for the rounds after `after`."""
+        """Return the manifests of a run in which this client was selected, for the rounds after `after`."""
 
-        def once() -> list[str]:
+        def attempt() -> list[str]:
             with self.open("GET", f"/v1/runs/{quote(run, safe='')}/manifests?after={after}") as response:
                 return list(response.iter_lines())
 
-        return self.persist(once, tries=5)
+        return self.persist(attempt, tries=5)
 
     def run_request(self, run: str) -> RunRequest:
-        """Raises NotFound if the run can't select this client, or the coordinator is of an earlier release."""
+        """Return who started a run, why, and with which sites.
+
+        Raises:
+            NotFound: The run can't select this client, or the coordinator is of an earlier release.
+        """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request", RunRequest, tries=1)
 
     def run_results(self, run: str) -> RunResults:
-        """Raises NotFound if this client took no part, or the coordinator is of an earlier release."""
+        """Return the federation's results of a run.
+
+        Raises:
+            NotFound: This client took no part, or the coordinator is of an earlier release.
+        """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/results", RunResults, tries=1)
 
     def pull(self, version: str, to: Path) -> str:
-        """Download a model that this client contributed to; returns its SHA-256."""
+        """Download a model that this client contributed to, and return its SHA-256."""
         digest = hashlib.sha256()
         with self.open("GET", f"/v1/models/{quote(version, safe='')}") as response, whole_file(to) as file:
             for chunk in response.iter_raw():
@@ -91,78 +100,99 @@ class Link(Transfers):
         return digest.hexdigest()
 
     def base_file(self, base: str, to: Path) -> None:
-        """Download the file of a shared base that has the name of `to`. base: the name of its folder."""
+        """Download one file of a shared base. `base` names the base's folder, and `to.name` the file in it."""
 
-        def once() -> None:
+        def attempt() -> None:
             with self.open("GET", f"/v1/bases/{base}/{to.name}") as response, to.open("wb") as file:
                 file.writelines(response.iter_raw())
 
-        self.persist(once, tries=5)
+        self.persist(attempt, tries=5)
 
     def enrol(self, enrol: Enrol) -> Enrolled:
         """Use the invitation, signed with the new key. Gives up after 5 attempts, because a person is waiting."""
         return self.signed("/v1/enrol", message_json(enrol), Enrolled, tries=5)
 
     def study(self, name: str, *, tries: int = 5) -> StudyDictionary:
-        """The current dictionary of a study. Gives up after `tries` attempts."""
+        """Return the current dictionary of a study, giving up after `tries` attempts."""
         return self.signed("/v1/study", message_json(AskStudy(name=name)), StudyDictionary, tries=tries)
 
     def poll(self, poll: Poll) -> Work:
-        """Ask for work with a long poll, as long as connections to this coordinator have lasted."""
+        """Ask for work with a long poll, and repeat it until the coordinator answers."""
+        return self.persist(lambda: self._poll_once(poll))
 
-        def once() -> Work:
-            wait_s = self._wait_s
-            began = self._monotonic()
-            self._polls += 1
-            headers = {"Prefer": f"wait={wait_s}"}  # RFC 7240; other servers ignore it
-            headers |= {
-                POLL_HEADER: f"{self._instance}.{self._polls}",
-                KNOWS_HEADER: ",".join((FEATURES, *self.allows)),
-            }
-            headers |= {ALGORITHMS_HEADER: self.algorithms} if self.algorithms else {}
-            try:
-                with self.open(
-                    "POST", "/v1/poll", body=message_json(poll), headers=headers, read_s=wait_s + GRACE_S
-                ) as response:
-                    stated = response.headers.get(INLINE_HEADER, "0")
-                    cloned = CLONED_HEADER in response.headers
-                    if cloned and not self._cloned:
-                        log.warning("another machine uses this client's identity: the coordinator refuses its agent")
-                    self._cloned = cloned
-                    self.inline_bytes = min(int(stated), INLINE_BYTES) if stated.isdigit() else 0
-                    return parse_answer(response, Work)
-            except Unavailable as error:
-                waited_s = self._monotonic() - began
-                if error.facts.get("gateway") in GATEWAY or (error.facts.get("lost") and waited_s > CUT_S):
-                    self._wait_s = max(SHORTEST_WAIT_S, wait_s // 2)
-                raise
+    def _poll_once(self, poll: Poll) -> Work:
+        """Send one long poll. If a proxy seems to have cut it off, halve the wait of all later polls."""
+        wait_s = self._wait_s
+        began = self._monotonic()
+        self._polls += 1
+        headers = {
+            "Prefer": f"wait={wait_s}",  # RFC 7240; other servers ignore it
+            POLL_HEADER: f"{self._instance}.{self._polls}",
+            KNOWS_HEADER: ",".join((FEATURES, *self.allows)),
+        }
+        if self.algorithms:
+            headers[ALGORITHMS_HEADER] = self.algorithms
 
-        return self.persist(once)
+        body = message_json(poll)
+        try:
+            with self.open("POST", "/v1/poll", body=body, headers=headers, read_s=wait_s + GRACE_S) as response:
+                self._read_announcements(response.headers)
+                return parse_answer(response, Work)
+        except Unavailable as error:
+            waited_s = self._monotonic() - began
+            is_gateway_error = error.facts.get("gateway") in GATEWAY_STATUSES
+            was_cut_off = error.facts.get("lost") and waited_s > PROXY_CUTOFF_S
+            if is_gateway_error or was_cut_off:
+                self._wait_s = max(SHORTEST_WAIT_S, wait_s // 2)
+            raise
+
+    def _read_announcements(self, headers: Mapping[str, str]) -> None:
+        """Note what a poll's response says about a clone of this client, and about the size of inline updates."""
+        is_cloned = CLONED_HEADER in headers
+        if is_cloned and not self._cloned:
+            log.warning("another machine uses this client's identity: the coordinator refuses its agent")
+        self._cloned = is_cloned
+
+        inline_limit = headers.get(INLINE_HEADER, "0")
+        self.inline_bytes = min(int(inline_limit), INLINE_BYTES) if inline_limit.isdigit() else 0
 
     def step(self, assignment: Assignment, after: StepKind | None) -> Step | None:
-        """The coordinator's next step after `after`, by long polling; None on timeout."""
+        """Return the coordinator's next step after `after` by long polling, or None if the poll times out."""
         path = f"{assignment_path(assignment)}/step?fence={assignment.fence}&after={after or ''}"
 
-        def once() -> Step | None:
+        def attempt() -> Step | None:
             with self.open("GET", path) as response:
                 return None if response.status_code == 204 else parse_answer(response, Step)
 
-        return self.persist(once)
+        return self.persist(attempt)
 
     def answer(self, assignment: Assignment, kind: AnswerKind, text: str, after: str | None = None) -> Step | None:
-        """Send an answer. With `after`, returns the step after this one (initially empty) if it follows soon.
+        """Send this client's answer to a step of a masked round.
 
-        Coordinators of earlier releases ignore `after`.
+        Args:
+            assignment: The client's part of the round.
+            kind: Which answer it is.
+            text: The answer's body.
+            after: The last step received ("" before the first), to ask for the next one in the response. Coordinators
+                of earlier releases ignore it.
+
+        Returns:
+            The next step, if it was asked for and follows soon; otherwise None.
         """
         path = f"{assignment_path(assignment)}/answers/{kind}?fence={assignment.fence}"
-        return self.signed(path if after is None else f"{path}&after={after}", text.encode(), Accepted).step
+        if after is not None:
+            path += f"&after={after}"
+        return self.signed(path, text.encode(), Accepted).step
 
     def complete(self, assignment: Assignment, complete: Complete, after: str | None = None) -> Step | None:
         """Deliver an update; `after` and the result are as in `answer`."""
         path = f"{assignment_path(assignment)}/complete"
-        return self.signed(path if after is None else f"{path}?after={after}", message_json(complete), Accepted).step
+        if after is not None:
+            path += f"?after={after}"
+        return self.signed(path, message_json(complete), Accepted).step
 
     def fail(self, assignment: Assignment, failure: Failure, *, tries: int = 8) -> None:
+        """Report that this client will not deliver an assignment, giving up after `tries` attempts."""
         self.signed(f"{assignment_path(assignment)}/failure", message_json(failure), Accepted, tries=tries)
 
     def progress(self, assignment: Assignment, progress: Progress) -> None:

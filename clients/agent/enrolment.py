@@ -7,7 +7,7 @@ import hashlib
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import httpx
 from pydantic import ValidationError
@@ -36,7 +36,7 @@ from ..site.record import Record
 from .connection import make_transport
 from .coordinator_api import Link
 
-_PEM_BYTES = 65_536
+_MAX_PEM_BYTES = 65_536  # the CA certificate comes from a server that is not verified yet
 
 
 def enrol(
@@ -51,35 +51,41 @@ def enrol(
     new_key: bool = False,
     transport: httpx.BaseTransport | None = None,
 ) -> Enrolled:
-    """Create this client's directory: identity.pem, ca.pem and client.toml.
-
-    Returns its state and its key's fingerprint.
+    """Enroll with an invitation, and create this client's directory: identity.pem, ca.pem and client.toml.
 
     The invitation is used up by the first successful call. An interrupted call can be repeated with the same directory,
     because the key is kept.
-    tasks: files in references are relative to the current folder.
-    new_key: the client exists but an admin has revoked its key; only the key is replaced, after the coordinator has
-    accepted the new one.
-    transport: for tests, instead of the network.
-    Raises OperatorError for errors that the user can correct, Unavailable if the coordinator can't be reached, and
-    NotAuthenticated or NotAllowed if it refuses the invitation.
+
+    Args:
+        join: The invitation.
+        directory: The client's directory.
+        name: The client's name.
+        tasks: The tasks to install. Files in their references are relative to the current folder.
+        processes: The number of processes that train together.
+        policy: The site's policy; None for the default one.
+        proxy: The URL of a proxy, or empty.
+        new_key: The client exists, but an admin has revoked its key. Only the key is replaced, after the coordinator
+            has accepted the new one.
+        transport: A replacement for the network, for tests.
+
+    Returns:
+        The client's state and its key's fingerprint.
+
+    Raises:
+        OperatorError: The user can correct the cause.
+        Unavailable: The coordinator can't be reached.
+        NotAuthenticated, NotAllowed: The coordinator refuses the invitation.
     """
     invitation = parse_join(join)
-    values = {
+    new_settings = {
         "name": name,
         "coordinator": invitation.url,
         "processes": processes,
         "proxy": proxy,
         "policy": (policy or SitePolicy()).model_dump(),
-        "tasks": {
-            task: {
-                "reference": absolute_reference(entry.reference, Path.cwd()),
-                "options": absolute_paths(entry.options, Path.cwd()),
-            }
-            for task, entry in (tasks or {}).items()
-        },
+        "tasks": {task: _with_absolute_paths(entry) for task, entry in (tasks or {}).items()},
     }
-    settings = load_settings(directory) if new_key else parse_settings(values, directory, where="enrolment")
+    settings = load_settings(directory) if new_key else parse_settings(new_settings, directory, where="enrolment")
     proxy = proxy or settings.proxy
     if new_key and (settings.name, settings.coordinator) != (name, invitation.url):
         raise OperatorError(f"{directory} is {settings.name} of {settings.coordinator}, this is for another one")
@@ -88,11 +94,14 @@ def enrol(
             f"{directory / FILE} already exists: this client is enrolled. Add a task with murmur client task add, "
             "or start its agent with murmur client join"
         )
+
     _make_directory(directory)
     key_file = settings.key_file.with_suffix(".new.pem") if new_key else settings.key_file
     identity = load_identity(key_file) if key_file.exists() else create_identity(key_file)
     if invitation.pinned:
-        settings.ca_file.write_text(fetch_ca(invitation, proxy=proxy, transport=transport))
+        ca_pem = fetch_ca(invitation, proxy=proxy, transport=transport)
+        settings.ca_file.write_text(ca_pem)
+
     link = Link(
         invitation.url,
         name=settings.name,
@@ -111,11 +120,20 @@ def enrol(
     finally:
         link.close()
         record.close()
+
     if new_key:
         key_file.replace(settings.key_file)
     else:
         write_settings(settings)
     return enrolled
+
+
+def _with_absolute_paths(entry: TaskEntry) -> dict[str, Any]:
+    """Return a task's entry for client.toml, with paths that no longer depend on the current folder."""
+    return {
+        "reference": absolute_reference(entry.reference, Path.cwd()),
+        "options": absolute_paths(entry.options, Path.cwd()),
+    }
 
 
 def _make_directory(directory: Path) -> None:
@@ -126,7 +144,14 @@ def _make_directory(directory: Path) -> None:
 
 
 def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTransport | None = None) -> str:
-    """The coordinator's CA certificate in PEM, verified with the fingerprint in the invitation."""
+    """Download the coordinator's CA certificate, and return it in PEM if it has the invitation's fingerprint.
+
+    The connection itself is not verified, because no CA is trusted yet. It carries no secret.
+
+    Raises:
+        Unavailable: The coordinator can't be reached.
+        OperatorError: The response is not a certificate, or has another fingerprint.
+    """
     assert invitation.pinned
     transport = transport or make_transport(None, proxy=proxy_for(invitation.url, proxy), verify=False)
     try:
@@ -134,54 +159,58 @@ def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTranspor
             httpx.Client(base_url=invitation.url, transport=transport, timeout=20) as http,
             http.stream("GET", "/v1/ca") as response,
         ):
-            data = b""
+            body = b""
             for chunk in response.iter_raw():
-                data += chunk
-                if len(data) > _PEM_BYTES:
+                body += chunk
+                if len(body) > _MAX_PEM_BYTES:
                     break
             status = response.status_code
     except httpx.TransportError as error:
         raise Unavailable(f"cannot reach {invitation.url}: {type(error).__name__}: {error}") from None
-    pem = data.decode("ascii", "replace")
-    found = _der_sha256(pem)
-    if status != 200 or found is None:
+
+    pem = body.decode("ascii", "replace")
+    ca_sha256 = _der_sha256(pem)
+    if status != 200 or ca_sha256 is None:
         raise OperatorError(f"{invitation.url} gave no CA certificate (status {status}): is it a Murmur coordinator?")
-    if found != invitation.ca:
+    if ca_sha256 != invitation.ca:
         raise OperatorError(
-            f"{invitation.url} has a CA with the fingerprint {found}, the invitation has {invitation.ca}: another "
+            f"{invitation.url} has a CA with the fingerprint {ca_sha256}, the invitation has {invitation.ca}: another "
             "machine answers, or the invitation is from another coordinator. Nothing was sent"
         )
     return pem
 
 
 def _der_sha256(pem: str) -> str | None:
+    """Return the SHA-256 of a PEM certificate's DER form, or None unless the text is exactly one certificate."""
     begin = "-----BEGIN CERTIFICATE-----"
     end = "-----END CERTIFICATE-----"
     pem = pem.strip()
     if not pem.startswith(begin) or not pem.endswith(end):
         return None
+
+    encoded = "".join(pem[len(begin) : -len(end)].split())
     try:
-        # Exactly one certificate: a second one would be trusted, too, without a check of its fingerprint.
-        der = base64.b64decode("".join(pem[len(begin) : -len(end)].split()), validate=True)
+        # This refuses a second certificate, which would be trusted, too, without a check of its fingerprint.
+        der = base64.b64decode(encoded, validate=True)
     except ValueError:
         return None
     return hashlib.sha256(der).hexdigest()
 
 
 def agent_info(settings: Settings) -> AgentInfo:
-    """The description of this agent for its coordinator."""
+    """Return the description of this agent for its coordinator: release, tasks, GPUs and CPU cores."""
     cpus = processors()
     try:
-        return AgentInfo(version=__version__, tasks=tuple(sorted(settings.tasks)), gpus=_gpus(), cpus=cpus)
+        return AgentInfo(version=__version__, tasks=tuple(sorted(settings.tasks)), gpus=_gpu_names(), cpus=cpus)
     except ValidationError as error:
         raise OperatorError(f"this machine cannot be described: {error}") from None
 
 
-def _gpus() -> tuple[str, ...]:
-    """Names of the GPUs from the driver's command, because the agent does not import torch."""
+def _gpu_names() -> tuple[str, ...]:
+    """Return the names of the GPUs from the driver's command, because the agent does not import torch."""
     command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
     try:
-        found = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
     except (OSError, subprocess.SubprocessError):
         return ()
-    return tuple(line.strip()[:200] for line in found.stdout.splitlines()[:64] if line.strip())
+    return tuple(line.strip()[:200] for line in process.stdout.splitlines()[:64] if line.strip())

@@ -10,47 +10,55 @@ from murmur.protocol.errors import MurmurError, PrivacyRefusal, without_markers
 from ..error_text import headline, public_text, traceback_text
 from ..trainer.trainer import TrainerFailed
 
-LINES = 3
-CHARACTERS = 600
-OF_DATA = frozenset({"policy_epsilon"})  # refusals with numbers that depend on the site's number of examples
+MAX_LINES = 3  # of an error's text that are sent
+CHARACTERS = 600  # at most, in those lines
+DATA_DEPENDENT_REFUSALS = frozenset({"policy_epsilon"})  # their numbers depend on the site's number of examples
 
 # A quoted path may contain spaces. Others end at the first space, unless more of the path follows it.
-_QUOTED = re.compile(r"""(?P<quote>["'])(?P<path>(?:~?/|[A-Za-z]:[\\/])[^"'\n]*)(?P=quote)""")
-_BARE = re.compile(r"""(?<![\w:/.)\]>…])(?:~?/|[A-Za-z]:[\\/])[^\s"',;)]+(?: [^\s"',;)]*/[^\s"',;)]*)*""")
+_QUOTED_PATH = re.compile(r"""(?P<quote>["'])(?P<path>(?:~?/|[A-Za-z]:[\\/])[^"'\n]*)(?P=quote)""")
+_BARE_PATH = re.compile(r"""(?<![\w:/.)\]>…])(?:~?/|[A-Za-z]:[\\/])[^\s"',;)]+(?: [^\s"',;)]*/[^\s"',;)]*)*""")
 
 
 def describe(error: Exception, *, share: bool | Literal["place"]) -> tuple[str, str]:
-    """Code and detail of an error for a `Failure`.
+    """Return the code and the detail of an error, as they may be sent to the coordinator.
 
-    share: "place", the default, sends the error's class, the line of the task's code and Murmur's own description, but
-    not its message, because `KeyError: 'patient 123'` quotes data. True also sends the last lines of its text, without
-    paths. False sends only the type of error.
+    Args:
+        error: The error at this site.
+        share: The policy's `share_errors`. "place", the default, sends the error's class, the line of the task's code
+            and Murmur's own description, but not its message, because `KeyError: 'patient 123'` quotes data. True also
+            sends the last lines of its text, without paths. False sends only the type of error.
     """
     if isinstance(error, PrivacyRefusal):  # contains clients and numbers of the round, no data
-        private = error.reason in OF_DATA and share is not True
-        return f"{error.code}:{error.reason}", scrub(public_text(error) if private else error.detail)
+        hides_numbers = error.reason in DATA_DEPENDENT_REFUSALS and share is not True
+        text = public_text(error) if hides_numbers else error.detail
+        return f"{error.code}:{error.reason}", scrub(text)
+
     code = error.code if isinstance(error, MurmurError) else "client_error"
     if share is True:
         text = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
         return code, scrub(without_markers(text))
-    return code, scrub(_place(error) if share else _kind(error))
+    if share:
+        return code, scrub(_error_location(error))
+    return code, scrub(_error_type(error))
 
 
 def for_site(error: Exception) -> str:
-    """The complete error for the site's own page: a summary line, and the traceback if there is one."""
-    if isinstance(error, TrainerFailed):
-        return f"{error.headline}\n{error.detail}" if error.headline != error.detail else error.detail
-    return error.detail if isinstance(error, MurmurError) else f"{headline(error)}\n{traceback_text(error)}"
+    """Return the complete error for the site's own page: a summary line, and the traceback if there is one."""
+    if isinstance(error, TrainerFailed) and error.headline != error.detail:
+        return f"{error.headline}\n{error.detail}"
+    if isinstance(error, MurmurError):
+        return error.detail
+    return f"{headline(error)}\n{traceback_text(error)}"
 
 
-def _kind(error: Exception) -> str:
+def _error_type(error: Exception) -> str:
     if isinstance(error, TrainerFailed) and error.kind.isidentifier():
         return f"{error.title}: {error.kind}"
     return error.title if isinstance(error, MurmurError) else type(error).__name__
 
 
-def _place(error: Exception) -> str:
-    """For a trainer's error, the line reported by its rank; for others, where it was raised."""
+def _error_location(error: Exception) -> str:
+    """Return where an error was raised, without its message. For a trainer's error, its rank reported the line."""
     if isinstance(error, TrainerFailed):
         return error.public
     public = error.facts.get("public") if isinstance(error, MurmurError) else None
@@ -58,10 +66,17 @@ def _place(error: Exception) -> str:
 
 
 def scrub(text: str) -> str:
-    """The last lines of a text, shortened, without paths and control characters."""
-    lines = ["".join(c if c.isprintable() else " " for c in line).strip() for line in text.splitlines()]
-    shown = without_paths("\n".join([line for line in lines if line][-LINES:]))
-    return shown if len(shown) <= CHARACTERS else "…" + shown[1 - CHARACTERS :]
+    """Return the last lines of a text, shortened, without paths and control characters."""
+    lines = [_printable(line).strip() for line in text.splitlines()]
+    last_lines = [line for line in lines if line][-MAX_LINES:]
+    excerpt = without_paths("\n".join(last_lines))
+    if len(excerpt) <= CHARACTERS:
+        return excerpt
+    return "…" + excerpt[1 - CHARACTERS :]
+
+
+def _printable(line: str) -> str:
+    return "".join(character if character.isprintable() else " " for character in line)
 
 
 def without_paths(text: str) -> str:
@@ -69,10 +84,11 @@ def without_paths(text: str) -> str:
 
     Which line of a task failed is useful; where a site stores its files is not.
     """
-    text = _QUOTED.sub(lambda match: f"{match['quote']}{_short(match['path'])}{match['quote']}", text)
-    return _BARE.sub(lambda match: _short(match[0]), text)
+    text = _QUOTED_PATH.sub(lambda match: f"{match['quote']}{_redact_path(match['path'])}{match['quote']}", text)
+    return _BARE_PATH.sub(lambda match: _redact_path(match[0]), text)
 
 
-def _short(path: str) -> str:
-    last = re.split(r"[\\/]", path)[-1]
-    return last if re.search(r"\.py(:\w+)?$", last) else "…"  # the latter is a reference to a task
+def _redact_path(path: str) -> str:
+    file_name = re.split(r"[\\/]", path)[-1]
+    is_code = re.search(r"\.py(:\w+)?$", file_name)  # "file.py:Name" is a reference to a task
+    return file_name if is_code else "…"

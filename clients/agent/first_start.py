@@ -15,15 +15,16 @@ log = logging.getLogger(__name__)
 
 
 def enrol_once(directory: Path) -> None:
-    """Enroll with MURMUR_CLIENT_JOIN and MURMUR_CLIENT_NAME, unless this folder's client is enrolled or neither is set.
+    """Enroll with MURMUR_CLIENT_JOIN and MURMUR_CLIENT_NAME, unless the client is enrolled or has no invitation.
 
     client.toml then has only what the invitation says: all else stays in the variables, which may change.
     """
     join = environment.variable(VARIABLES + JOIN)
     if not join or (directory / FILE).exists():
         return
-    given = environment.settings(VARIABLES, besides=(JOIN, DIRECTORY))
-    if "name" not in given:
+
+    from_environment = environment.settings(VARIABLES, besides=(JOIN, DIRECTORY))
+    if "name" not in from_environment:
         raise OperatorError(f"{VARIABLES}JOIN is set, but {VARIABLES}NAME is not: set the name in the invitation")
-    enrolled = enrol(join, directory, name=str(given["name"]), proxy=str(given.get("proxy", "")))
+    enrolled = enrol(join, directory, name=str(from_environment["name"]), proxy=str(from_environment.get("proxy", "")))
     log.info("enrolled", extra={"client": enrolled.client, "fingerprint": enrolled.fingerprint})

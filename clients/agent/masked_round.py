@@ -19,7 +19,13 @@ from .peer_journal import PeerJournal
 
 
 class MaskedPart:
-    """The secure aggregation part of a conversation. Its results can be sent; refusals are raised as PrivacyRefusal."""
+    """The secure aggregation part of a conversation.
+
+    Whatever its methods return may be sent. They raise PrivacyRefusal if this client must not continue.
+
+    Attributes:
+        can_mask: Whether the other clients' shares have arrived and passed the checks, so that `write` may be called.
+    """
 
     def __init__(
         self,
@@ -32,12 +38,22 @@ class MaskedPart:
         policy: SitePolicy,
         memory: PeerJournal,
     ) -> None:
-        """layout: the model's."""
+        """Start a session that is bound to this assignment and its terms.
+
+        Args:
+            assignment: This client's part of the round.
+            terms: The round's cohort and thresholds.
+            layout: The tensors that this client sends.
+            me: This client's name.
+            identity: The key that signs its messages.
+            policy: The site's limits, which the session enforces.
+            memory: The journal of earlier rounds.
+        """
         self._assignment = assignment
         self._layout = layout
         self._terms = terms
         self._policy = policy
-        self._memory = memory
+        self._journal = memory
         self._context = context_of(assignment, layout, terms)
         self._session = ClientSession(
             self._context,
@@ -50,54 +66,58 @@ class MaskedPart:
                 colluders=policy.colluders,
             ),
             known={},  # `PeerJournal.check_peers` decides, because it also knows the fingerprints in the policy
-            joined=_Joined(memory),
+            joined=_JoinedAttempts(memory),
         )
-        self.opened = False
+        self.can_mask = False
 
     def advert(self) -> str:
-        """This client's keys for the round. That it created some is on disk before they are sent."""
-        text = self._session.advertise()
-        self._memory.join(self._session.context_sha256)
-        return text
+        """Return this client's public keys for the round. That it created keys is on disk before they are sent."""
+        advert = self._session.advertise()
+        self._journal.join(self._session.context_sha256)
+        return advert
 
     def answer(self, step: Step) -> tuple[AnswerKind, str] | None:
-        """The answer to a step of the coordinator; None if it needs none."""
+        """Return the kind and the body of the answer to a step of the coordinator, or None if it needs none.
+
+        The steps come in the order of the cases below. The journal checks each against earlier rounds.
+        """
         match step.kind:
-            case StepKind.ROSTER:
-                text = self._session.share(step.body)
-                self._memory.check_peers(self._session.peers, self._policy)
-                self._memory.remember_peers(self._session.peers)
-                return AnswerKind.SHARES, text
-            case StepKind.INBOX:
+            case StepKind.ROSTER:  # the other clients' keys
+                shares = self._session.share(step.body)
+                self._journal.check_peers(self._session.peers, self._policy)
+                self._journal.remember_peers(self._session.peers)
+                return AnswerKind.SHARES, shares
+            case StepKind.INBOX:  # the shares that the other clients encrypted for this one
                 self._session.open(step.body)
                 # Before the upload: a sum that was unmasked once may only be repeated with exactly the same clients.
-                self._memory.check_sum(self._assignment, self._session.dealers)
-                self.opened = True
+                self._journal.check_sum(self._assignment, self._session.dealers)
+                self.can_mask = True
                 return None
-            case StepKind.SURVIVORS:
-                self._summed = bodies.load_survivors(step.body, len(self._terms.cohort)).clients
-                self._memory.check_sum(self._assignment, self._summed)
+            case StepKind.SURVIVORS:  # the clients whose updates are in the sum
+                self._survivors = bodies.load_survivors(step.body, len(self._terms.cohort)).clients
+                self._journal.check_sum(self._assignment, self._survivors)
                 return AnswerKind.AGREE, self._session.agree(step.body)
-            case StepKind.REVEAL:
-                text = self._session.reveal(step.body)
-                self._memory.remember_sum(self._assignment, self._summed)
-                return AnswerKind.REVEAL, text
+            case StepKind.REVEAL:  # the request for the shares that unmask the sum
+                unmasking_shares = self._session.reveal(step.body)
+                self._journal.remember_sum(self._assignment, self._survivors)
+                return AnswerKind.REVEAL, unmasking_shares
             case _:
                 raise PeerError(f"{step.kind} asks for nothing")
 
     def write(self, path: Path, result: Result) -> None:
         """Write the trainer's result as the masked upload. The file alone reveals nothing.
 
-        Raises BadUpdate for an update that is not finite or has another layout than the model.
+        Raises:
+            BadUpdate: The update is not finite, or has another layout than the model.
         """
         write_masked(path, self._session, self._assignment, self._layout, result)
 
 
-class _Joined:
+class _JoinedAttempts:
     """The journal of joined attempts, in the form that the session expects."""
 
     def __init__(self, memory: PeerJournal) -> None:
-        self._memory = memory
+        self._journal = memory
 
     def __contains__(self, digest: object) -> bool:
-        return isinstance(digest, str) and self._memory.has_joined(digest)
+        return isinstance(digest, str) and self._journal.has_joined(digest)

@@ -50,7 +50,7 @@ HEADER = "Murmur-Protocol"
 jitter = random.Random()  # a separate generator, because training in this process must not depend on it
 BACKOFF_S = 0.5  # the first pause is random below this; the limit doubles each time
 BACKOFF_MAX_S = 30.0
-FAULTS = 5  # consecutive 500 responses before a request fails, because the coordinator has a bug
+MAX_FAULTS = 5  # consecutive 500 responses before a request fails, because the coordinator has a bug
 ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
@@ -67,7 +67,10 @@ def _timeout(read_s: float) -> httpx.Timeout:
 
 
 def backoff_s(attempt: int, draw: float) -> float:
-    """Full jitter (AWS Architecture Blog, 2015): the pause after an attempt, from 0; `draw` is uniform in [0, 1)."""
+    """Return the pause after a failed attempt: exponential backoff with full jitter (AWS Architecture Blog, 2015).
+
+    `attempt` counts from 0, and `draw` is uniform in [0, 1).
+    """
     return draw * min(BACKOFF_MAX_S, BACKOFF_S * 2.0 ** min(attempt, 16))
 
 
@@ -88,7 +91,20 @@ class Channel:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """ca: the only trusted CA; None for the machine's own. Arguments from transport on are for tests."""
+        """Prepare requests without connecting yet. The arguments from `transport` on are for tests.
+
+        Args:
+            url: The coordinator's address.
+            name: This client's name.
+            identity: The key that signs its requests.
+            ca: The certificate of the only trusted CA; None to trust the machine's CAs.
+            proxy: The URL of a proxy, or empty.
+            transport: Replaces the network.
+            sleep: Waits between attempts. By default, `abort` ends the wait.
+            draw: Returns a random number in [0, 1) for the backoff.
+            clock: Returns the time for signatures.
+            monotonic: Returns the time for durations.
+        """
         self._name = name
         self._identity = identity
         self.before_sending: Callable[[httpx.Request], None] = lambda request: None  # an exception prevents the request
@@ -97,11 +113,13 @@ class Channel:
         self._draw = draw
         self._clock = clock
         self._monotonic = monotonic
+
         self._instance = secrets.token_hex(8)  # identifies this process of the client
         self._token = ""
         self._token_lock = threading.Lock()
-        self._trouble: tuple[MurmurError | None, float] = None, 0.0  # and until when it counts
-        self._down = False
+        self._trouble: tuple[MurmurError | None, float] = None, 0.0  # the last error, and until when it counts
+        self._in_outage = False  # an outage was logged, and has not ended
+
         self._connections = Connections()
         self._http = httpx.Client(
             base_url=url,
@@ -117,7 +135,7 @@ class Channel:
         return error if self._monotonic() < until else None
 
     def signed(self, path: str, body: bytes, kind: type[M], *, tries: int | None = None) -> M:
-        """Send a signed POST request. tries: maximum number of attempts; None for no limit."""
+        """Send a signed POST request, and return the response as a `kind`. By default, `tries` has no limit."""
         return self.persist(lambda: self._post_signed(path, body, kind), tries=tries)
 
     def bearer(
@@ -130,13 +148,17 @@ class Channel:
         headers: Mapping[str, str] | None = None,
         tries: int | None = None,
     ) -> M:
-        """Send a request with the short-lived token, which is renewed as needed; returns the response as a message."""
+        """Send a request with the short-lived token, and return the response as a message of the class `kind`.
 
-        def once() -> M:
+        The token is renewed as needed. `body` is bytes of JSON, or a function that streams the body for each attempt.
+        `tries` limits the number of attempts; by default there is no limit.
+        """
+
+        def attempt() -> M:
             with self.open(method, path, body=body, headers=headers) as response:
                 return parse_answer(response, kind)
 
-        return self.persist(once, tries=tries)
+        return self.persist(attempt, tries=tries)
 
     @contextmanager
     def open(
@@ -148,68 +170,88 @@ class Channel:
         headers: Mapping[str, str] | None = None,
         read_s: float = READ_S,
     ) -> Generator[httpx.Response]:
-        """Send a request with the token once; the response body is not yet read. Raises the coordinator's errors.
+        """Send a request with the token, and yield the response with its body not yet read.
 
-        read_s: timeout for reading, if it differs from the default.
+        If the token is refused, it is renewed and the request is sent once more. Nothing else is retried: the
+        coordinator's errors are raised. `read_s` is the timeout for reading.
         """
         token = self._token or self._renewed("")
         with ExitStack() as stack:
             try:
-                response = stack.enter_context(self._send(self._with_token(token, method, path, body, headers, read_s)))
+                request = self._build_with_token(token, method, path, body, headers, read_s)
+                response = stack.enter_context(self._send(request))
             except NotAuthenticated:
                 token = self._renewed(token)
-                response = stack.enter_context(self._send(self._with_token(token, method, path, body, headers, read_s)))
+                request = self._build_with_token(token, method, path, body, headers, read_s)
+                response = stack.enter_context(self._send(request))
             yield response
 
     def persist(self, call: Callable[[], T], *, tries: int | None = None, mark: Callable[[], int] | None = None) -> T:
-        """Repeat a call until the coordinator has answered; raises its error, or Unavailable after `tries` or an abort.
+        """Repeat a call, with growing pauses, until the coordinator has answered, and return its result.
 
-        mark: measures progress; if it changed during a failed attempt, pauses start from the minimum again. The same
-        applies after an attempt that lasted longer than the pause, because long polls may be interrupted repeatedly.
+        Pauses start from the minimum again after an attempt that made progress. They also do after an attempt that
+        lasted longer than the pause, because long polls may be interrupted repeatedly.
+
+        Args:
+            call: Makes one attempt.
+            tries: The maximum number of attempts; None for no limit.
+            mark: Measures progress, such as the bytes downloaded.
+
+        Raises:
+            Unavailable: The attempts are used up, or the channel was aborted.
+            InternalError: The coordinator answered with a 500 too many times in a row, or in the last attempt.
+            MurmurError: The coordinator refused the request, which is never retried.
         """
-        attempt = faults = total = 0
+        backoff_level = 0
+        consecutive_faults = 0
+        attempts = 0
         while True:
-            before = mark() if mark is not None else 0
+            progress_before = mark() if mark is not None else 0
             began = self._monotonic()
             try:
                 result = call()
             except (Unavailable, InternalError) as error:
-                faults = faults + 1 if isinstance(error, InternalError) else 0
-                total += 1
-                if self._stopped.is_set() or faults >= FAULTS or (tries is not None and total >= tries):
+                consecutive_faults = consecutive_faults + 1 if isinstance(error, InternalError) else 0
+                attempts += 1
+                is_last_attempt = tries is not None and attempts >= tries
+                if self._stopped.is_set() or consecutive_faults >= MAX_FAULTS or is_last_attempt:
                     raise
+
                 lasted_s = self._monotonic() - began
-                if lasted_s > backoff_s(attempt, 1.0) or (mark is not None and mark() != before):
-                    attempt = 0
-                self.pause(attempt, error)
-                attempt += 1
+                longest_pause_s = backoff_s(backoff_level, 1.0)
+                if lasted_s > longest_pause_s or (mark is not None and mark() != progress_before):
+                    backoff_level = 0
+                self.pause(backoff_level, error)
+                backoff_level += 1
             else:
-                if self._down:
-                    self._down = False
+                if self._in_outage:
+                    self._in_outage = False
                     log.info("coordinator reachable again", extra={"url": str(self._http.base_url)})
                 return result
 
     def pause(self, attempt: int, error: MurmurError) -> None:
-        """Wait before the next attempt; raises Unavailable if the channel is aborted meanwhile."""
-        delay = backoff_s(attempt, self._draw()) + float(error.facts.get("retry_after_s", 0.0))
-        fields = {"url": str(self._http.base_url), "why": error.detail, "again_in_s": round(delay, 1)}
-        log.log(logging.DEBUG if self._down else logging.WARNING, "coordinator not available", extra=fields)
-        self._down = True
-        self._trouble = error, self._monotonic() + delay + CONNECTED_S
-        self._sleep(delay)
+        """Log an outage and wait before the next attempt. Raise Unavailable if the channel is aborted meanwhile."""
+        delay_s = backoff_s(attempt, self._draw()) + float(error.facts.get("retry_after_s", 0.0))
+        fields = {"url": str(self._http.base_url), "why": error.detail, "again_in_s": round(delay_s, 1)}
+        log.log(logging.DEBUG if self._in_outage else logging.WARNING, "coordinator not available", extra=fields)
+        self._in_outage = True
+        self._trouble = error, self._monotonic() + delay_s + CONNECTED_S
+
+        self._sleep(delay_s)
         if self._stopped.is_set():
             raise Unavailable("this agent is stopping")
 
     def abort(self) -> None:
         """Abort all current requests in all threads; these and all later ones raise Unavailable."""
         self._stopped.set()
-        self._connections.shut()
+        self._connections.shut_down()
 
     def close(self) -> None:
         self.abort()
         self._http.close()
 
     def _post_signed(self, path: str, body: bytes, kind: type[M]) -> M:
+        """Send a POST request once, signed with this client's key and a new nonce, and parse the response."""
         headers = {"Content-Type": "application/json", KNOWS_HEADER: FEATURES}
         request = self._http.build_request("POST", path, content=body, headers=headers)
         signature = sign(
@@ -222,10 +264,12 @@ class Channel:
             nonce=secrets.token_bytes(NONCE_BYTES),
         )
         request.headers.update(signature)
+
         with self._send(request) as response:
             return parse_answer(response, kind)
 
     def _renewed(self, old: str) -> str:
+        """Return a token other than `old`, asking the coordinator for one if necessary."""
         with self._token_lock:
             if self._token == old:  # another thread may have renewed it meanwhile
                 try:
@@ -235,7 +279,7 @@ class Channel:
                     raise
             return self._token
 
-    def _with_token(
+    def _build_with_token(
         self,
         token: str,
         method: str,
@@ -244,23 +288,32 @@ class Channel:
         headers: Mapping[str, str] | None,
         read_s: float,
     ) -> httpx.Request:
+        """Build a request that carries the token. A body of bytes is JSON, unless `headers` say otherwise."""
         content = body if isinstance(body, bytes) else body()
-        given = {"Authorization": f"Bearer {token}"}
+        all_headers = {"Authorization": f"Bearer {token}"}
         if isinstance(body, bytes) and body:
-            given["Content-Type"] = "application/json"
-        given.update(headers or {})
-        return self._http.build_request(method, path, content=content or None, headers=given, timeout=_timeout(read_s))
+            all_headers["Content-Type"] = "application/json"
+        all_headers.update(headers or {})
+        return self._http.build_request(
+            method, path, content=content or None, headers=all_headers, timeout=_timeout(read_s)
+        )
 
     @contextmanager
     def _send(self, request: httpx.Request) -> Generator[httpx.Response]:
+        """Send a request once, and yield its successful response. Every request of a channel passes through here.
+
+        `before_sending` comes first, so the site can record the request or prevent it. Network errors, also while the
+        caller reads the body, are raised as Unavailable.
+        """
         if self._stopped.is_set():
             raise Unavailable("this agent is stopping")
         self.before_sending(request)
+
         request.extensions = {**request.extensions, "trace": self._connections.trace}
         try:
             response = self._http.send(request, stream=True)
             try:
-                self._check(response)
+                self._raise_for_response(response)
                 yield response
             finally:
                 response.close()
@@ -273,16 +326,24 @@ class Channel:
                 raise Unavailable("this agent is stopping") from None
             raise
 
-    def _check(self, response: httpx.Response) -> None:
-        """Raise the coordinator's error, unless the response is a success."""
+    def _raise_for_response(self, response: httpx.Response) -> None:
+        """Return if the response is a success from a coordinator with this agent's protocol version.
+
+        Raises:
+            TooLarge: A proxy refuses a request of this size.
+            Unavailable: The response lacks the protocol's header, so it probably comes from a proxy.
+            ProtocolMismatch: The coordinator has another protocol version.
+            MurmurError: Whichever error the coordinator has sent.
+        """
         version = response.headers.get(HEADER)
         if version is None:
-            code = response.status_code
-            sent = int(response.request.headers.get("Content-Length", 0))
-            if code == 413 and sent > SMALL_BYTES:
-                said = f"a proxy refuses requests of {sent:,} bytes: raise its limit"
-                raise TooLarge(said, gateway=code).without_data()
-            raise Unavailable(f"an answer {code} that is not a coordinator's: is a proxy in between?", gateway=code)
+            status = response.status_code
+            sent_bytes = int(response.request.headers.get("Content-Length", 0))
+            if status == 413 and sent_bytes > SMALL_BYTES:
+                message = f"a proxy refuses requests of {sent_bytes:,} bytes: raise its limit"
+                raise TooLarge(message, gateway=status).without_data()
+            raise Unavailable(f"an answer {status} that is not a coordinator's: is a proxy in between?", gateway=status)
+
         if version != str(PROTOCOL_VERSION):
             raise ProtocolMismatch(
                 f"the coordinator uses protocol version {version[:20]}, this agent {PROTOCOL_VERSION}: install "
@@ -291,7 +352,8 @@ class Channel:
         if response.is_success:
             self._trouble = None, 0.0
             return
-        error = _problem(response)
+
+        error = _error_of(response)
         if isinstance(error, NotAuthenticated) and (hint := self._clock_hint(response)):
             raise NotAuthenticated(hint)
         if isinstance(error, Unavailable):
@@ -299,12 +361,16 @@ class Channel:
         raise error
 
     def _clock_hint(self, response: httpx.Response) -> str:
-        """A hint for refused signatures: they are valid for five minutes, so a wrong clock is the usual cause."""
+        """Return advice for a refused signature if this machine's clock is far off, and otherwise "".
+
+        Signatures are valid for five minutes, so a wrong clock is the usual cause.
+        """
         try:
-            theirs = email.utils.parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
+            coordinator_time = email.utils.parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
         except ValueError:
             return ""
-        ahead_s = self._clock() - theirs
+
+        ahead_s = self._clock() - coordinator_time
         if abs(ahead_s) < MAX_AGE_S / 2:
             return ""
         side = "ahead of" if ahead_s > 0 else "behind"
@@ -315,32 +381,35 @@ class Channel:
 
 
 def assignment_path(assignment: Assignment) -> str:
-    """The address of an assignment's requests."""
+    """Return the path with which the requests about an assignment start."""
     return f"/v1/assignments/{assignment.id}"
 
 
 def message_json(message: Message) -> bytes:
-    """Omit unset fields, because coordinators of earlier releases reject unknown ones."""
+    """Serialize a message without its unset fields, because coordinators of earlier releases reject unknown ones."""
     return message.model_dump_json(exclude_unset=True).encode()
 
 
 def parse_answer(response: httpx.Response, kind: type[M]) -> M:
     """Parse a response; raises PeerError if it is not the expected message or too long."""
     try:
-        return kind.model_validate(parse_json(_read(response), limit_bytes=ANSWER_BYTES))
+        return kind.model_validate(parse_json(_read_body(response), limit_bytes=ANSWER_BYTES))
     except (BadRequest, ValidationError) as error:
         raise PeerError(f"the coordinator's answer is not a valid {kind.__name__}: {error}") from None
 
 
-def _problem(response: httpx.Response) -> MurmurError:
+def _error_of(response: httpx.Response) -> MurmurError:
+    """Return the error that an unsuccessful response stands for, from its problem document or else its status."""
     status = response.status_code
-    found: Any = None
+    problem: Any = None
     with suppress(PeerError, httpx.TransportError):  # without a problem document, the status is sufficient
-        found = parse_json(_read(response))
-    if isinstance(found, dict) and "code" in found:
-        error = from_problem({**found, "status": status})
-        # A code of a later release; its status tells whether to retry.
-        return Unavailable(error.detail) if status in TRY_LATER and isinstance(error, InternalError) else error
+        problem = parse_json(_read_body(response))
+    if isinstance(problem, dict) and "code" in problem:
+        error = from_problem({**problem, "status": status})
+        if status in TRY_LATER and isinstance(error, InternalError):
+            return Unavailable(error.detail)  # a code of a later release; its status tells whether to retry
+        return error
+
     if status in TRY_LATER:
         return Unavailable(f"the coordinator answered {status}", gateway=status)
     return from_problem({"status": status, "detail": f"the coordinator answered {status}"})
@@ -351,10 +420,10 @@ def _retry_after_s(response: httpx.Response) -> float:
     return min(300.0, float(text)) if text.isascii() and text.isdigit() else 0.0
 
 
-def _read(response: httpx.Response) -> bytes:
-    data = bytearray()
+def _read_body(response: httpx.Response) -> bytes:
+    body = bytearray()
     for chunk in response.iter_raw():
-        data += chunk
-        if len(data) > ANSWER_BYTES:
+        body += chunk
+        if len(body) > ANSWER_BYTES:
             raise PeerError(f"an answer of more than {ANSWER_BYTES} bytes to {response.request.url.path}")
-    return bytes(data)
+    return bytes(body)

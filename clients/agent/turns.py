@@ -12,37 +12,49 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from murmur.protocol.messages import Assignment
 
-LOOK_S = 0.2  # between two checks whether a waiting job may start
+TURN_WAIT_S = 0.2  # between two checks whether a waiting job may start
+
+
+class _Place(NamedTuple):
+    """A job's place in a queue. The ticket tells jobs of the same run apart."""
+
+    ticket: object
+    run: str
 
 
 class Turns:
-    """Thread-safe. studies: names of the tasks that are studies."""
+    """The thread-safe queues of a site: one for each task named in `studies`, and one for all other tasks."""
 
     def __init__(self, studies: Collection[str]) -> None:
         self._studies = studies
-        self._queues: dict[str, list[tuple[object, str]]] = defaultdict(list)  # ticket and run
+        self._queues: dict[str, list[_Place]] = defaultdict(list)  # by study; "" for the shared queue
         self._changed = threading.Condition()
         self._began_at = time.monotonic()
         self._used_at = dict[str, float]()
 
     @contextmanager
     def queued(self, assignment: Assignment) -> Generator[Callable[[], bool]]:
-        """Hold a place in the queue. Yields a function that waits briefly, and returns whether the job is first."""
-        task = assignment.task
-        place = (object(), assignment.run)
+        """Hold a place in the task's queue within the block.
 
-        def first() -> bool:
+        Yields:
+            A function that waits briefly for the job's turn, and returns whether the job is first.
+        """
+        task = assignment.task
+        place = _Place(object(), assignment.run)
+
+        def is_first() -> bool:
             with self._changed:
-                return self._changed.wait_for(lambda: queue[0] is place, LOOK_S)
+                return self._changed.wait_for(lambda: queue[0] is place, TURN_WAIT_S)
 
         with self._changed:
             queue = self._queues[task if task in self._studies else ""]
             queue.append(place)
         try:
-            yield first
+            yield is_first
         finally:
             with self._changed:
                 queue.remove(place)
@@ -50,10 +62,13 @@ class Turns:
                 self._changed.notify_all()
 
     def behind(self) -> set[str]:
-        """The runs that wait for another run's job."""
+        """Return the runs that wait for another run's job."""
+        waiting_runs = set[str]()
         with self._changed:
-            return {run for queue in self._queues.values() for _, run in queue[1:] if run != queue[0][1]}
+            for queue in self._queues.values():
+                waiting_runs.update(place.run for place in queue[1:] if place.run != queue[0].run)
+        return waiting_runs
 
     def unused_s(self, task: str) -> float:
-        """Seconds since a task's last job ended."""
+        """Return the seconds since a task's last job ended, or since the agent started."""
         return time.monotonic() - self._used_at.get(task, self._began_at)

@@ -34,12 +34,17 @@ log = logging.getLogger(__name__)
 
 PROGRESS = "progress.json"
 SPARE = 4  # unused folders to keep: a killed agent may get its assignments again
-SPARE_S = 7 * 86_400.0
-STALE_S = 60.0  # progress is written about once a second
+SPARE_S = 7 * 86_400.0  # how long they are kept
+STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
 
 
 class ResumableWork:
-    """The folder of one assignment. The conversation that opened it must `release` it."""
+    """The folder of one assignment. The conversation that opened it must `release` it.
+
+    Attributes:
+        digest: Identifies the work, so that files of other settings are not reused.
+        lasting: Whether the folder outlives the agent.
+    """
 
     def __init__(self, store: WorkStore, folder: Path, digest: str, *, lasting: bool) -> None:
         self.digest = digest
@@ -48,21 +53,22 @@ class ResumableWork:
         self.update = folder / "update"
         self.upload = folder / "upload"
         self.checkpoint = folder / "checkpoint"
-        self.own = folder / "own"
-        self._result = folder / "result.json"
+        self.local_state = folder / "own"
+        self._result_file = folder / "result.json"
         self._store = store
 
     @property
     def has_checkpoint(self) -> bool:
-        return any(
-            (*self.checkpoint.glob("*.safetensors"), *self.checkpoint.glob("task-*/*"))
-        )  # the versions of the engine and the task
+        """Whether the engine or the task itself has saved a checkpoint."""
+        of_engine = list(self.checkpoint.glob("*.safetensors"))
+        of_task = list(self.checkpoint.glob("task-*/*"))
+        return bool(of_engine or of_task)
 
     def note_progress(self, assignment: Assignment, progress: Progress) -> None:
         """Record the current activity for `murmur client status`."""
         with suppress(OSError):  # a full disk will stop the work itself, with a message
-            about = {"run": assignment.run, "task": assignment.task, "round": assignment.round}
-            self.folder.joinpath(PROGRESS).write_text(json.dumps(about | progress.model_dump(mode="json")))
+            activity = {"run": assignment.run, "task": assignment.task, "round": assignment.round}
+            self.folder.joinpath(PROGRESS).write_text(json.dumps(activity | progress.model_dump(mode="json")))
 
     def keep(self, result: Result) -> None:
         """Record the result after its update is on disk. A disk error is ignored."""
@@ -70,68 +76,81 @@ class ResumableWork:
             return
         sha256 = _sha256(result.update) if result.update is not None else None
         try:
-            write_json(self._result, {"digest": self.digest, "sha256": sha256, "result": result.to_json()})
+            write_json(self._result_file, {"digest": self.digest, "sha256": sha256, "result": result.to_json()})
             shutil.rmtree(self.checkpoint, ignore_errors=True)
         except OSError as error:
             log.warning("result not kept", extra={"folder": self.folder.name, "why": str(error)})
 
     def result(self) -> Result | None:
-        """The result of a training before the agent was killed. Returns None and deletes it if it does not match."""
+        """Return the result of a training that finished before the agent was killed, or None.
+
+        A stored result that is damaged or belongs to other work is deleted.
+        """
         try:
-            noted = json.loads(self._result.read_text())
-            found = Result.from_json({**noted["result"], "update": noted["sha256"] and str(self.update)})
-            if noted["digest"] != self.digest:
+            stored = json.loads(self._result_file.read_text())
+            update = stored["sha256"] and str(self.update)  # None for a job without an update
+            result = Result.from_json({**stored["result"], "update": update})
+            if stored["digest"] != self.digest:
                 raise ValueError("it belongs to other settings or another task")
-            if found.update is not None and _sha256(found.update) != noted["sha256"]:
+            if result.update is not None and _sha256(result.update) != stored["sha256"]:
                 raise ValueError("the update was damaged on disk")
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             log.warning("kept result ignored", extra={"folder": self.folder.name, "why": str(error)})
-            self._result.unlink(missing_ok=True)
+            self._result_file.unlink(missing_ok=True)
             return None
-        log.info("trained already", extra={"folder": self.folder.name, "steps": found.steps})
-        return found
+
+        log.info("trained already", extra={"folder": self.folder.name, "steps": result.steps})
+        return result
 
     def release(self, *, discard: bool) -> bool:
-        """End the use of the folder. discard: it is no longer needed, so delete it unless another conversation uses it.
+        """End the use of the folder, and return whether it was deleted.
 
-        Returns whether it was deleted.
+        It is deleted if `discard` is set or it is not lasting, unless another conversation still uses it.
         """
         return self._store.release(self, discard=discard or not self.lasting)
 
 
 def current_work(workdir: Path) -> list[dict[str, Any]]:
-    """The current work of this folder's agent: run, task, round and progress of each assignment."""
-    found: list[dict[str, Any]] = []
+    """Return the run, task, round and progress of each assignment that this folder's agent is working on."""
+    activities: list[dict[str, Any]] = []
     for path in workdir.glob(f"*/*/{PROGRESS}"):
         with suppress(OSError, ValueError):  # the file may be written or deleted at the same time
             if time.time() - path.stat().st_mtime < STALE_S:
-                found.append(json.loads(path.read_text()))
-    return found
+                activities.append(json.loads(path.read_text()))
+    return activities
 
 
 class WorkStore:
     """The folders of all assignments of an agent; thread-safe."""
 
     def __init__(self, workdir: Path, *, resume: bool) -> None:
-        """resume: keep files after the agent ends. Files of masked rounds are always deleted at the start."""
-        self._lasting = workdir / "kept"
-        self._passing = workdir / "updates"
+        """Delete what an earlier agent left of masked rounds, and unless `resume` is set, also of plain ones."""
+        self._lasting_root = workdir / "kept"
+        self._temporary_root = workdir / "updates"
         self._resume = resume
         self._in_use: Counter[Path] = Counter()
         self._lock = threading.Lock()
-        for folder in (self._lasting, self._passing):
+
+        for folder in (self._lasting_root, self._temporary_root):
             folder.mkdir(mode=0o700, exist_ok=True)
-        for left in [*self._passing.iterdir(), *(self._lasting.iterdir() if not resume else ())]:
-            _delete(left)
+
+        leftovers = list(self._temporary_root.iterdir())
+        if not resume:
+            leftovers += self._lasting_root.iterdir()
+        for path in leftovers:
+            _delete(path)
         self._prune()
 
     def open(self, assignment: Assignment, digest: str) -> ResumableWork:
-        """The folder of an assignment, with its earlier files if the same work is assigned again."""
+        """Return the folder of an assignment, with its earlier files if the same work is assigned again."""
         lasting = self._resume and assignment.secure is None
-        name = f"{assignment.id}.d" if lasting else f"{assignment.id}.{assignment.fence}.d"
-        folder = (self._lasting if lasting else self._passing) / name
+        if lasting:
+            folder = self._lasting_root / f"{assignment.id}.d"
+        else:
+            folder = self._temporary_root / f"{assignment.id}.{assignment.fence}.d"
+
         with self._lock:
             self._in_use[folder] += 1
             with suppress(OSError):  # the conversation will get the same error and report it
@@ -141,6 +160,7 @@ class WorkStore:
         return ResumableWork(self, folder, digest, lasting=lasting)
 
     def release(self, work: ResumableWork, *, discard: bool) -> bool:
+        """End one use of a folder. If it was the last and `discard` is set, delete the folder and return True."""
         with self._lock:
             self._in_use[work.folder] -= 1
             if self._in_use[work.folder] <= 0:
@@ -151,19 +171,19 @@ class WorkStore:
         return False
 
     def _prune(self) -> None:
-        """Delete abandoned folders."""
-        spare = [path for path in self._lasting.iterdir() if path not in self._in_use]
-        # Those of jobs that only waited for their turn go first.
-        spare.sort(key=lambda p: (any(p.glob("checkpoint")) or any(p.glob("update")), p.stat().st_mtime), reverse=True)
-        for place, path in enumerate(spare):
-            if place >= SPARE or time.time() - path.stat().st_mtime > SPARE_S:
+        """Delete unused folders, except for a few recent ones."""
+        unused = [path for path in self._lasting_root.iterdir() if path not in self._in_use]
+        # Folders of jobs that only waited for their turn come last, so they are the first to be deleted.
+        unused.sort(key=lambda folder: (_has_trained(folder), folder.stat().st_mtime), reverse=True)
+        for rank, path in enumerate(unused):
+            if rank >= SPARE or time.time() - path.stat().st_mtime > SPARE_S:
                 _delete(path)
 
 
 def work_digest(assignment: Assignment, settings: Settings) -> str:
-    """Digest of everything that affects the result: the model, the run's settings, and the site's task."""
+    """Return a digest of everything that affects the result: the model, the run's settings, and the site's task."""
     entry = settings.tasks.get(assignment.task)
-    what = {
+    inputs = {
         "assignment": assignment.id,
         "client": settings.name,
         "kind": assignment.kind,
@@ -173,7 +193,11 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
         "task": entry.model_dump(exclude={"dataset"}) if entry else None,
         "file": (code_digest(entry.reference) or None) if entry else None,
     }
-    return sha256_hex(json.dumps(what, sort_keys=True, default=str).encode())
+    return sha256_hex(json.dumps(inputs, sort_keys=True, default=str).encode())
+
+
+def _has_trained(folder: Path) -> bool:
+    return any(folder.glob("checkpoint")) or any(folder.glob("update"))
 
 
 def _sha256(path: Path) -> str:
