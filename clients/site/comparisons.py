@@ -12,11 +12,13 @@ from ..settings import Settings
 
 
 def keep_comparison(settings: Settings, comparison: SiteComparison) -> None:
+    """Store a comparison in the client's folder, replacing the earlier one of its task."""
     with whole_file(settings.directory / f"comparison.{comparison.task}.json") as file:
         file.write(comparison.model_dump_json().encode())
 
 
 def kept_comparisons(settings: Settings) -> list[SiteComparison]:
+    """Return the stored comparison of each task. Raise OperatorError if a file is damaged."""
     paths = sorted(settings.directory.glob("comparison.*.json"))
     try:
         return [SiteComparison.model_validate_json(path.read_bytes()) for path in paths]

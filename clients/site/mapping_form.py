@@ -18,12 +18,24 @@ from murmur.tables.suggest import propose
 from murmur.tables.values import convert
 from murmur.web.text.language import _
 
-MOST_CODES, EXAMPLES = 64, 4  # of a table's column in the form
+MOST_CODES = 64  # distinct values of a table's column that the form checks
+EXAMPLES = 4  # distinct values that it shows
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ColumnField:
-    """One of the study's columns. there: the table's column, or empty. codes: the table's, with the study's values."""
+    """The form's section for one of the study's columns.
+
+    Attributes:
+        name: The column's name in the study's dictionary.
+        column: Its definition there.
+        source: How the site's table provides it, as saved or as suggested.
+        there: The name of the matching column in the site's table, or empty.
+        examples: A few values from that column; none if it identifies people.
+        codes: The table's codes, each with the study's value, or with "" if it still needs one.
+        suggested: Whether `source` is a suggestion that has not been saved.
+        doubt: What a person should check about the suggestion.
+    """
 
     name: str
     column: Column
@@ -37,7 +49,15 @@ class ColumnField:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class MappingForm:
-    """digest: of the files that the form shows. names: of the table's columns."""
+    """The content of the form.
+
+    Attributes:
+        digest: Identifies the versions of the mapping and the dictionary that the form shows.
+        sheet: The mapping's `sheet` setting.
+        rows: The mapping's `rows` setting.
+        names: The names of the columns in the site's table.
+        fields: One section for each of the study's columns.
+    """
 
     digest: str
     sheet: str
@@ -47,68 +67,95 @@ class MappingForm:
 
 
 def mapping_form(path: Path) -> MappingForm:
-    """The saved mapping, with suggestions for what it lacks. Reads the table; raises OperatorError if it can't."""
+    """Return the form for the map.toml at `path`: the saved mapping, with suggestions for the columns that it lacks.
+
+    Raises:
+        OperatorError: The site's table, or one of the study's files, can't be read.
+    """
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
-    mapping, table, found = propose(study, saved)
+    mapping, table, suggestion = propose(study, saved)
     names = [*table.columns]
+
     fields = list[ColumnField]()
     for name, column in study.columns.items():
-        source = found.columns.get(name) or mapping.source(name)
-        there = next((names[at] for at in find(table.there, source.from_ or name)), "")
-        distinct = [cell for cell in map(clean, dict.fromkeys(table.columns.get(there, ()))) if cell]
+        source = suggestion.columns.get(name) or mapping.source(name)
+        positions = find(table.there, source.from_ or name)
+        name_in_table = names[positions[0]] if positions else ""
+        distinct_cells = dict.fromkeys(table.columns.get(name_in_table, ()))
+        distinct_values = [cell for cell in map(clean, distinct_cells) if cell]
         fields.append(
             ColumnField(
                 name=name,
                 column=column,
                 source=source,
-                there=there,
-                examples=distinct[:EXAMPLES] if name != study.person else [],
-                codes=_codes(column, source, distinct),
-                suggested=name in found.columns,
-                doubt=found.question(name),
+                there=name_in_table,
+                examples=distinct_values[:EXAMPLES] if name != study.person else [],
+                codes=_code_replacements(column, source, distinct_values),
+                suggested=name in suggestion.columns,
+                doubt=suggestion.question(name),
             )
         )
     return MappingForm(digest=_digest(saved, study), sheet=mapping.sheet, rows=mapping.rows, names=names, fields=fields)
 
 
 def save_mapping(path: Path, form: FormData) -> None:
-    """Write a submitted form. Raises Conflict if the files have changed since it was shown, BadRequest if invalid."""
+    """Write a submitted form to the map.toml at `path`.
+
+    Raises:
+        Conflict: The mapping or the dictionary has changed since the form was shown.
+        BadRequest: The submitted mapping is invalid.
+    """
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
+
     if form.get("digest") != _digest(saved, study):
         raise Conflict(_("The mapping or the dictionary has changed since you opened the form. Open it again."))
-    columns = {name: _source(form, n) for n, name in enumerate(study.columns) if form.get(f"{n}.from")}
+
+    columns = {
+        name: _submitted_source(form, index) for index, name in enumerate(study.columns) if form.get(f"{index}.from")
+    }
+    changes = {"sheet": str(form.get("sheet", "")), "rows": form.get("rows", saved.rows), "columns": columns}
     try:
-        change_mapping(
-            path, {"sheet": str(form.get("sheet", "")), "rows": form.get("rows", saved.rows), "columns": columns}
-        )
+        change_mapping(path, changes)
     except OperatorError as error:
         raise BadRequest(error.detail) from None
 
 
-def _source(form: FormData, n: int) -> dict[str, Any]:
+def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
+    """Return the map.toml entry of the study's column at `index`, from the form's fields called "<index>.<key>"."""
+
     def texts(key: str) -> list[str]:
-        return [str(value).strip() for value in form.getlist(f"{n}.{key}")]
+        return [str(text).strip() for text in form.getlist(f"{index}.{key}")]
 
-    keys = ("from", "unit", "times", "decimal", "date", "pick", "empty_form")
-    return {
-        **({"confirmed": True} if texts("confirmed") else {"guess": "".join(texts("guess"))}),
-        **{key: text for key in keys for text in texts(key) if text},
-        "values": {code: value for code, value in zip(texts("code"), texts("value"), strict=False) if code and value},
-        "missing": [code.strip() for text in texts("missing") for code in text.split(";") if code.strip()],
-    }
+    source: dict[str, Any] = {}
+    if texts("confirmed"):
+        source["confirmed"] = True
+    else:
+        source["guess"] = "".join(texts("guess"))
+    for key in ("from", "unit", "times", "decimal", "date", "pick", "empty_form"):
+        for text in texts(key):
+            if text:
+                source[key] = text
+
+    replacements = zip(texts("code"), texts("value"), strict=False)
+    source["values"] = {code: value for code, value in replacements if code and value}
+    missing_codes = ";".join(texts("missing")).split(";")
+    source["missing"] = [code.strip() for code in missing_codes if code.strip()]
+    return source
 
 
-def _codes(column: Column, source: Source, distinct: Sequence[str]) -> dict[str, str]:
-    """The saved replacements, and without a value, the codes of a category that are not understood yet."""
-    found = dict(source.values)
-    for code in distinct[:MOST_CODES] if column.categories else ():
+def _code_replacements(column: Column, source: Source, distinct_values: Sequence[str]) -> dict[str, str]:
+    """Return the saved replacements of codes, and "" for each code of a category that is not understood yet."""
+    replacements = dict(source.values)
+    if not column.categories:
+        return replacements
+    for code in distinct_values[:MOST_CODES]:
         try:
             convert("", column, [code], [0], source)
         except OperatorError:
-            found[code] = ""
-    return found
+            replacements[code] = ""
+    return replacements
 
 
 def _digest(mapping: Mapping, study: Study) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import httpx
@@ -50,16 +50,29 @@ KINDS = {
     "measurement": ("Measurements", "random bytes, sent by murmur client check to measure the connection"),
 }
 COUNTED = ("poll", "progress", "question", "download", "token", "measurement")  # the others have rows
-_ASSIGNMENT = re.compile(r"/v1/assignments/(?P<id>[^/]+)/(?P<what>[a-z]+)(?:/(?P<kind>[a-z]+))?")
-_PATHS = {"/v1/poll": "poll", "/v1/token": "token", "/v1/enrol": "enrolment", "/v1/transfer": "measurement",
-          "/v1/study": "question", ROUTE: "question"}  # fmt: skip
+_ASSIGNMENT_PATH = re.compile(r"/v1/assignments/(?P<id>[^/]+)/(?P<action>[a-z]+)(?:/(?P<kind>[a-z]+))?")
+_KIND_BY_PATH = {
+    "/v1/poll": "poll",
+    "/v1/token": "token",
+    "/v1/enrol": "enrolment",
+    "/v1/transfer": "measurement",
+    "/v1/study": "question",
+    ROUTE: "question",
+}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Outgoing:
-    """A request before it is sent: bytes of its body, and of its message the size, the hash and the readable content.
+    """What the record needs to know about a request before it is sent.
 
-    said: what the coordinator can read in it, as JSON; None if it can read nothing.
+    Attributes:
+        kind: A key of `KINDS`, or `PIECE` for a part of an upload.
+        assignment: The id of the assignment that it belongs to, or empty.
+        body_bytes: The size of this request's body.
+        size: The size of the message. For a request that announces an upload, this is the size of the whole update.
+        sha256: The hash of the update that it brings, or else of its body; empty if it gets no row in the record.
+        said: What the coordinator can read in it, as JSON; None if it can read nothing.
+        numbers: Whether it holds numbers of this site's training, which are masked in a secure round.
     """
 
     kind: str
@@ -69,80 +82,90 @@ class Outgoing:
     sha256: str = ""
     said: dict[str, Any] | None = None
     numbers: bool = field(default=False, kw_only=True)
-    """Whether it holds numbers of this site's training, which are masked in a secure round."""
 
     @property
     def counted(self) -> bool:
+        """Whether the record only counts this request, instead of giving it a row."""
         return not self.sha256
 
 
 def describe(request: httpx.Request) -> Outgoing:
-    """Classify this request; unknown ones are `other` and recorded with their hash."""
+    """Classify a request by its method and path, and extract what the coordinator can read in it.
+
+    A request that this release does not know has the kind `OTHER`, and is recorded with its path and its hash.
+    """
     path = route(request.url.path)
     body = _body(request)
     length = len(body) if body is not None else int(request.headers.get("Content-Length", "0"))
-    found = _ASSIGNMENT.fullmatch(path)
-    assignment = found["id"] if found else ""
-    what = f"{request.method} {found['what']}" if found else ""
-    said: dict[str, Any] | None = None
+    match = _ASSIGNMENT_PATH.fullmatch(path)
+    action = f"{request.method} {match['action']}" if match else ""
+    # What all kinds have in common. Each case below replaces the rest.
+    outgoing = Outgoing(kind=OTHER, assignment=match["id"] if match else "", body_bytes=length, size=length)
 
-    if what == "POST upload" and body is not None:
+    # Requests about an assignment
+    if action == "POST upload" and body is not None:  # announces an update, which follows in pieces
         offer = _json(body)
-        return Outgoing(kind=UPDATE, assignment=assignment, body_bytes=length, size=int(offer["size"]),
-                        sha256=str(offer["sha256"]), numbers=True)  # fmt: skip
-    if what == "PATCH upload":
-        return Outgoing(kind=PIECE, assignment=assignment, body_bytes=length, size=length)
-    if what == "POST complete" and body is not None:
-        values = _json(body)
-        inside = "data" in values
-        said = {key: values[key] for key in ("sha256", "weight", "metrics") if key in values}
-        said |= {"code_sha256": values["code"]} if "code" in values else {}
-        sha256 = str(values["sha256"]) if inside else _sha256(body)
-        return Outgoing(kind=UPDATE if inside else RESULT, assignment=assignment, body_bytes=length, size=length,
-                        sha256=sha256, said=said, numbers=inside or "weight" in values)  # fmt: skip
-    if what == "POST answers" and found and body is not None:
-        return Outgoing(kind=found["kind"] if found["kind"] in KINDS else OTHER, assignment=assignment,
-                        body_bytes=length, size=length, sha256=_sha256(body))  # fmt: skip
-    if what == "POST failure" and body is not None:
-        values = _json(body)
-        said = {key: values[key] for key in ("code", "detail")}
-        return Outgoing(kind="failure", assignment=assignment, body_bytes=length, size=length, sha256=_sha256(body),
-                        said=said)  # fmt: skip
-    if what == "POST progress":
-        return Outgoing(kind="progress", assignment=assignment, body_bytes=length, size=length)
+        return replace(outgoing, kind=UPDATE, size=int(offer["size"]), sha256=str(offer["sha256"]), numbers=True)
+    if action == "PATCH upload":
+        return replace(outgoing, kind=PIECE)
+    if action == "POST complete" and body is not None:
+        return _describe_completion(outgoing, body)
+    if action == "POST answers" and match and body is not None:  # keys, shares or a signature of a masked round
+        kind = match["kind"] if match["kind"] in KINDS else OTHER
+        return replace(outgoing, kind=kind, sha256=_sha256(body))
+    if action == "POST failure" and body is not None:
+        return replace(outgoing, kind="failure", sha256=_sha256(body), said=_fields(body, "code", "detail"))
+    if action == "POST progress":
+        return replace(outgoing, kind="progress")
+
+    # All other requests
     if path == "/v1/enrol" and body is not None:
-        values = _json(body)
-        said = {key: values[key] for key in ("name", "public_key", "info")}
-        return Outgoing(kind="enrolment", body_bytes=length, size=length, sha256=_sha256(body), said=said)
-    if path in _PATHS:
-        return Outgoing(kind=_PATHS[path], body_bytes=length, size=length)
+        readable = _fields(body, "name", "public_key", "info")
+        return replace(outgoing, kind="enrolment", sha256=_sha256(body), said=readable)
+    if path in _KIND_BY_PATH:
+        return replace(outgoing, kind=_KIND_BY_PATH[path])
     if request.method == "GET":
-        kind = "download" if path.startswith(("/v1/blobs/", "/v1/bases/")) else "question"
-        return Outgoing(kind=kind, assignment=assignment, body_bytes=length, size=length)
-    return Outgoing(
-        kind=OTHER,
-        assignment=assignment,
-        body_bytes=length,
-        size=length,
-        sha256=_sha256(body or b""),
-        said={"request": f"{request.method} {path}"},
-    )  # an unknown request
+        is_download = path.startswith(("/v1/blobs/", "/v1/bases/"))
+        return replace(outgoing, kind="download" if is_download else "question")
+    return replace(outgoing, sha256=_sha256(body or b""), said={"request": f"{request.method} {path}"})
 
 
 def info_of(request: httpx.Request) -> Outgoing | None:
-    """The agent's description in a poll, or its availability, which are recorded when they change; otherwise None."""
+    """Return the agent's description in a poll, or its report of availability; None for other requests.
+
+    Such requests are only counted, but this content gets a row in the record whenever it changes.
+    """
     kind = {"/v1/poll": INFO, ROUTE: "availability"}.get(route(request.url.path))
     if kind is None or (body := _body(request)) is None:
         return None
-    info = _json(body)["info"] if kind == INFO else {key: value for key, value in _json(body).items() if value}
+
+    fields = _json(body)
+    info = fields["info"] if kind == INFO else {key: value for key, value in fields.items() if value}
     if not info:
         return None
     text = json.dumps(info, sort_keys=True).encode()
     return Outgoing(kind=kind, body_bytes=0, size=len(text), sha256=_sha256(text), said=info)
 
 
+def _describe_completion(outgoing: Outgoing, body: bytes) -> Outgoing:
+    """Describe the message that completes a delivery. It contains a small update, or refers to an uploaded one."""
+    fields = _json(body)
+    readable = {key: fields[key] for key in ("sha256", "weight", "metrics") if key in fields}
+    if "code" in fields:
+        readable["code_sha256"] = fields["code"]
+
+    if "data" in fields:
+        return replace(outgoing, kind=UPDATE, sha256=str(fields["sha256"]), said=readable, numbers=True)
+    return replace(outgoing, kind=RESULT, sha256=_sha256(body), said=readable, numbers="weight" in fields)
+
+
+def _fields(body: bytes, *keys: str) -> dict[str, Any]:
+    fields = _json(body)
+    return {key: fields[key] for key in keys}
+
+
 def _body(request: httpx.Request) -> bytes | None:
-    """The body, unless it is a stream of an upload."""
+    """Return a request's body, or None if it is streamed, like a piece of an upload."""
     return request.content if isinstance(request.stream, httpx.ByteStream) else None
 
 

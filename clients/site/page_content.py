@@ -34,15 +34,22 @@ STATES = Spoken(
     }
 )
 CONSENTS = Spoken({"waiting": ("Waiting", "warn"), "approved": ("Approved", "ok"), "denied": ("Denied", "bad")})
-# readable content of messages in addition to their metrics
+# The labels of a message's readable content other than metrics, listed for the translation catalogue.
 SAID = ("request", "name", "version", "weight", "tasks", "gpus")
-NEWEST = 12  # messages on the first page
+FIRST_PAGE_ROWS = 12  # messages on the first page
 ROWS = 100  # messages per page
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Budget:
-    """The spent epsilon of a data set: infinite without noise, None while it is computed."""
+    """The privacy budget of a data set.
+
+    Attributes:
+        dataset: The data set's name.
+        spent: Its epsilon so far: infinite without noise, and None while it is computed.
+        budget: The policy's limit on epsilon; None if there is none.
+        trainings: The number of trainings that were charged to it.
+    """
 
     dataset: str
     spent: float | None
@@ -51,12 +58,25 @@ class Budget:
 
     @property
     def left(self) -> float | None:
-        return None if self.budget is None or self.spent is None else max(0.0, self.budget - self.spent)
+        """The remaining epsilon; None without a limit, or while it is computed."""
+        if self.budget is None or self.spent is None:
+            return None
+        return max(0.0, self.budget - self.spent)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Board:
-    """The first page's content at one point in time."""
+    """The first page's content at one point in time.
+
+    Attributes:
+        trouble: The label and the explanation of a problem with the connection to the coordinator.
+        waiting: The requests that wait for a decision, each with its run's newest assignment.
+        consents: The newest request for approval of each run.
+        messages: The number of messages that have a row in the record.
+        bytes: The bytes of all messages, including those that are only counted.
+        updates: The number of updates sent, of which `masked` were masked.
+        sent: The newest messages.
+    """
 
     now: datetime
     stopped: SiteStop | None
@@ -73,38 +93,48 @@ class Board:
 
 
 class Boards:
-    """Reads the content. Pages do not wait for an epsilon, which takes seconds: see `_spent`."""
+    """The reader of the pages' content. Pages do not wait for an epsilon, which takes seconds to compute."""
 
     def __init__(self, site: AgentState) -> None:
         self.site = site
         self._epsilons: dict[tuple[Any, ...], float | None] = {}
 
     def version(self) -> tuple[object, ...]:
-        """Changes when there is something new to show."""
+        """Return a value that changes when there is something new to show."""
         stop = self.site.switch.stopped()
         notices = self.trouble(), self.site.steward.error
         return self.site.record.version(), stop, notices, tuple(self._epsilons.values())
 
     def trouble(self) -> tuple[str, str] | None:
-        """A label and an explanation if the agent has no working connection to the coordinator."""
-        if (error := self.site.link and self.site.link.trouble) is None:
+        """Return a label and an explanation if the agent has no working connection to the coordinator."""
+        error = self.site.link.trouble if self.site.link else None
+        if error is None:
             return None
         if isinstance(error, NotApproved):
             return _("Not approved yet"), _("Tell the coordinator's admin the fingerprint of this site's key.")
-        label = (
-            _("Refused by the coordinator") if isinstance(error, NotAuthenticated) else _("Coordinator not reachable")
-        )
-        return label, _("The agent keeps trying. Last error: {why}", why=error.detail)
 
-    def request(self, a: Assignment) -> list[tuple[str, str]]:
-        return request_in_words(a, self.site.settings.directory, self.site.record)
+        explanation = _("The agent keeps trying. Last error: {why}", why=error.detail)
+        if isinstance(error, NotAuthenticated):
+            return _("Refused by the coordinator"), explanation
+        return _("Coordinator not reachable"), explanation
+
+    def request(self, assignment: Assignment) -> list[tuple[str, str]]:
+        """Return what a run asks of this site, as pairs of labels and answers."""
+        return request_in_words(assignment, self.site.settings.directory, self.site.record)
 
     def first(self) -> Board:
+        """Return the content of the first page: the site's state, its runs, and what it has sent."""
         record = self.site.record
         consents = record.consents()
         runs = record.runs()
-        about = {r.last.about.run: r.last.about for r in runs}
-        messages, count = record.totals()
+        newest_assignments = {run.last.about.run: run.last.about for run in runs}
+        waiting = [
+            (consent, newest_assignments[consent.run])
+            for consent in consents
+            if consent.state == "waiting" and consent.run in newest_assignments
+        ]
+
+        messages, message_bytes = record.totals()
         updates, masked = record.updates()
         return Board(
             updates=updates,
@@ -113,36 +143,38 @@ class Boards:
             stopped=self.site.switch.stopped(),
             trouble=self.trouble(),
             runs=runs,
-            waiting=[(c, about[c.run]) for c in consents if c.state == "waiting" and c.run in about],
-            consents={c.run: c for c in consents},
+            waiting=waiting,
+            consents={consent.run: consent for consent in consents},
             messages=messages,
-            bytes=count + sum(c.bytes for c in record.counted()),
-            sent=record.sent(limit=NEWEST),
+            bytes=message_bytes + sum(hourly.bytes for hourly in record.counted()),
+            sent=record.sent(limit=FIRST_PAGE_ROWS),
             budgets=self.budgets(),
         )
 
     def budgets(self) -> list[Budget]:
-        """The spent epsilon of each data set, including installed tasks without a charge."""
+        """Return the budget of each charged data set, and if the policy limits epsilon, also of those not yet used."""
         settings = self.site.settings
         charges = self.site.ledger.charges()
-        policy = settings.policy
-        names = {entry.dataset for entry in settings.tasks.values()} if policy.epsilon else set[str]()
-        found: list[Budget] = []
-        for name in sorted(names | {c.dataset for c in charges}):
-            mine = [c for c in charges if c.dataset == name and c.state != "void"]
-            found.append(
+        datasets = {charge.dataset for charge in charges}
+        if settings.policy.epsilon:
+            datasets |= {entry.dataset for entry in settings.tasks.values()}
+
+        budgets: list[Budget] = []
+        for dataset in sorted(datasets):
+            valid_charges = [charge for charge in charges if charge.dataset == dataset and charge.state != "void"]
+            budgets.append(
                 Budget(
-                    dataset=name,
-                    spent=self._spent(mine) if mine else 0.0,
-                    budget=policy.epsilon or None,
-                    trainings=len(mine),
+                    dataset=dataset,
+                    spent=self._epsilon_if_ready(valid_charges) if valid_charges else 0.0,
+                    budget=settings.policy.epsilon or None,
+                    trainings=len(valid_charges),
                 )
             )
-        return found
+        return budgets
 
-    def _spent(self, charges: list[Charge]) -> float | None:
-        """A data set's epsilon, computed in the background once per state of its ledger; None until then."""
-        key = tuple((c.dataset, c.assignment, c.state, c.event.count) for c in charges)
+    def _epsilon_if_ready(self, charges: list[Charge]) -> float | None:
+        """Return a data set's epsilon, or None until a background thread has computed it for these charges."""
+        key = tuple((charge.dataset, charge.assignment, charge.state, charge.event.count) for charge in charges)
 
         def compute() -> None:
             self._epsilons[key] = spent(charges, self.site.settings.policy.delta).value
@@ -153,157 +185,191 @@ class Boards:
         return self._epsilons[key]
 
     def run(self, run: str) -> dict[str, Any]:
-        """One run: its settings, its requests, and the messages sent for it; raises NotFound."""
-        asked = self.site.record.assignments(run)
-        if not asked:
+        """Return the template's values for a run's page: its settings, its assignments, and the messages sent for it.
+
+        Raises:
+            NotFound: The record has no assignment of this run.
+        """
+        entries = self.site.record.assignments(run)
+        if not entries:
             raise NotFound(_("No run {run} has contacted this site.", run=run))
-        about = asked[-1].about
+
+        newest = entries[-1].about
         return {
             "now": now(),
-            "about": about,
-            "asked": asked[::-1][:ROWS],
-            "since": asked[0].at,
-            "facts": facts(about),
-            "delivered": any(one.state == "delivered" for one in asked),
-            "model": self._model(about),
+            "about": newest,
+            "asked": entries[::-1][:ROWS],
+            "since": entries[0].at,
+            "facts": facts(newest),
+            "delivered": any(entry.state == "delivered" for entry in entries),
+            "model": self._describe_model(newest),
             "sent": self.site.record.sent(run, limit=ROWS),
             "totals": self.site.record.totals(run),
-            "consent": next((c for c in reversed(self.site.record.consents()) if c.run == run), None),
+            "consent": next((consent for consent in reversed(self.site.record.consents()) if consent.run == run), None),
         }
 
-    def _model(self, about: Assignment) -> str:
-        """Size of the run's model; its content is only known while the file exists."""
-        said = labels.size(about.model_bytes)
-        path = self.site.settings.workdir / "models" / f"{about.model}.safetensors"
+    def _describe_model(self, assignment: Assignment) -> str:
+        """Describe the size of the run's model. Its tensors are only known while its file is in the cache."""
+        size = labels.size(assignment.model_bytes)
+        path = self.site.settings.workdir / "models" / f"{assignment.model}.safetensors"
         try:
             layout = read_layout(path)
         except (OSError, MurmurError):
-            return said
-        tensors = layout.tensors
-        numbers = sum(t.numel for t in tensors)
-        count = len(tensors)
-        return _(
-            "{size}: {numbers} in {tensors}", size=said, numbers=many(numbers, "number"), tensors=many(count, "tensor")
-        )
+            return size
+
+        numbers = many(sum(tensor.numel for tensor in layout.tensors), "number")
+        tensors = many(len(layout.tensors), "tensor")
+        return _("{size}: {numbers} in {tensors}", size=size, numbers=numbers, tensors=tensors)
 
     def sent(self, page: int) -> tuple[list[SentMessage], int]:
-        """One page of all messages, and how many there are."""
+        """Return one page of the sent messages, counting pages from 1, and the number of all messages."""
         record = self.site.record
         return record.sent(limit=ROWS, skip=(page - 1) * ROWS), record.totals()[0]
 
     def counted(self) -> list[Counted]:
-        """Totals of messages that are only counted."""
-        total: dict[str, Counted] = {}
-        for c in self.site.record.counted():
-            before = total.get(c.kind, Counted(hour="", kind=c.kind, messages=0, bytes=0))
-            total[c.kind] = Counted(
-                hour=c.hour, kind=c.kind, messages=before.messages + c.messages, bytes=before.bytes + c.bytes
+        """Return the totals over all hours for each kind of message that is only counted."""
+        totals: dict[str, Counted] = {}
+        for hourly in self.site.record.counted():
+            so_far = totals.get(hourly.kind, Counted(hour="", kind=hourly.kind, messages=0, bytes=0))
+            totals[hourly.kind] = Counted(
+                hour=hourly.hour,
+                kind=hourly.kind,
+                messages=so_far.messages + hourly.messages,
+                bytes=so_far.bytes + hourly.bytes,
             )
-        return [total[kind] for kind in KINDS if kind in total]
+        return [totals[kind] for kind in KINDS if kind in totals]
 
     def policy(self) -> list[str]:
+        """Return the site's policy as sentences."""
         return in_words(self.site.settings.policy)
 
     def months(self) -> list[str]:
-        """Months with entries for a receipt, newest first."""
+        """Return the months from the record's first message until now, as in "2026-11", newest first."""
         record = self.site.record
-        first = [c.hour for c in record.counted()[:1]] + [m.at for m in record.sent()[-1:]]
-        if not first:
+        earliest_times = [hourly.hour for hourly in record.counted()[:1]]
+        earliest_times += [message.at for message in record.sent()[-1:]]
+        if not earliest_times:
             return []
-        until = now()
-        (year, month) = map(int, min(first)[:7].split("-"))
-        count = (until.year - year) * 12 + until.month - month + 1
-        return [f"{year + (month - 1 + i) // 12}-{(month - 1 + i) % 12 + 1:02}" for i in range(count)][::-1]
+
+        # Months are numbered from January of the year 0.
+        today = now()
+        year, month = map(int, min(earliest_times)[:7].split("-"))
+        first_month = year * 12 + month - 1
+        this_month = today.year * 12 + today.month - 1
+        return [f"{number // 12}-{number % 12 + 1:02}" for number in range(this_month, first_month - 1, -1)]
 
 
 def kind(name: str) -> tuple[str, str]:
-    """Name and description of a message kind; unknown ones of newer agents keep their name."""
-    found = KINDS.get(name)
-    return (_(found[0]), _(found[1])) if found else (name, "")
+    """Return the translated name and description of a message kind. Unknown ones of newer agents keep their name."""
+    if name not in KINDS:
+        return name, ""
+    title, description = KINDS[name]
+    return _(title), _(description)
 
 
 def kinds_with_rows() -> list[tuple[str, str]]:
+    """Return the name and description of each kind of message that the record lists individually."""
     return [kind(name) for name in KINDS if name not in COUNTED]
 
 
-def budget_left(b: Budget) -> str:
-    """The remaining epsilon of a data set, or the spent one if there is no limit."""
-    if b.spent is None:
+def budget_left(budget: Budget) -> str:
+    """Describe the remaining epsilon of a data set, or the spent one if there is no limit."""
+    if budget.spent is None:
         return _("being computed")
-    if b.budget is None:
-        unbounded = math.isinf(b.spent)
-        return _("unlimited, no budget") if unbounded else _("{spent} spent, no budget", spent=f"{b.spent:.3g}")
-    budget = f"{b.budget:g}"
-    if not b.left:
-        return _("none of {budget} left", budget=budget)
-    return _("{left} of {budget} left", left=f"{b.left:.3g}", budget=budget)
+    if budget.budget is None:
+        if math.isinf(budget.spent):
+            return _("unlimited, no budget")
+        return _("{spent} spent, no budget", spent=f"{budget.spent:.3g}")
+
+    limit = f"{budget.budget:g}"
+    if not budget.left:
+        return _("none of {budget} left", budget=limit)
+    return _("{left} of {budget} left", left=f"{budget.left:.3g}", budget=limit)
 
 
-def facts(a: Assignment) -> list[tuple[str, str]]:
-    """A run's settings as pairs of labels and values."""
-    t = a.train
-    training = _(
-        "{length} in batches of {n:,}, {optimizer} at rate {lr:g}",
-        length=many(t.steps, "step") if t.steps else many(t.epochs, "epoch"),
-        n=t.batch_size,
-        optimizer=t.optimizer,
-        lr=t.lr,
-    )
-    weight = (
-        _("the same as every other site")
-        if a.weighting == "uniform"
-        else _("by its number of examples, at most {n:,}", n=a.max_weight)
-    )
-    if s := a.secure:
+def facts(assignment: Assignment) -> list[tuple[str, str]]:
+    """Return a run's settings for its page, as pairs of translated labels and values."""
+    task_options = [f"{name} = {value}" for name, value in assignment.task_options.items()]
+    rows = [(_("Task"), ", ".join([assignment.task, *task_options]))]
+    is_statistic = assignment.custom and assignment.custom.is_statistic
+    if not is_statistic:
+        rows += _training_facts(assignment)
+    rows += _algorithm_facts(assignment)
+
+    if terms := assignment.secure:
         updates = _(
             "masked; {threshold} of {cohort} clients can unmask a sum of {min_clients} or more",
-            threshold=s.threshold,
-            cohort=len(s.cohort),
-            min_clients=s.min_clients,
+            threshold=terms.threshold,
+            cohort=len(terms.cohort),
+            min_clients=terms.min_clients,
         )
     else:
         updates = _("readable: the coordinator sees this site's update")
-    trained = [
+    privacy = _("none") if assignment.dp.mode == "off" else labels.privacy_mode(assignment.dp)
+    return [*rows, (_("Updates"), updates), (_("Differential privacy"), privacy)]
+
+
+def _training_facts(assignment: Assignment) -> list[tuple[str, str]]:
+    """Return labels and values for how the site trains in a round, what its update weighs, and its metrics."""
+    train = assignment.train
+    training = _(
+        "{length} in batches of {n:,}, {optimizer} at rate {lr:g}",
+        length=many(train.steps, "step") if train.steps else many(train.epochs, "epoch"),
+        n=train.batch_size,
+        optimizer=train.optimizer,
+        lr=train.lr,
+    )
+    if assignment.weighting == "uniform":
+        weight = _("the same as every other site")
+    else:
+        weight = _("by its number of examples, at most {n:,}", n=assignment.max_weight)
+    return [
         (_("Training in a round"), training),
         (_("Weight of its update"), weight),
-        (_("Metrics it reports"), ", ".join(a.reported)),
-    ]
-    return [
-        (_("Task"), ", ".join([a.task, *(f"{name} = {value}" for name, value in a.task_options.items())])),
-        *(() if a.custom and a.custom.is_statistic else trained),
-        *_algorithm(a),
-        (_("Updates"), updates),
-        (_("Differential privacy"), _("none") if a.dp.mode == "off" else labels.privacy_mode(a.dp)),
+        (_("Metrics it reports"), ", ".join(assignment.reported)),
     ]
 
 
-def _algorithm(a: Assignment) -> list[tuple[str, str]]:
-    """The site's algorithm and what it sends, if it does more than train the model."""
-    if (custom := a.custom) is None:
-        name = _("plain training") if a.algorithm == "plain" else a.algorithm
-        return [(_("Algorithm"), name + (_(", proximal term {mu:g}", mu=a.mu) if a.mu else ""))]
-    asked = {name: value for name, value in custom.options.items() if name != "dictionary"}  # the site has accepted it
-    options = "".join(f", {name} = {value}" for name, value in asked.items())
-    sent = [_("the change of the model")] if custom.model is None else [*custom.model]
-    sent += [f"{t.name} ({' × '.join(map(str, t.shape)) or 1})" for t in custom.sends]
+def _algorithm_facts(assignment: Assignment) -> list[tuple[str, str]]:
+    """Return labels and values for the site's algorithm. For one that runs from a file, they say what it sends."""
+    custom = assignment.custom
+    if custom is None:
+        description = _("plain training") if assignment.algorithm == "plain" else assignment.algorithm
+        if assignment.mu:
+            description += _(", proximal term {mu:g}", mu=assignment.mu)
+        return [(_("Algorithm"), description)]
+
+    # A study's dictionary is left out, because the site has already accepted it.
+    options = [f"{name} = {value}" for name, value in custom.options.items() if name != "dictionary"]
+    tensors = [_("the change of the model")] if custom.model is None else [*custom.model]
+    for tensor in custom.sends:
+        shape = " × ".join(map(str, tensor.shape)) or "1"
+        tensors.append(f"{tensor.name} ({shape})")
     return [
-        (_("Algorithm"), f"{custom.name}{options}"),
+        (_("Algorithm"), ", ".join([custom.name, *options])),
         (_("SHA-256 of the algorithm's file"), custom.sha256),
-        (_("Tensors it sends"), ", ".join(sent)),
+        (_("Tensors it sends"), ", ".join(tensors)),
     ]
 
 
 def said_of(message: SentMessage) -> str:
-    """A message's readable content in one line; empty for encrypted ones."""
-    said = message.said or {}
-    named = {key: said[key] for key in ("request", "name", "version") if key in said}
-    if said.get("weight") is not None:
-        named["weight"] = f"{said['weight']:g}"
-    parts = [told(said["detail"]) or said["code"]] if message.kind == "failure" else list[str]()
-    parts += [f"{_(key)} {value}" for key, value in named.items()]
-    for name, total in sorted((said.get("metrics") or {}).items()):
+    """Return what the coordinator could read in a message, in one translated line; empty for encrypted ones."""
+    content = message.said or {}
+    parts = list[str]()
+    if message.kind == "failure":
+        parts.append(told(content["detail"]) or content["code"])  # `told` translates a stored reason
+
+    labelled = {key: content[key] for key in ("request", "name", "version") if key in content}
+    if content.get("weight") is not None:
+        labelled["weight"] = f"{content['weight']:g}"
+    parts += [f"{_(key)} {value}" for key, value in labelled.items()]
+
+    metrics = content.get("metrics") or {}
+    for name, total in sorted(metrics.items()):
         parts.append(f"{name} {total['sum']:.4g} / {total['count']:g}")
-    parts += [f"{_(key)} {', '.join(map(str, said[key]))}" for key in ("tasks", "gpus") if said.get(key)]
+    for key in ("tasks", "gpus"):
+        if content.get(key):
+            parts.append(f"{_(key)} {', '.join(map(str, content[key]))}")
     return "; ".join(parts)
 
 

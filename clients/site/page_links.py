@@ -11,16 +11,20 @@ LINK_S = 600
 
 
 def signed_link(url: str, key: str) -> str:
-    """A link to the page at `url` that is valid for `LINK_S` seconds."""
-    text = f"{int(time.time()) + LINK_S}.{secrets.token_hex(8)}"
-    return f"{url}/login?link={text}.{_mac(text, key)}"
+    """Return a link to the page at `url` that is valid for `LINK_S` seconds.
+
+    Its query has the form "<expiry>.<nonce>.<HMAC-SHA256 of both>".
+    """
+    payload = f"{int(time.time()) + LINK_S}.{secrets.token_hex(8)}"
+    return f"{url}/login?link={payload}.{_mac(payload, key)}"
 
 
 def is_link(text: str, key: str, now: float) -> bool:
-    """Whether a link was signed with this key and is not too old. The caller checks that it was not used before."""
-    about, _, mac = text.rpartition(".")
-    until = about.partition(".")[0]
-    return hmac.compare_digest(mac.encode(), _mac(about, key).encode()) and until.isdecimal() and int(until) >= now
+    """Return whether a link was signed with this key and has not expired. The caller checks that it is unused."""
+    payload, _, mac = text.rpartition(".")
+    expires_at = payload.partition(".")[0]
+    is_authentic = hmac.compare_digest(mac.encode(), _mac(payload, key).encode())
+    return is_authentic and expires_at.isdecimal() and int(expires_at) >= now
 
 
 def _mac(text: str, key: str) -> str:

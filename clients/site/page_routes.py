@@ -37,10 +37,11 @@ from .page_links import is_link
 from .policy_form import policy_digest, policy_fields, save_policy
 from .receipt import make_receipt
 
-LOOK_S = 0.5  # between two checks for changes on an open page
-PING_S = 15.0
+REFRESH_S = 0.5  # between two checks for changes on an open page
+PING_S = 15.0  # between two pings that keep a stream of changes open
 MAPPING_FIELDS = 50_000  # about ten for each of a study's columns
 HERE = "the site's page"  # recorded as the origin of a stop
+# The macros of site_parts.html that are updated live, on the first page and on a run's page.
 PARTS = ("site_head", "site_notice", "site_figures", "site_runs", "site_sent", "site_budgets")
 RUN_PARTS = ("run_meta", "run_request", "run_facts", "run_asked", "run_sent")
 
@@ -48,92 +49,119 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 def site_app(site: AgentState, *, port: int, key: str, closing: Callable[[], bool] = lambda: False) -> Starlette:
-    """key: signs links (see `page_links`). closing: whether open streams should end."""
+    """Return the application that serves the site's own page.
+
+    Args:
+        site: The state of the agent.
+        port: The page's port. Requests for other hosts than this port on this machine are refused.
+        key: The key that signs the links for signing in (see `page_links`).
+        closing: Returns whether open streams should end.
+    """
     return _Site(site, port, key, closing).app
 
 
 class _Site:
+    """The routes of the site's own page, and the sessions of the browsers that are signed in."""
+
     def __init__(self, site: AgentState, port: int, key: str, closing: Callable[[], bool]) -> None:
+        """Set up templates, sessions and routes. Only signing in, the language and static files need no session."""
         self._site = site
         self._key = key
         self._closing = closing
         self._boards = Boards(site)
         self._env = environment()
-        names: dict[str, Any] = self._env.globals  # Jinja's type annotation only lists its own entries
-        names["board"], names["request_of"] = page_content, self._boards.request
+        template_globals: dict[str, Any] = self._env.globals  # Jinja's type annotation only lists its own entries
+        template_globals["board"] = page_content
+        template_globals["request_of"] = self._boards.request
+
         self._cookie = SessionCookie(secure=False, name=f"murmur-site-{port}")  # cookies are shared between ports
-        self._sessions: dict[str, float] = {}
-        self._used: set[str] = set()
+        self._sessions: dict[str, float] = {}  # when each expires, by the hash of its token
+        self._used_links: set[str] = set()
+
         routes = [
-            Route("/login", self._answer(self.login, signed_in=False)),
-            Route("/", self._answer(self.first)),
-            Route("/sent", self._answer(self.sent)),
-            Route("/results", self._answer(self.results), methods=["GET", "POST"]),
-            Route("/data", self._answer(self.data)),
-            Route("/policy", self._answer(self.policy), methods=["GET", "POST"]),
-            Route("/studies/{study}/accept/{sha256}", self._answer(self.accept), methods=["POST"]),
-            Route("/runs/{run}/result", self._answer(self.result)),
-            Route("/studies", self._answer(self.studies)),
-            Route("/studies/{study}", self._answer(self.mapping), methods=["GET", "POST"]),
-            Route("/receipt", self._answer(self.receipt)),
-            Route("/runs/{run}", self._answer(self.run)),
-            Route("/live", self._answer(self.live)),
-            Route("/stop", self._answer(self.stop), methods=["POST"]),
-            Route("/resume", self._answer(self.resume), methods=["POST"]),
-            Route("/runs/{run}/{decision}/{terms}", self._answer(self.decide), methods=["POST"]),
-            Route("/logout", self._answer(self.logout), methods=["POST"]),
-            Route("/language", self._answer(self.choose_language, signed_in=False), methods=["POST"]),
+            Route("/login", self._handler(self.login, signed_in=False)),
+            Route("/", self._handler(self.first)),
+            Route("/sent", self._handler(self.sent)),
+            Route("/results", self._handler(self.results), methods=["GET", "POST"]),
+            Route("/data", self._handler(self.data)),
+            Route("/policy", self._handler(self.policy), methods=["GET", "POST"]),
+            Route("/studies/{study}/accept/{sha256}", self._handler(self.accept), methods=["POST"]),
+            Route("/runs/{run}/result", self._handler(self.result)),
+            Route("/studies", self._handler(self.studies)),
+            Route("/studies/{study}", self._handler(self.mapping), methods=["GET", "POST"]),
+            Route("/receipt", self._handler(self.receipt)),
+            Route("/runs/{run}", self._handler(self.run)),
+            Route("/live", self._handler(self.live)),
+            Route("/stop", self._handler(self.stop), methods=["POST"]),
+            Route("/resume", self._handler(self.resume), methods=["POST"]),
+            Route("/runs/{run}/{decision}/{terms}", self._handler(self.decide), methods=["POST"]),
+            Route("/logout", self._handler(self.logout), methods=["POST"]),
+            Route("/language", self._handler(self.choose_language, signed_in=False), methods=["POST"]),
             Mount("/static", static_app()),
         ]
         hosts = (f"127.0.0.1:{port}", f"localhost:{port}")
         middleware = [Middleware(SecurityHeaders), Middleware(OnlyHosts, hosts=hosts)]
         self.app = Starlette(routes=routes, middleware=middleware)
 
-    def _answer(self, work: Callable[[Request], Response], *, signed_in: bool = True) -> Handler:
-        """A route that first checks authentication, shows errors as pages, and disables browser caching."""
+    def _handler(self, render: Callable[[Request], Response], *, signed_in: bool = True) -> Handler:
+        """Wrap a page's function as a handler that runs it in a thread, in the browser's language.
 
-        def once(request: Request) -> Response:
+        The handler first checks the session (unless `signed_in` is False) and the origin of a form. It shows errors as
+        pages, and disables browser caching.
+        """
+
+        def check_and_render(request: Request) -> Response:
             try:
-                if signed_in and not self._known(self._cookie.read(request)):
+                if signed_in and not self._is_signed_in(self._cookie.read(request)):
                     raise NotAuthenticated(_("Run murmur client site for a link that opens this page."))
                 if request.method == "POST":
                     check_form(request.headers)
-                return work(request)
+                return render(request)
             except MurmurError as error:
                 return self._html(request, "site_problem.html", error.status, error=error, title=_(error.title))
 
-        async def answer(request: Request) -> Response:
+        async def handle(request: Request) -> Response:
             with speaking(language_of(request)):
-                response = await run_in_threadpool(once, request)
+                response = await run_in_threadpool(check_and_render, request)
             response.headers.setdefault("cache-control", "no-store")
             return response
 
-        return answer
+        return handle
 
     def _html(self, request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:
+        """Render a template with these values, and with those that the frame of every page needs."""
         settings = self._site.settings
+        # "again" is the address to return to after a change of language.
         values.setdefault("again", address(request) if request.method == "GET" else "")
         page = self._env.get_template(template).render(
-            account=None, now=page_content.now(), path=request.url.path, name=settings.name,
-            known=self._known(self._cookie.read(request)), has_studies=bool(settings.studies),
-            pictures=self._pictures(), **values,
-        )  # fmt: skip
+            account=None,
+            now=page_content.now(),
+            path=request.url.path,
+            name=settings.name,
+            known=self._is_signed_in(self._cookie.read(request)),
+            has_studies=bool(settings.studies),
+            pictures=self._pictures(),
+            **values,
+        )
         return HTMLResponse(page, status)
 
     # Authentication
 
-    def _known(self, token: str | None) -> bool:
+    def _is_signed_in(self, token: str | None) -> bool:
         return token is not None and self._sessions.get(_digest(token), 0.0) > time.time()
 
     def login(self, request: Request) -> Response:
+        """Exchange a signed link, which works only once, for a session cookie."""
         link = request.query_params.get("link", "")
-        if not is_link(link, self._key, time.time()) or link in self._used:
+        if not is_link(link, self._key, time.time()) or link in self._used_links:
             raise NotAuthenticated(_("This link was used or has expired. Run murmur client site for another one."))
-        self._used.add(link)
+        self._used_links.add(link)
+
         token = secrets.token_urlsafe(32)
         now = time.time()
-        self._sessions = {k: until for k, until in self._sessions.items() if until > now}
+        self._sessions = {digest: expires_at for digest, expires_at in self._sessions.items() if expires_at > now}
         self._sessions[_digest(token)] = now + SESSION_S
+
         response = self._html(request, "onward.html", target="/", again="")
         self._cookie.put(response, token)
         return response
@@ -145,34 +173,44 @@ class _Site:
         return response
 
     def choose_language(self, request: Request) -> Response:
-        form = from_thread.run(_form, request)
+        form = from_thread.run(_read_form, request)
         return choose(str(form.get("language", "")), str(form.get("back", "/")), secure=False)
 
     # Pages
 
     def first(self, request: Request) -> Response:
+        """Show the first page: the site's state, its runs, and what it has sent."""
         return self._html(
-            request, "site.html", b=self._boards.first(), site=self._site, policy=self._boards.policy(),
-            offers=self._offers(), checks=self._site.studies.look(),
-            months=self._boards.months(), live="/live?page=site", at=0,
-        )  # fmt: skip
+            request,
+            "site.html",
+            b=self._boards.first(),
+            site=self._site,
+            policy=self._boards.policy(),
+            offers=self._offers(),
+            checks=self._site.studies.look(),
+            months=self._boards.months(),
+            live="/live?page=site",
+            at=0,
+        )
 
     def run(self, request: Request) -> Response:
         run = request.path_params["run"]
-        return self._html(
-            request, "site_run.html", b=self._boards.run(run), site=self._site,
-            live=f"/live?run={quote(run, safe='')}", at=0,
-        )  # fmt: skip
+        live_url = f"/live?run={quote(run, safe='')}"
+        return self._html(request, "site_run.html", b=self._boards.run(run), site=self._site, live=live_url, at=0)
 
     def sent(self, request: Request) -> Response:
-        asked = request.query_params.get("page", "1")
-        page = int(asked) if asked.isdecimal() and 0 < len(asked) < 7 else 1
-        rows, total = self._boards.sent(max(1, page))
-        return self._html(
-            request, "site_sent.html", rows=rows, total=total, page=max(1, page), counted=self._boards.counted()
-        )
+        """Show one page of the sent messages. An invalid page number shows the first."""
+        page_text = request.query_params.get("page", "1")
+        is_number = page_text.isdecimal() and 0 < len(page_text) < 7
+        page = max(1, int(page_text)) if is_number else 1
+        rows, total = self._boards.sent(page)
+        return self._html(request, "site_sent.html", rows=rows, total=total, page=page, counted=self._boards.counted())
 
     def results(self, request: Request) -> Response:
+        """Show the site's own results next to the federation's, and its stored comparisons.
+
+        A POST releases a model, so that its evaluations may name this site's metrics if `share_results` is "ask".
+        """
         from murmur.web.paper.comparison import site_section
         from murmur.web.paper.report import section_html
 
@@ -180,18 +218,25 @@ class _Site:
         from .results import own_results
 
         record = self._site.record
-        asks = self._site.settings.policy.share_results == "ask"
+        needs_release = self._site.settings.policy.share_results == "ask"
         if request.method == "POST":
-            record.release(str(from_thread.run(_form, request).get("model", ""))[:64])
+            form = from_thread.run(_read_form, request)
+            model_sha256 = str(form.get("model", ""))[:64]
+            record.release(model_sha256)
             return RedirectResponse("/results", 303)
+
         results = own_results(record, self._site.link, request.query_params.get("run", ""))
-        values = {"results": results, "html": section_html, "asks": asks, "released": record.is_released}
-        comparisons = [(site_section(one), one.created_at) for one in kept_comparisons(self._site.settings)]
+        values = {"results": results, "html": section_html, "asks": needs_release, "released": record.is_released}
+        comparisons = [
+            (site_section(comparison), comparison.created_at) for comparison in kept_comparisons(self._site.settings)
+        ]
         return self._html(request, "site_results.html", 200, comparisons=comparisons, **values)
 
     def data(self, request: Request) -> Response:
-        """The pictures that `murmur client check` has made, or one of them as a file."""
-        if (task := request.query_params.get("task")) in (pictures := self._pictures()):
+        """Show the pictures that `murmur client check` has made, or send one task's picture as a file."""
+        task = request.query_params.get("task")
+        pictures = self._pictures()
+        if task in pictures:
             return FileResponse(pictures[task])
         return self._html(request, "site_data.html")
 
@@ -200,49 +245,70 @@ class _Site:
         return {file.stem.removeprefix("picture."): file for file in files}
 
     def policy(self, request: Request) -> Response:
-        given = dict[str, str]()
+        """Show the form for the site's policy, or save it. An invalid form is shown again with its values and error."""
+        submitted = dict[str, str]()
         problem = None
         if request.method == "POST":
-            given = {name: str(value) for name, value in from_thread.run(_form, request).items()}
+            form = from_thread.run(_read_form, request)
+            submitted = {name: str(value) for name, value in form.items()}
             try:
-                save_policy(self._site, given)
+                save_policy(self._site, submitted)
                 return RedirectResponse("/policy?saved", 303)
             except BadRequest as error:
                 problem = error
+
         saved = load_settings(self._site.settings.directory).policy
+        not_in_effect = [name for name, value in saved if value != getattr(self._site.settings.policy, name)]
         return self._html(
-            request, "site_policy.html", problem.status if problem else 200, said=self._boards.policy(),
-            settings=self._site.settings, fields=policy_fields(saved), digest=policy_digest(saved), given=given,
-            saved="saved" in request.query_params, problem=problem,
-            pending=[name for name, value in saved if value != getattr(self._site.settings.policy, name)],
-        )  # fmt: skip
+            request,
+            "site_policy.html",
+            problem.status if problem else 200,
+            said=self._boards.policy(),
+            settings=self._site.settings,
+            fields=policy_fields(saved),
+            digest=policy_digest(saved),
+            given=submitted,
+            saved="saved" in request.query_params,
+            problem=problem,
+            pending=not_in_effect,
+        )
 
     def result(self, request: Request) -> Response:
-        """The result of a finished run that this site contributed to: a study's as a page, a model as a file."""
+        """Fetch the result of a finished run that this site contributed to: a study's as a page, a model as a file.
+
+        For a study, the query's "file" asks for the file instead, and "part" for one of the page's downloads.
+        """
         run = request.path_params["run"]
         site = self._site
-        about = self._boards.run(run)["about"]
+        assignment = self._boards.run(run)["about"]
         if site.link is None:
             raise Unavailable(_("Coordinator not reachable"))
+
         folder = TemporaryDirectory(dir=site.settings.workdir)
         with ExitStack() as stack:
             stack.callback(folder.cleanup)
-            site.link.pull(run, path := Path(folder.name) / "result.safetensors")
-            if about.task in site.settings.studies and "file" not in request.query_params:
+            path = Path(folder.name) / "result.safetensors"
+            site.link.pull(run, path)
+            if assignment.task in site.settings.studies and "file" not in request.query_params:
                 from murmur.web.pages.study_results import download, shown, stored
 
                 answer = shown(stored(path))
                 if part := request.query_params.get("part"):
                     return download(answer.files, part, run)
                 return self._html(request, "site_result.html", run=run, answer=answer)
-            return FileResponse(path, filename=f"{run}.safetensors", background=BackgroundTask(stack.pop_all().close))
+
+            # The folder must exist until the file has been sent.
+            cleanup = BackgroundTask(stack.pop_all().close)
+            return FileResponse(path, filename=f"{run}.safetensors", background=cleanup)
 
     def _offers(self) -> dict[str, Any]:
+        """Return, by study, the coordinator's dictionary if this site has not accepted it yet, or else None."""
         from .study_reports import offer
 
         return {name: offer(name, path, self._site.link) for name, path in self._site.settings.studies.items()}
 
     def accept(self, request: Request) -> Response:
+        """Accept a study's new dictionary, if it is still the one that the page showed."""
         from .study_reports import accept
 
         name = request.path_params["study"]
@@ -255,32 +321,39 @@ class _Site:
     def studies(self, request: Request) -> Response:
         from .study_reports import reports
 
-        found = reports(self._site.settings.studies, self._site.studies)
-        return self._html(request, "site_studies.html", reports=found, offers=self._offers())
+        study_reports = reports(self._site.settings.studies, self._site.studies)
+        return self._html(request, "site_studies.html", reports=study_reports, offers=self._offers())
 
     def mapping(self, request: Request) -> Response:
+        """Show the form that maps the site's table to a study's columns, or save it."""
         from .mapping_form import mapping_form, save_mapping
         from .study_reports import report
 
         name = request.path_params["study"]
         studies = self._site.studies
-        if not (path := self._site.settings.studies.get(name)):
+        path = self._site.settings.studies.get(name)
+        if not path:
             raise NotFound(_("This site does not take part in this study."))
+
         if request.method == "POST":
-            save_mapping(path, from_thread.run(_form, request, MAPPING_FIELDS))
+            save_mapping(path, from_thread.run(_read_form, request, MAPPING_FIELDS))
             return RedirectResponse(f"/studies/{quote(name, safe='')}?saved", 303)
         return self._html(
-            request, "site_mapping.html", form=mapping_form(path), report=report(name, path, studies),
-            ready=studies.look()[name].ready, saved="saved" in request.query_params,
-        )  # fmt: skip
+            request,
+            "site_mapping.html",
+            form=mapping_form(path),
+            report=report(name, path, studies),
+            ready=studies.look()[name].ready,
+            saved="saved" in request.query_params,
+        )
 
     def receipt(self, request: Request) -> Response:
         month = request.query_params.get("month", "")
         site = self._site
-        data = make_receipt(site.settings, site.identity, site.record, site.ledger, month)
-        name = f"murmur-receipt-{site.settings.name}-{month or 'all'}.json"
-        return Response(data, media_type="application/json",
-                        headers={"content-disposition": f'attachment; filename="{name}"'})  # fmt: skip
+        receipt = make_receipt(site.settings, site.identity, site.record, site.ledger, month)
+        file_name = f"murmur-receipt-{site.settings.name}-{month or 'all'}.json"
+        headers = {"content-disposition": f'attachment; filename="{file_name}"'}
+        return Response(receipt, media_type="application/json", headers=headers)
 
     # Decisions
 
@@ -293,6 +366,7 @@ class _Site:
         return RedirectResponse("/", 303)
 
     def decide(self, request: Request) -> Response:
+        """Approve or deny a run, for exactly the terms that the page showed."""
         run = request.path_params["run"]
         decision = request.path_params["decision"]
         if decision not in {"approve", "deny"}:
@@ -311,36 +385,45 @@ class _Site:
         return StreamingResponse(self._changes(token, language_of(request), run), media_type="text/event-stream")
 
     async def _changes(self, token: str | None, language: str, run: str) -> AsyncIterator[bytes]:
-        """Yield the parts of the first page, or of a run's, whenever they change."""
-        sent = dict[str, str]()
-        seen = object()
+        """Yield server-sent events with the HTML of each part of a page whenever it changes.
+
+        The page is that of `run`, or the first page if `run` is empty. The stream ends with the session of `token`, or
+        when the server closes.
+        """
+        sent_html = dict[str, str]()
+        rendered_version = object()
         ping_at = time.monotonic() + PING_S
         yield b"retry: 2000\n\n"
         while not self._closing():
-            if not self._known(token):
+            if not self._is_signed_in(token):
                 yield b"event: signed-out\ndata: -\n\n"
                 return
+
             version = await run_in_threadpool(self._boards.version)
-            if version != seen:
-                seen = version
-                for name, html in (await run_in_threadpool(self._parts, language, run)).items():
-                    if sent.get(name) != html:
-                        sent[name] = html
-                        data = "".join(f"data: {line}\n" for line in html.splitlines())
-                        yield f"event: {name}\n{data}\n".encode()
+            if version != rendered_version:
+                rendered_version = version
+                parts = await run_in_threadpool(self._parts, language, run)
+                for name, html in parts.items():
+                    if sent_html.get(name) != html:
+                        sent_html[name] = html
+                        data_lines = "".join(f"data: {line}\n" for line in html.splitlines())
+                        yield f"event: {name}\n{data_lines}\n".encode()
+
             if time.monotonic() >= ping_at:
                 ping_at = time.monotonic() + PING_S
                 yield b": ping\n\n"
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(REFRESH_S)
 
     def _parts(self, language: str, run: str = "") -> dict[str, str]:
+        """Render the live parts of a run's page, or of the first page, by the names of their macros."""
         macros = self._env.get_template("site_parts.html").module
         with speaking(language):
             board = self._boards.run(run) if run else self._boards.first()
-            return {name: str(getattr(macros, name)(board, self._site)) for name in (RUN_PARTS if run else PARTS)}
+            names = RUN_PARTS if run else PARTS
+            return {name: str(getattr(macros, name)(board, self._site)) for name in names}
 
 
-async def _form(request: Request, fields: int = 1000) -> FormData:
+async def _read_form(request: Request, fields: int = 1000) -> FormData:
     return await request.form(max_fields=fields)
 
 

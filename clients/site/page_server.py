@@ -35,7 +35,11 @@ class SitePage:
     """The page of one agent; call `start`, and finally `close`."""
 
     def __init__(self, site: AgentState, port: int) -> None:
-        """port: 0 for any free one. Raises OperatorError if it is in use."""
+        """Start listening on `port`, or on any free one if it is 0. Nothing is served before `start`.
+
+        Raises:
+            OperatorError: The port can't be used.
+        """
         self._site = site
         self._key = secrets.token_hex(32)
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -49,6 +53,7 @@ class SitePage:
                 f"to 0 for any, or to \"off\". Find the process that uses it with `ss -ltnp 'sport = :{port}'`"
             ) from None
         self._socket.listen(64)
+
         self.port: int = self._socket.getsockname()[1]
         self.url = f"http://{HOST}:{self.port}"
         self._path = site.settings.directory / FILE
@@ -57,12 +62,13 @@ class SitePage:
         self._thread = threading.Thread(target=self._serve, name="site page", daemon=True)
 
     def start(self) -> None:
+        """Write the page's address and key for `murmur client site`, and serve the page in a thread."""
         with whole_file(self._path, mode=0o600) as file:
             file.write(json.dumps({"url": self.url, "key": self._key}).encode())
         self._thread.start()
 
     def link(self) -> str:
-        """A link that signs in one browser once, within ten minutes."""
+        """Return a link that signs in one browser once, within ten minutes."""
         return signed_link(self.url, self._key)
 
     def close(self) -> None:
@@ -75,10 +81,8 @@ class SitePage:
         self._path.unlink(missing_ok=True)
 
     def _serve(self) -> None:
-        while not self._closing.is_set():
-            if select.select([self._socket], [], [], 0.25)[0]:
-                break
-        else:
+        """Serve the page until `close` is called. The web server is only imported once a browser connects."""
+        if not self._wait_for_browser():
             return
         import uvicorn
 
@@ -86,23 +90,37 @@ class SitePage:
 
         app = site_app(self._site, port=self.port, key=self._key, closing=self._closing.is_set)
         config = uvicorn.Config(
-            app, ws="none", lifespan="off", log_config=None, log_level="warning", access_log=False,
-            server_header=False, timeout_graceful_shutdown=1,
-        )  # fmt: skip
+            app,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            log_level="warning",
+            access_log=False,
+            server_header=False,
+            timeout_graceful_shutdown=1,
+        )
         self._server = uvicorn.Server(config)
         if not self._closing.is_set():
             self._server.run(sockets=[self._socket])
 
+    def _wait_for_browser(self) -> bool:
+        """Return True when the first connection arrives, or False if the page is closed before."""
+        while not self._closing.is_set():
+            readable, _, _ = select.select([self._socket], [], [], 0.25)
+            if readable:
+                return True
+        return False
+
 
 def new_link(directory: Path) -> str:
-    """A link to the page of the agent that uses this folder; raises OperatorError if none is running."""
+    """Return a link to the page of the agent that uses this folder. Raise OperatorError if none is running."""
     try:
-        found = json.loads((directory / FILE).read_text())
-        return signed_link(str(found["url"]), str(found["key"]))
+        page = json.loads((directory / FILE).read_text())
+        return signed_link(str(page["url"]), str(page["key"]))
     except FileNotFoundError:
-        start = shlex.join(("murmur", "client", "join", "--dir", str(directory)))
+        start_command = shlex.join(("murmur", "client", "join", "--dir", str(directory)))
         raise OperatorError(
-            f"no page is served from {directory}: start the agent ({start}), and check that [site] port in its "
+            f"no page is served from {directory}: start the agent ({start_command}), and check that [site] port in its "
             'client.toml is not "off"'
         ) from None
     except (OSError, ValueError, KeyError, TypeError) as error:

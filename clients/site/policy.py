@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
-from murmur.protocol.evaluation.question import question_of
+from murmur.protocol.evaluation.question import Question, question_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
 from murmur.protocol.thresholds import holders
@@ -23,43 +23,83 @@ def check_assignment(
     tasks: Collection[str],
     algorithms: Mapping[str, str] | None = None,
 ) -> None:
-    """Return if this site may take part; otherwise raise NotAllowed or PrivacyRefusal with the reason.
+    """Return if this site's policy allows an assignment, and otherwise raise the reason.
 
-    me: this client's name. tasks: names of the installed tasks. algorithms: files of installed algorithms that are not
-    included in Murmur.
+    Args:
+        assignment: What the coordinator asks for.
+        me: This client's name.
+        policy: The site's policy.
+        tasks: The names of the installed tasks.
+        algorithms: The files of installed algorithms that are not included in Murmur.
+
+    Raises:
+        NotAllowed: The task or the algorithm is not installed or not allowed here.
+        PrivacyRefusal: The run protects the site's data less than the policy requires.
     """
     if assignment.task not in tasks:
-        here = ", ".join(sorted(tasks)) or "none"
-        raise NotAllowed(Why.TASK_NOT_INSTALLED(task=assignment.task, here=here)).without_data()
-    creates = assignment.kind is Kind.CREATE
-    if creates and not policy.create_models:
+        installed_tasks = ", ".join(sorted(tasks)) or "none"
+        raise NotAllowed(Why.TASK_NOT_INSTALLED(task=assignment.task, here=installed_tasks)).without_data()
+
+    creates_model = assignment.kind is Kind.CREATE
+    if creates_model and not policy.create_models:
         raise PrivacyRefusal("policy_create", Why.CREATES_NO_MODELS())
-    if not creates:  # a run's own algorithm is only known once it has seen the model
+    if not creates_model:  # a run's own algorithm is only known once it has seen the model
         _check_algorithm(assignment, policy, installed(algorithms or {}))
-    question = None if creates or assignment.metrics else question_of(assignment.custom)
-    if question and (question.private or policy.require_dp or policy.epsilon) and not policy.share_metrics:
-        raise PrivacyRefusal(
-            "policy_dp", "no noise protects an evaluation: this site needs policy.share_metrics = true"
-        )
-    if (policy.require_dp or policy.epsilon) and assignment.dp.mode != "local" and not question:
-        why = Why.DP_REQUIRED() if policy.require_dp else Why.EPSILON_LIMITED(epsilon=policy.epsilon)
-        raise PrivacyRefusal("policy_dp", why)
+
+    # The rules for evaluations only apply to an assignment that asks for nothing else, such as further metrics.
+    evaluation = None if creates_model or assignment.metrics else question_of(assignment.custom)
+    _check_noise(assignment, policy, evaluation)
+    _check_masking(assignment, me, policy, evaluation)
+
+
+def _check_noise(assignment: Assignment, policy: SitePolicy, evaluation: Question | None) -> None:
+    """Raise PrivacyRefusal if an assignment lacks the local differential privacy that is required.
+
+    An evaluation never has noise. If the site requires noise, or the model was trained with it, the site only evaluates
+    if its policy shares metrics.
+    """
+    requires_noise = policy.require_dp or policy.epsilon
+    if evaluation:
+        if (evaluation.private or requires_noise) and not policy.share_metrics:
+            raise PrivacyRefusal(
+                "policy_dp", "no noise protects an evaluation: this site needs policy.share_metrics = true"
+            )
+    elif requires_noise and assignment.dp.mode != "local":
+        reason = Why.DP_REQUIRED() if policy.require_dp else Why.EPSILON_LIMITED(epsilon=policy.epsilon)
+        raise PrivacyRefusal("policy_dp", reason)
+
+
+def _check_masking(assignment: Assignment, me: str, policy: SitePolicy, evaluation: Question | None) -> None:
+    """Raise PrivacyRefusal if a round's masks are too weak, or if it has none although the policy requires them."""
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
-    elif policy.require_secure and not (question and not question.pooled([me])):  # it only sends what it shares
-        what = Why.SINGLE_METRICS() if assignment.kind is Kind.EVALUATE else Why.SINGLE_UPDATE()
-        raise PrivacyRefusal("policy_plain", Why.SECURE_REQUIRED(what=what))
+        return
+    if not policy.require_secure:
+        return
+    if evaluation and not evaluation.pooled([me]):
+        return  # an external site adds nothing to the sums, and only sends the results that its policy shares
+
+    readable = Why.SINGLE_METRICS() if assignment.kind is Kind.EVALUATE else Why.SINGLE_UPDATE()
+    raise PrivacyRefusal("policy_plain", Why.SECURE_REQUIRED(what=readable))
 
 
 def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[str, str]) -> None:
+    """Raise NotAllowed unless the policy allows the run's algorithm.
+
+    An algorithm that runs from a file must also be installed here, with the hash that the run states. `files` has the
+    installed ones by name.
+    """
     custom = assignment.custom
-    name = assignment.algorithm
-    if name == "plain":
+    if custom:
+        name = custom.name
+    elif assignment.algorithm == "plain":
         name = "fedprox" if assignment.mu else "fedavg"
-    name = custom.name if custom else name
+    else:
+        name = assignment.algorithm
     if not any(fnmatchcase(name, pattern) for pattern in policy.algorithms):
         allowed = ", ".join(policy.algorithms) or "none"
         raise NotAllowed(f"this site does not run the algorithm {name!r} (allowed: {allowed})").without_data()
+
     if custom is None:
         return
     if name not in files:
@@ -69,27 +109,37 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
 
 
 def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:
-    # `privacy` checks most of this again, but only after the download.
-    cohort = terms.cohort
+    """Raise PrivacyRefusal if the terms of a masked round are inconsistent, or weaker than the policy requires.
+
+    Each client masks its update with `degree` neighbours, or with the whole cohort. It splits its secrets into shares
+    for them and itself, of which `threshold` can remove its masks. The `privacy` package checks most of this again, but
+    only after the download.
+    """
+    cohort_size = len(terms.cohort)
     threshold = terms.threshold
-    min_clients = terms.min_clients
-    asked = policy.min_clients
-    n = len(cohort)
-    shares = holders(len(cohort), terms.degree)
-    if len(set(cohort)) != n:
+    shares = holders(cohort_size, terms.degree)
+
+    # The cohort. With two clients, each could subtract its own update from the sum.
+    if len(set(terms.cohort)) != cohort_size:
         raise PrivacyRefusal("cohort_order", "the cohort names a client twice")
-    if me not in cohort:
+    if me not in terms.cohort:
         raise PrivacyRefusal("not_in_cohort", f"{me} is not in the cohort that it was asked to take part in")
-    if n < 3:
-        raise PrivacyRefusal("cohort_small", Why.COHORT_READABLE(n=n))
-    if n < asked:
-        raise PrivacyRefusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=n, asked=asked))
-    if min_clients < asked:
-        raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=min_clients, asked=asked))
+    if cohort_size < 3:
+        raise PrivacyRefusal("cohort_small", Why.COHORT_READABLE(n=cohort_size))
+
+    # The policy's minimums.
+    if cohort_size < policy.min_clients:
+        raise PrivacyRefusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=cohort_size, asked=policy.min_clients))
+    if terms.min_clients < policy.min_clients:  # the smallest sum that may be unmasked after dropouts
+        raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=terms.min_clients, asked=policy.min_clients))
     if threshold < policy.min_threshold:
         raise PrivacyRefusal("policy_threshold", Why.THRESHOLD_TOO_LOW(n=threshold, asked=policy.min_threshold))
-    if shares < n and terms.degree < policy.min_degree:
+    masks_with_neighbours_only = shares < cohort_size
+    if masks_with_neighbours_only and terms.degree < policy.min_degree:
         raise PrivacyRefusal("policy_degree", Why.DEGREE_TOO_LOW(n=terms.degree, asked=policy.min_degree))
+
+    # Any two groups that reach the threshold must have an honest holder in common. Otherwise, a malicious coordinator
+    # could tell one group that a client has dropped out and the other that it has delivered, and remove all its masks.
     if 2 * threshold <= shares:
         raise PrivacyRefusal(
             "threshold_low", f"{threshold} of {shares} shares would unmask: two groups could be told different things"

@@ -16,8 +16,8 @@ from murmur.web.text.language import _
 from ..agent.agent_state import AT_START, AgentState
 from ..settings import SitePolicy, change_settings, load_settings, variables
 
-FIRST = ("ask", "require_secure", "min_clients", "hours", "timezone")
-WORDS = {
+USUAL_SETTINGS = ("ask", "require_secure", "min_clients", "hours", "timezone")  # the form starts with these settings
+CHOICES = {  # of settings that have more values than true and false
     "create_models": ("random", "true", "false"),
     "share_errors": ("place", "true", "false"),
     "share_results": ("false", "ask", "true"),
@@ -31,7 +31,16 @@ LABELS = {  # for lists, whose descriptions show TOML; pages translate these and
 
 
 class PolicyField(NamedTuple):
-    """lines: it is a list or a table. fixed: an environment variable sets it."""
+    """One setting in the form.
+
+    Attributes:
+        name: Its key in the policy.
+        label: Its description, before translation.
+        text: Its current value as text.
+        choices: The values to choose from; empty for free text.
+        lines: Whether it is a list or a table, with one entry per line.
+        fixed: Whether an environment variable sets it, so that the form can't.
+    """
 
     name: str
     label: str
@@ -46,43 +55,71 @@ class PolicyField(NamedTuple):
 
 
 def policy_fields(policy: SitePolicy) -> list[PolicyField]:
-    """All settings, the usual ones first."""
-    fields = list[PolicyField]()
-    fixed = variables().get("policy", {})
-    for name in sorted(SitePolicy.model_fields, key=lambda n: n not in FIRST):
-        value: Any = getattr(policy, name)
-        label = LABELS.get(name) or SitePolicy.model_fields[name].description or name
-        choices = WORDS.get(name, ("true", "false") if isinstance(value, bool) else ())
-        if isinstance(value, dict):
-            value = tuple(f"{client} = {key}" for client, key in value.items())
-        text = "\n".join(value) if isinstance(value, tuple) else str(value).lower() if choices else str(value)
-        fields.append(PolicyField(name, label, text, choices, isinstance(value, tuple), name in fixed))
-    return fields
+    """Return a field for each setting of the policy, the usual ones first."""
+    from_environment = variables().get("policy", {})
+    names = sorted(SitePolicy.model_fields, key=lambda name: name not in USUAL_SETTINGS)
+    return [_make_field(name, getattr(policy, name), fixed=name in from_environment) for name in names]
+
+
+def _make_field(name: str, value: Any, *, fixed: bool) -> PolicyField:
+    """Return the form's field for a setting, with its value as text."""
+    label = LABELS.get(name) or SitePolicy.model_fields[name].description or name
+    choices = CHOICES.get(name, ("true", "false") if isinstance(value, bool) else ())
+    if isinstance(value, dict):
+        value = tuple(f"{client} = {key}" for client, key in value.items())
+
+    if isinstance(value, tuple):
+        text = "\n".join(value)
+    elif choices:
+        text = str(value).lower()
+    else:
+        text = str(value)
+    return PolicyField(name, label, text, choices, lines=isinstance(value, tuple), fixed=fixed)
 
 
 def policy_digest(policy: SitePolicy) -> str:
+    """Return a hash of the policy, with which a form states which version it showed."""
     return sha256_hex(policy.model_dump_json().encode())
 
 
 def save_policy(site: AgentState, form: Mapping[str, str]) -> None:
-    """Raises BadRequest for invalid values, and Conflict if the file has changed since the form was shown."""
+    """Write the settings that a submitted form has changed to client.toml, and apply them to the running agent.
+
+    Settings that the form lacks, or that an environment variable sets, keep their values.
+
+    Raises:
+        Conflict: The policy has changed since the form was shown.
+        BadRequest: A value is invalid.
+        OperatorError: The file can't be written.
+    """
     saved = load_settings(site.settings.directory).policy
     if form.get("digest") != policy_digest(saved):
         raise Conflict(_("The policy has changed since you opened the form. Open it again."))
-    values = before = saved.model_dump(mode="json")
-    for field in (field for field in policy_fields(saved) if field.name in form and not field.fixed):
-        text = form[field.name].strip()
-        value: Any = re.findall(r"\S(?:.*\S)?", text) if field.lines else text
-        if field.name == "trusted":
-            value = {client.strip(): key.strip() for client, _equals, key in (line.partition("=") for line in value)}
-        values = values | {field.name: value}
+
+    old_values = saved.model_dump(mode="json")
+    new_values = dict(old_values)
+    for field in policy_fields(saved):
+        if field.name in form and not field.fixed:
+            new_values[field.name] = _parse_field(field, form[field.name].strip())
     try:
-        policy = SitePolicy.model_validate(values)
+        policy = SitePolicy.model_validate(new_values)
     except ValidationError as error:
         raise BadRequest("; ".join(map(str, mistakes(error, SitePolicy)))) from None
-    changes = {name: value for name, value in policy.model_dump(mode="json").items() if value != before[name]}
+
+    changes = {name: value for name, value in policy.model_dump(mode="json").items() if value != old_values[name]}
     try:
         change_settings(site.settings.directory, ("policy",), changes)
     except OSError as error:
         raise OperatorError(f"cannot write {error.filename}: {error.strerror}") from None
     site.use_policy(policy)
+
+
+def _parse_field(field: PolicyField, text: str) -> str | list[str] | dict[str, str]:
+    """Split a field's text into the list or table that its setting needs. Single values stay text."""
+    if not field.lines:
+        return text
+    lines: list[str] = re.findall(r"\S(?:.*\S)?", text)  # stripped, and without empty ones
+    if field.name != "trusted":
+        return lines
+    entries = (line.partition("=") for line in lines)
+    return {client.strip(): key.strip() for client, _equals, key in entries}

@@ -2,105 +2,132 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from murmur.web.text.language import _
 
 from ..settings import SitePolicy
 
 
 def in_words(policy: SitePolicy) -> list[str]:
-    """One sentence for each setting of the policy."""
-    p = policy
-    said = [
-        _("It takes part only in runs with secure aggregation: the coordinator sees only the sum of all updates.")
-        if p.require_secure
-        else _(
-            "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
-        ),
-        _("A round has at least {n:,} clients, and no sum of fewer updates can be unmasked.", n=p.min_clients),
-        _("New runs wait for approval at this site.")
-        if p.ask
-        else _("It takes part in every run that this policy allows, without approval."),
-        _("At least {n:,} clients must cooperate to unmask a sum.", n=p.min_threshold),
-        _("In large rounds, it masks with at least {n:,} other clients.", n=p.min_degree),
-        _("Each number in a study's result covers at least {n:,} people.", n=p.min_people),
+    """Return one translated sentence for each setting of the policy. "It" in these sentences is the site."""
+    return [
+        *_describe_participation(policy),
+        *_describe_studies(policy),
+        *_describe_restrictions(policy),
+        *_describe_trust(policy),
+        *_describe_differential_privacy(policy),
+        *_describe_metrics(policy),
+        *_describe_first_model(policy),
+        *_describe_errors_and_checkpoints(policy),
     ]
-    if p.require_padding:
-        said.append(_("In every study, a few people are left out if two results would differ by too few."))
-    if p.totals_agreed:
-        said.append(_("Results may reveal the totals of these sites: {names}.", names=", ".join(p.totals_agreed)))
-    if p.hours:
-        said.append(_("It trains only at these hours: {hours}.", hours="; ".join(p.hours)))
-    if p.timezone:
-        said.append(_("Its time zone is {zone}.", zone=p.timezone))
-    if "*" not in p.algorithms:
-        said.append(_("It runs these algorithms only: {names}.", names=", ".join(p.algorithms) or _("none")))
-    if p.colluders:
-        said.append(
-            _(
-                "Masks protect it even if {n:,} of the clients that can unmask collude with the coordinator.",
-                n=p.colluders,
-            )
+
+
+def _describe_participation(policy: SitePolicy) -> Iterator[str]:
+    """Yield sentences about the runs that the site accepts, and about the masks that it requires."""
+    if policy.require_secure:
+        yield _("It takes part only in runs with secure aggregation: the coordinator sees only the sum of all updates.")
+    else:
+        yield _(
+            "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
         )
-    if p.trusted:
-        said.append(_("It checks the keys of these clients: {names}.", names=", ".join(sorted(p.trusted))))
-    said.append(
-        _("It trusts the key of a new client at first contact.")
-        if p.accept_new
-        else _("It takes part only with clients whose keys are listed here.")
-    )
-    if p.require_dp or p.epsilon:
-        said.append(
-            _(
-                "It takes part only in runs with local differential privacy: noise is added during training at this "
-                "site."
-            )
+    yield _("A round has at least {n:,} clients, and no sum of fewer updates can be unmasked.", n=policy.min_clients)
+
+    if policy.ask:
+        yield _("New runs wait for approval at this site.")
+    else:
+        yield _("It takes part in every run that this policy allows, without approval.")
+
+    yield _("At least {n:,} clients must cooperate to unmask a sum.", n=policy.min_threshold)
+    yield _("In large rounds, it masks with at least {n:,} other clients.", n=policy.min_degree)
+
+
+def _describe_studies(policy: SitePolicy) -> Iterator[str]:
+    yield _("Each number in a study's result covers at least {n:,} people.", n=policy.min_people)
+    if policy.require_padding:
+        yield _("In every study, a few people are left out if two results would differ by too few.")
+    if policy.totals_agreed:
+        yield _("Results may reveal the totals of these sites: {names}.", names=", ".join(policy.totals_agreed))
+
+
+def _describe_restrictions(policy: SitePolicy) -> Iterator[str]:
+    if policy.hours:
+        yield _("It trains only at these hours: {hours}.", hours="; ".join(policy.hours))
+    if policy.timezone:
+        yield _("Its time zone is {zone}.", zone=policy.timezone)
+    if "*" not in policy.algorithms:
+        yield _("It runs these algorithms only: {names}.", names=", ".join(policy.algorithms) or _("none"))
+
+
+def _describe_trust(policy: SitePolicy) -> Iterator[str]:
+    """Yield sentences about how far the site trusts other clients and their keys."""
+    if policy.colluders:
+        yield _(
+            "Masks protect it even if {n:,} of the clients that can unmask collude with the coordinator.",
+            n=policy.colluders,
         )
-    said.append(
-        _(
+    if policy.trusted:
+        yield _("It checks the keys of these clients: {names}.", names=", ".join(sorted(policy.trusted)))
+    if policy.accept_new:
+        yield _("It trusts the key of a new client at first contact.")
+    else:
+        yield _("It takes part only with clients whose keys are listed here.")
+
+
+def _describe_differential_privacy(policy: SitePolicy) -> Iterator[str]:
+    """Yield sentences about required noise and the privacy budget. A budget also requires noise."""
+    if policy.require_dp or policy.epsilon:
+        yield _(
+            "It takes part only in runs with local differential privacy: noise is added during training at this site."
+        )
+    if policy.epsilon:
+        yield _(
             "Each data set has a budget of epsilon {epsilon:g} at delta {delta:g} for all runs.",
-            epsilon=p.epsilon,
-            delta=p.delta,
+            epsilon=policy.epsilon,
+            delta=policy.delta,
         )
-        if p.epsilon
-        else _(
-            "There is no privacy budget; epsilon is counted at delta {delta:g}.",
-            delta=p.delta,
-        )
-    )
-    said.append(
-        _("It reports metrics in runs with local differential privacy, which does not protect them.")
-        if p.share_metrics
-        else _("It reports no metrics in runs with local differential privacy, which would not protect them.")
-    )
-    said.append(
-        _("In runs without secure aggregation, the dashboard may show its metrics next to those of other sites.")
-        if p.compare_metrics
-        else _("The dashboard does not show its metrics next to those of other sites.")
-    )
-    said.append(
-        {
-            True: _("Evaluations may name its main metrics."),
-            "ask": _("Evaluations may name its main metrics for the models that you release."),
-            False: _("Evaluations do not name its metrics."),
-        }[p.share_results]
-    )
-    said.append(
-        _("It may create the first model of a run from the task's code, and sends that model unmasked.")
-        if p.create_models
-        else _("It does not create the first model of a run.")
-    )
-    if p.create_models == "random":
-        said.append(_("It refuses if that model has loaded or computed weights."))
-    said.append(
-        {
-            True: _("The coordinator receives the last lines of errors, which may quote data."),
-            "place": _("The coordinator receives only the type of an error and the line of code."),
-            False: _("The coordinator receives only the type of an error."),
-        }[p.share_errors]
-    )
-    said.append(
-        _("Checkpoints are kept on disk, so that plain rounds continue after a restart.")
-        if p.resume
-        else _("No checkpoints are kept on disk.")
-    )
-    return said
+    else:
+        yield _("There is no privacy budget; epsilon is counted at delta {delta:g}.", delta=policy.delta)
+
+
+def _describe_metrics(policy: SitePolicy) -> Iterator[str]:
+    """Yield sentences about who may see the site's own metrics."""
+    if policy.share_metrics:
+        yield _("It reports metrics in runs with local differential privacy, which does not protect them.")
+    else:
+        yield _("It reports no metrics in runs with local differential privacy, which would not protect them.")
+
+    if policy.compare_metrics:
+        yield _("In runs without secure aggregation, the dashboard may show its metrics next to those of other sites.")
+    else:
+        yield _("The dashboard does not show its metrics next to those of other sites.")
+
+    if policy.share_results == "ask":
+        yield _("Evaluations may name its main metrics for the models that you release.")
+    elif policy.share_results:
+        yield _("Evaluations may name its main metrics.")
+    else:
+        yield _("Evaluations do not name its metrics.")
+
+
+def _describe_first_model(policy: SitePolicy) -> Iterator[str]:
+    if policy.create_models:
+        yield _("It may create the first model of a run from the task's code, and sends that model unmasked.")
+    else:
+        yield _("It does not create the first model of a run.")
+    if policy.create_models == "random":
+        yield _("It refuses if that model has loaded or computed weights.")
+
+
+def _describe_errors_and_checkpoints(policy: SitePolicy) -> Iterator[str]:
+    if policy.share_errors == "place":
+        yield _("The coordinator receives only the type of an error and the line of code.")
+    elif policy.share_errors:
+        yield _("The coordinator receives the last lines of errors, which may quote data.")
+    else:
+        yield _("The coordinator receives only the type of an error.")
+
+    if policy.resume:
+        yield _("Checkpoints are kept on disk, so that plain rounds continue after a restart.")
+    else:
+        yield _("No checkpoints are kept on disk.")

@@ -51,7 +51,16 @@ CREATE TABLE IF NOT EXISTS charge (
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Charge:
-    """One training's entry in the ledger."""
+    """One training's entry in the ledger.
+
+    Attributes:
+        dataset: The data set's name in client.toml.
+        assignment: The id of the training's assignment.
+        run: The id of its run.
+        event: The noise, the sampling rate and the number of steps, from which epsilon is computed.
+        state: "reserved" before the update is sent, "left" once it may have been, and "void" if it never was.
+        at: When it was reserved, in UTC.
+    """
 
     dataset: str
     assignment: str
@@ -62,7 +71,11 @@ class Charge:
 
 
 def training_event(train: Train, dp: Dp, examples: int) -> PrivacyEvent:
-    """The privacy cost of training with this many examples; `engine.data.batches.PoissonSchedule` takes these steps."""
+    """Return the privacy cost of one training with DP-SGD on this many examples.
+
+    Each step samples every example independently and adds Gaussian noise (Abadi et al. 2016, "Deep Learning with
+    Differential Privacy"). `engine.data.batches.PoissonSchedule` takes exactly these steps.
+    """
     return PrivacyEvent(
         noise_multiplier=dp.noise_multiplier,
         sampling="poisson",
@@ -75,58 +88,70 @@ class SiteLedger:
     """A file of charges; thread-safe, for a single agent."""
 
     def __init__(self, path: Path) -> None:
-        """The file is created with the first charge; raises OperatorError if an existing one can't be read."""
+        """Use the file at `path`, which the first charge creates. Raise OperatorError if it exists but is damaged."""
         self._path = path
         self._lock = threading.Lock()
         if path.exists():
             self.charges()
 
     def reserve(self, assignment: Assignment, dataset: str, event: PrivacyEvent, policy: SitePolicy) -> int:
-        """Reserve the cost of a training before it starts; returns the charge's number.
+        """Reserve the cost of a training before it starts, and return the charge's number.
 
-        Computing epsilon takes seconds.
+        Earlier reservations of the same assignment were never sent, so this one voids them. Computing epsilon can take
+        seconds.
 
-        Voids earlier reservations of the same assignment that were not sent. Raises PrivacyRefusal, and charges
-        nothing, if the data set's epsilon would exceed the policy's.
+        Args:
+            assignment: The assignment that asks for the training.
+            dataset: The name of the data set to charge.
+            event: The training's cost.
+            policy: Has the budget. If its `epsilon` is 0, costs are recorded without a limit.
+
+        Raises:
+            PrivacyRefusal: The data set's epsilon would exceed the budget. Nothing is charged.
         """
         with self._lock:
             if policy.epsilon:
-                other = [
-                    c.event
-                    for c in self.charges(dataset)
-                    if c.state == "left" or (c.state == "reserved" and c.assignment != assignment.id)
+                earlier_events = [
+                    charge.event
+                    for charge in self.charges(dataset)
+                    if charge.state == "left" or (charge.state == "reserved" and charge.assignment != assignment.id)
                 ]
-                _check([*other, event], policy)
+                _check_budget([*earlier_events, event], policy)
+
             with self._transaction() as sql:
                 sql.execute(
                     "UPDATE charge SET state = 'void' WHERE assignment = ? AND state = 'reserved'", (assignment.id,)
                 )
-                added = sql.execute(
+                cursor = sql.execute(
                     "INSERT INTO charge (dataset, assignment, run, event, state, at) VALUES (?, ?, ?, ?, ?, ?)",
                     (dataset, assignment.id, assignment.run, json.dumps(event.to_json()), "reserved", _now()),
                 )
-                assert added.lastrowid is not None, "an insert has a row"
-                return added.lastrowid
+                assert cursor.lastrowid is not None, "an insert has a row"
+                return cursor.lastrowid
 
     def charged(self, assignment: Assignment) -> int | None:
-        """The newest charge of an assignment that is not void: that of a stored update."""
+        """Return the number of an assignment's newest charge that is not void, or None. It covers a stored update."""
         with self._transaction() as sql:
-            found = sql.execute(
+            row = sql.execute(
                 "SELECT max(id) FROM charge WHERE assignment = ? AND state != 'void'", (assignment.id,)
             ).fetchone()
-        return found[0]
+        return row[0]
 
     def leaves(self, charge: int, steps: int) -> None:
-        """Finalize a charge with the actual number of steps, before anything is sent; on disk when this returns.
+        """Finalize a charge with the actual number of steps, before anything is sent. It is on disk when this returns.
 
-        Raises PrivacyRefusal if it was released or replaced by another training: the update must not be sent.
+        A charge that is already final stays as it is.
+
+        Raises:
+            PrivacyRefusal: The charge was released, or replaced by another training. The update must not be sent.
         """
         with self._transaction() as sql:
-            text, state = sql.execute("SELECT event, state FROM charge WHERE id = ?", (charge,)).fetchone()
+            event_json, state = sql.execute("SELECT event, state FROM charge WHERE id = ?", (charge,)).fetchone()
             if state == "void":
                 raise PrivacyRefusal("policy_epsilon", "this update's place in the site's ledger was given up")
             if state == "reserved":
-                event = replace(PrivacyEvent.from_json(json.loads(text)), count=max(1, steps))
+                reserved_event = PrivacyEvent.from_json(json.loads(event_json))
+                event = replace(reserved_event, count=max(1, steps))
                 sql.execute(
                     "UPDATE charge SET state = 'left', event = ? WHERE id = ?", (json.dumps(event.to_json()), charge)
                 )
@@ -137,22 +162,24 @@ class SiteLedger:
             sql.execute("UPDATE charge SET state = 'void' WHERE id = ? AND state = 'reserved'", (charge,))
 
     def charges(self, dataset: str | None = None) -> list[Charge]:
-        """All charges in order, of one data set or of all."""
+        """Return the charges of one data set or of all, oldest first, including void ones."""
         if not self._path.exists():
             return []
         with self._transaction() as sql:
             rows = sql.execute("SELECT dataset, assignment, run, event, state, at FROM charge ORDER BY id").fetchall()
+
+        charges: list[Charge] = []
         try:
-            found = [
-                Charge(dataset=d, assignment=a, run=r, event=PrivacyEvent.from_json(json.loads(e)), state=s, at=at)
-                for d, a, r, e, s, at in rows
-            ]
+            for name, assignment, run, event_json, state, at in rows:
+                event = PrivacyEvent.from_json(json.loads(event_json))
+                charges.append(Charge(dataset=name, assignment=assignment, run=run, event=event, state=state, at=at))
         except (ValueError, TypeError) as error:
             raise OperatorError(f"{self._path} is from a newer release, or damaged: {error}") from None
-        return [c for c in found if dataset in {None, c.dataset}]
+        return [charge for charge in charges if dataset is None or charge.dataset == dataset]
 
     @contextmanager
     def _transaction(self) -> Generator[sqlite3.Connection]:
+        """Open the file for one transaction, which is on disk when the block ends. Its errors become OperatorError."""
         try:
             with closing(sqlite3.connect(self._path, timeout=30, isolation_level=None)) as sql:
                 sql.execute("PRAGMA journal_mode = WAL")
@@ -169,24 +196,27 @@ class SiteLedger:
 
 
 def spent(charges: list[Charge], delta: float) -> Epsilon:
-    """The epsilon of a data set: of sent updates and reservations."""
-    return best([c.event for c in charges if c.state != "void"], delta)
+    """Return the epsilon that these charges of one data set have spent: those of sent updates and of reservations."""
+    return best([charge.event for charge in charges if charge.state != "void"], delta)
 
 
 def best(events: list[PrivacyEvent], delta: float) -> Epsilon:
-    """The PLD epsilon, which is tighter but takes seconds."""
+    """Return the epsilon from privacy loss distributions (PLD), which is tighter than RDP's but takes seconds."""
     return epsilon(events, delta, "pld", unit="example", assumptions=ASSUMPTIONS)
 
 
-def _check(events: list[PrivacyEvent], policy: SitePolicy) -> None:
-    # Both accountants give upper bounds, so one result below the budget is sufficient; RDP takes milliseconds.
-    value = epsilon(events, policy.delta, "rdp", unit="example").value
-    if value > policy.epsilon:
-        value = min(value, best(events, policy.delta).value)
-    if value > policy.epsilon:
-        raise PrivacyRefusal(
-            "policy_epsilon", Why.EPSILON_EXCEEDED(epsilon=f"{value:.3f}", delta=policy.delta, allowed=policy.epsilon)
-        )
+def _check_budget(events: list[PrivacyEvent], policy: SitePolicy) -> None:
+    """Raise PrivacyRefusal if these trainings together exceed the policy's epsilon.
+
+    Both accountants give upper bounds, so one result within the budget is sufficient. Rényi differential privacy (RDP;
+    Mironov 2017, "Rényi Differential Privacy") is tried first, because it takes milliseconds.
+    """
+    upper_bound = epsilon(events, policy.delta, "rdp", unit="example").value
+    if upper_bound > policy.epsilon:
+        upper_bound = min(upper_bound, best(events, policy.delta).value)
+    if upper_bound > policy.epsilon:
+        reason = Why.EPSILON_EXCEEDED(epsilon=f"{upper_bound:.3f}", delta=policy.delta, allowed=policy.epsilon)
+        raise PrivacyRefusal("policy_epsilon", reason)
 
 
 def _now() -> str:

@@ -26,7 +26,7 @@ from ..identity import Identity
 from ..settings import Settings
 from .message_kinds import KINDS
 from .privacy_ledger import SiteLedger
-from .record import Record
+from .record import Asked, Record
 from .run_requests import stored_request
 
 FORMAT = "murmur-receipt-1"
@@ -34,9 +34,20 @@ LIMIT_BYTES = 1 << 30
 
 
 def make_receipt(settings: Settings, identity: Identity, record: Record, ledger: SiteLedger, month: str = "") -> bytes:
-    """The receipt of a month (UTC, as in 2026-11), or of everything; raises OperatorError for an invalid month."""
-    since, until = _bounds(month)
-    asked = record.assignments(since=since, until=until)
+    """Return a signed JSON document with everything that the site's record and ledger have for a month.
+
+    Args:
+        settings: The client's settings.
+        identity: The client's key, which signs the receipt.
+        record: The site's assignments, decisions and sent messages.
+        ledger: The site's charges of differential privacy.
+        month: A month in UTC, as in "2026-11"; empty for all time.
+
+    Raises:
+        OperatorError: The month is invalid.
+    """
+    since, until = _month_bounds(month)
+    entries = record.assignments(since=since, until=until)
     body: dict[str, Any] = {
         "format": FORMAT,
         "client": settings.name,
@@ -44,41 +55,44 @@ def make_receipt(settings: Settings, identity: Identity, record: Record, ledger:
         "public_key": identity.public_b64,
         "month": month or None,
         "made_at": datetime.now(UTC).isoformat(timespec="seconds"),
-        "kinds": {kind: words for kind, (_, words) in KINDS.items()},
-        "asked": [{**asdict(a), "about": a.about.model_dump(mode="json")} for a in asked],
-        "requests": {
-            run: (stored_request(settings.directory, run) or RunRequest()).model_dump(mode="json")
-            | {"question": question_in_words(custom)}
-            for run, custom in {a.about.run: a.about.custom for a in asked}.items()
-        },
-        "consents": [asdict(c) for c in record.consents() if since <= c.asked_at < until],
+        "kinds": {kind: description for kind, (_, description) in KINDS.items()},
+        "asked": [{**asdict(entry), "about": entry.about.model_dump(mode="json")} for entry in entries],
+        "requests": _requests_by_run(settings, entries),
+        "consents": [asdict(consent) for consent in record.consents() if since <= consent.asked_at < until],
         "sent": [asdict(message) for message in reversed(record.sent(since=since, until=until))],
-        "counted": [asdict(c) for c in record.counted(since=since, until=until)],
+        "counted": [asdict(hourly) for hourly in record.counted(since=since, until=until)],
         "spent": [
-            {**asdict(c), "event": c.event.to_json()}
-            for c in ledger.charges()
-            if c.state != "void" and since <= c.at < until
+            {**asdict(charge), "event": charge.event.to_json()}
+            for charge in ledger.charges()
+            if charge.state != "void" and since <= charge.at < until
         ],
     }
-    return canonical_json({**body, "signature": b64(identity.key.sign(_signed(body)))}) + b"\n"
+
+    signature = identity.key.sign(_signed(body))
+    return canonical_json({**body, "signature": b64(signature)}) + b"\n"
 
 
 def verify_receipt(data: bytes) -> dict[str, Any]:
-    """The receipt, with the `fingerprint` of the key that signed it; raises OperatorError for an invalid signature.
+    """Check a receipt's signature, and return its content with the `fingerprint` of the key that signed it.
 
-    The caller must check whose key it is.
+    The receipt contains that key itself, so the caller must check whose key it is.
+
+    Raises:
+        OperatorError: It is not a receipt, has another format, or has an invalid signature.
     """
     try:
-        found = parse_json(decode(data, "replace").encode(), limit_bytes=LIMIT_BYTES)
-        body = {name: value for name, value in found.items() if name != "signature"}
-        public_key, signature = unb64(found["public_key"]), unb64(found["signature"])
-        known = found["format"] == FORMAT
+        receipt = parse_json(decode(data, "replace").encode(), limit_bytes=LIMIT_BYTES)
+        body = {name: value for name, value in receipt.items() if name != "signature"}
+        public_key = unb64(receipt["public_key"])
+        signature = unb64(receipt["signature"])
+        is_known_format = receipt["format"] == FORMAT
     except (BadRequest, KeyError, TypeError, AttributeError):
         raise OperatorError("this is not a receipt of a Murmur client") from None
-    if not known:
+    if not is_known_format:
         raise OperatorError(
-            f"this receipt has the format {str(found['format'])[:40]!r}, but this release reads {FORMAT}"
+            f"this receipt has the format {str(receipt['format'])[:40]!r}, but this release reads {FORMAT}"
         )
+
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, _signed(body))
     except (InvalidSignature, ValueError):
@@ -86,16 +100,30 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
     return body | {"fingerprint": fingerprint(public_key)}
 
 
+def _requests_by_run(settings: Settings, entries: list[Asked]) -> dict[str, dict[str, Any]]:
+    """Return who started each of these assignments' runs and why, with a study's question in words."""
+    algorithm_by_run = {entry.about.run: entry.about.custom for entry in entries}
+    requests: dict[str, dict[str, Any]] = {}
+    for run, algorithm in algorithm_by_run.items():
+        request = stored_request(settings.directory, run) or RunRequest()
+        requests[run] = request.model_dump(mode="json") | {"question": question_in_words(algorithm)}
+    return requests
+
+
 def _signed(body: dict[str, Any]) -> bytes:
+    """Return the bytes that a receipt's signature covers."""
     return FORMAT.encode() + b"\n" + canonical_json(body)
 
 
-def _bounds(month: str) -> tuple[str, str]:
-    """Start and end of a month, in the format of the record's times."""
+def _month_bounds(month: str) -> tuple[str, str]:
+    """Return a month and the next one, as texts to compare with the record's times; without a month, all time."""
     if not month:
-        return "", "9"
+        return "", "9"  # every time sorts between these
     if not re.fullmatch(r"20\d\d-(0[1-9]|1[0-2])", month):
         raise OperatorError(Why.INVALID_MONTH(month=month[:20]))
+
     year = int(month[:4])
-    number = int(month[5:])
-    return month, f"{year + number // 12}-{number % 12 + 1:02}"
+    month_number = int(month[5:])
+    if month_number == 12:
+        return month, f"{year + 1}-01"
+    return month, f"{year}-{month_number + 1:02}"

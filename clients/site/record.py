@@ -12,7 +12,7 @@ import sqlite3
 import threading
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Literal
@@ -86,7 +86,15 @@ CREATE TABLE IF NOT EXISTS released (   -- of share_results = "ask"
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Asked:
-    """One assignment's request to this site, and its outcome."""
+    """An assignment in the record, and its outcome.
+
+    Attributes:
+        about: The assignment, as the coordinator last sent it.
+        state: "waiting" (for approval), "working", "delivered", "late", "refused" or "failed".
+        why: The reason for that state, or empty.
+        at: When it first arrived, in UTC.
+        ended_at: When it ended; None until then.
+    """
 
     about: Assignment
     state: str
@@ -97,7 +105,13 @@ class Asked:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Requests:
-    """One run's requests to this site: the newest assignment, their number, and the first time (UTC)."""
+    """A summary of one run's assignments to this site.
+
+    Attributes:
+        last: The newest one.
+        assignments: Their number.
+        since: When the first one arrived, in UTC.
+    """
 
     last: Asked
     assignments: int
@@ -106,6 +120,8 @@ class Requests:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Consent:
+    """A run's request for approval, and the site's decision. `terms` is the digest from `terms_of`."""
+
     run: str
     terms: str
     state: Decision
@@ -115,7 +131,20 @@ class Consent:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SentMessage:
-    """A sent message; `run` is empty if it does not belong to one."""
+    """A message that has its own row in the record.
+
+    Attributes:
+        kind: A key of `message_kinds.KINDS`.
+        run: The run that it belongs to, or empty. The same holds for `assignment`.
+        sha256: The hash of the update that it brings, or else of its bytes.
+        size: The size of the message in bytes.
+        masked: Whether its numbers are masked; None if it has no numbers of this site's training.
+        said: What the coordinator can read in it; None if nothing.
+        at: When it was recorded, before its first byte was sent, in UTC.
+        last_at: When it, or a piece of it, was last sent.
+        tries: The number of attempts to send it.
+        bytes: The bytes sent in all attempts together.
+    """
 
     id: int
     kind: str
@@ -133,6 +162,8 @@ class SentMessage:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Counted:
+    """The number and the bytes of routine messages of one kind within an hour (UTC, as in "2026-11-30T09")."""
+
     hour: str
     kind: str
     messages: int
@@ -140,37 +171,42 @@ class Counted:
 
 
 def terms_of(assignment: Assignment) -> str:
-    """Digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
+    """Return a digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
 
-    An adaptive clipping bound changes between rounds and is excluded. The default cap of weights depends on the
-    cohort, so both of its values count as one. The rounds of a study's analysis send different sums, but its file and
-    its options decide all of them.
+    An approval only holds for assignments with the same digest. So that it lasts for a whole run:
+
+    - A study's analysis is identified by its file and its options. Its rounds send different sums, but these decide all
+      of them.
+    - An adaptive clipping bound is excluded, because it changes between rounds.
+    - Both default caps of weights count as one, because the cohort decides which applies.
     """
     settings = assignment.settings()
+    is_masked = assignment.secure is not None
     if assignment.custom and assignment.run_kind.rules.approved_once:
         question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
-        question |= {"task": assignment.task, "masked": assignment.secure is not None, "dp": assignment.dp.mode}
+        question |= {"task": assignment.task, "masked": is_masked, "dp": assignment.dp.mode}
         return sha256_hex(canonical_json(question))
+
     if assignment.dp.adaptive:
         settings["dp"].pop("clip_norm")
-    cap = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
-    about = {"task": assignment.task, "max_weight": cap, "masked": assignment.secure is not None}
-    return sha256_hex(canonical_json({**settings, **about}))
+    max_weight = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
+    terms = {**settings, "task": assignment.task, "max_weight": max_weight, "masked": is_masked}
+    return sha256_hex(canonical_json(terms))
 
 
 class Record:
     """A database for one agent, its page and its commands; thread- and process-safe."""
 
     def __init__(self, path: Path) -> None:
-        """The file is created with the first entry."""
+        """Use the file at `path`, which is created with the first entry."""
         self._path = path
         self._lock = threading.RLock()
         self._sql: sqlite3.Connection | None = None
         self._closed = False
-        self._described: dict[str, str] = {}  # by kind, the hash of what the agent last said about itself
+        self._last_info_sha256: dict[str, str] = {}  # by kind, the hash of what the agent last said about itself
 
     def close(self) -> None:
-        """After this, nothing can be recorded, so a thread that still works sends nothing."""
+        """Close the file. After this, nothing can be recorded, so a thread that still works sends nothing."""
         with self._lock:
             self._closed = True
             if self._sql is not None:
@@ -179,17 +215,18 @@ class Record:
 
     # Requests
 
-    def asked(self, a: Assignment) -> None:
+    def asked(self, assignment: Assignment) -> None:
         """Record an assignment; one that is assigned again replaces its earlier entry."""
         with self._write() as sql:
-            _expire_approval(sql, a)
+            _expire_approval(sql, assignment)
             sql.execute(
                 "INSERT INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'working', ?) ON CONFLICT "
                 "(assignment) DO UPDATE SET about = excluded.about, state = 'working', why = '', ended_at = NULL",
-                (a.id, a.run, a.model_dump_json(), _now()),
+                (assignment.id, assignment.run, assignment.model_dump_json(), _now()),
             )
 
     def waits(self, assignment: str, waiting: bool) -> None:
+        """Record whether the assignment with this id waits for approval, or is being worked on."""
         with self._write() as sql:
             sql.execute(
                 "UPDATE asked SET state = ? WHERE assignment = ?", ("waiting" if waiting else "working", assignment)
@@ -201,6 +238,7 @@ class Record:
             sql.execute("UPDATE asked SET why = ? WHERE assignment = ?", (why, assignment))
 
     def ended(self, assignment: str, state: str, why: str = "") -> None:
+        """Record the outcome of the assignment with this id: "delivered", "late", "refused" or "failed"."""
         with self._write() as sql:
             sql.execute(
                 "UPDATE asked SET state = ?, why = ?, ended_at = ? WHERE assignment = ?",
@@ -209,15 +247,15 @@ class Record:
 
     # Consent
 
-    def request(self, a: Assignment) -> Decision:
-        """Record a run's request for approval, which comes before its assignments; returns the decision so far."""
+    def request(self, assignment: Assignment) -> Decision:
+        """Record a run's request for approval, which comes before its assignments, and return the decision so far."""
         with self._write() as sql:
-            _expire_approval(sql, a)
+            _expire_approval(sql, assignment)
             sql.execute(
                 "INSERT OR IGNORE INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'waiting', ?)",
-                (a.id, a.run, a.model_dump_json(), _now()),
+                (assignment.id, assignment.run, assignment.model_dump_json(), _now()),
             )
-        return self.consent(a)
+        return self.consent(assignment)
 
     def withdraw(self, runs: Collection[str]) -> None:
         """Remove the unanswered requests of runs that have ended."""
@@ -230,54 +268,68 @@ class Record:
                     "UPDATE asked SET state = 'late', ended_at = ? WHERE run = ? AND state = 'waiting'", (_now(), run)
                 )
 
-    def consent(self, a: Assignment) -> Decision:
-        """The decision about this run with these settings; the first call records that an answer is needed."""
-        terms = terms_of(a)
+    def consent(self, assignment: Assignment) -> Decision:
+        """Return the decision about this run with these settings. The first call records that one is needed."""
+        terms = terms_of(assignment)
         with self._write() as sql:
             sql.execute(
                 "INSERT OR IGNORE INTO consent (run, terms, state, asked_at) VALUES (?, ?, 'waiting', ?)",
-                (a.run, terms, _now()),
+                (assignment.run, terms, _now()),
             )
-            found = sql.execute("SELECT state FROM consent WHERE run = ? AND terms = ?", (a.run, terms)).fetchone()
-        return found[0]
+            query = "SELECT state FROM consent WHERE run = ? AND terms = ?"
+            (decision,) = sql.execute(query, (assignment.run, terms)).fetchone()
+        return decision
 
     def decide(self, run: str, decision: Literal["approved", "denied"], terms: str = "") -> None:
-        """Answer a run, or change an earlier answer. terms: those that were shown; by default the newest.
+        """Approve or deny a run, or change an earlier decision.
 
-        Raises NotFound for a run without a request, or with other terms.
+        Args:
+            run: The run's id.
+            decision: The site's answer.
+            terms: The digest of the terms that the person saw; by default that of the run's newest request.
+
+        Raises:
+            NotFound: The run has no request, or none with these terms.
         """
         with self._write() as sql:
-            changed = sql.execute(
+            changed_rows = sql.execute(
                 "UPDATE consent SET state = ?, decided_at = ? WHERE run = ? AND terms = coalesce(nullif(?, ''), "
                 "(SELECT terms FROM consent WHERE run = ? ORDER BY asked_at DESC, rowid DESC LIMIT 1))",
                 (decision, _now(), run, terms, run),
             ).rowcount
-        if not changed:
+        if not changed_rows:
             raise NotFound(Why.NO_CONSENT_ASKED(run=run))
 
     # Own results
 
-    def measured(self, a: Assignment, result: Result) -> None:
-        """Keep the figures of the version that this assignment has started from, if it has any."""
-        means = {name: total / n for name, (total, n) in result.metrics.items() if n and name not in OF_TRAINING}
-        if figures := result.scores or (means and json.dumps(means)):
-            with self._write(durable=False) as sql:
-                sql.execute("INSERT OR REPLACE INTO measured VALUES (?, ?, ?)", (a.run, a.round - 1, figures))
+    def measured(self, assignment: Assignment, result: Result) -> None:
+        """Store how the version that an assignment started from did on this site's test data, if it was measured."""
+        means = {
+            name: total / count for name, (total, count) in result.metrics.items() if count and name not in OF_TRAINING
+        }
+        if result.scores:  # of an evaluation, already as JSON
+            figures = result.scores
+        elif means:
+            figures = json.dumps(means)
+        else:
+            return
+
+        version = assignment.round - 1
+        with self._write(durable=False) as sql:
+            sql.execute("INSERT OR REPLACE INTO measured VALUES (?, ?, ?)", (assignment.run, version, figures))
 
     def measurements(self, run: str) -> dict[int, dict[str, Any]]:
-        """By version."""
-        return {
-            n: json.loads(text) for n, text in self._read("SELECT version, figures FROM measured WHERE run = ?", run)
-        }
+        """Return a run's figures on this site's test data, by version."""
+        rows = self._read("SELECT version, figures FROM measured WHERE run = ?", run)
+        return {version: json.loads(figures) for version, figures in rows}
 
     def measured_runs(self, limit: int) -> list[str]:
-        """The most recent one first."""
-        return [
-            run
-            for (run,) in self._read("SELECT run FROM measured GROUP BY run ORDER BY max(rowid) DESC LIMIT ?", limit)
-        ]
+        """Return the runs that have such figures, the most recent one first."""
+        rows = self._read("SELECT run FROM measured GROUP BY run ORDER BY max(rowid) DESC LIMIT ?", limit)
+        return [run for (run,) in rows]
 
     def release(self, model: str) -> None:
+        """Allow evaluations of the model with this SHA-256 to name this site's metrics, if the policy says "ask"."""
         with self._write() as sql:
             sql.execute("INSERT OR IGNORE INTO released VALUES (?, ?)", (model, _now()))
 
@@ -287,145 +339,183 @@ class Record:
     # Sent messages
 
     def leaves(self, request: httpx.Request) -> None:
-        """Record a request before it is sent.
+        """Record a request before it is sent. If this raises an error, the request must not be sent.
 
-        If it raises StorageFull or OperatorError, the request must not be sent.
+        A message with content gets a row, the pieces of an upload add their bytes to its row, and routine requests are
+        counted by the hour. What the agent says about itself in routine requests gets a row when it changes.
+
+        Raises:
+            StorageFull: The disk is full.
+            OperatorError: The record can't be written.
+            Unavailable: The record was closed, because the agent is stopping.
         """
-        out = describe(request)
-        if (info := info_of(request)) is not None and info.sha256 != self._described.get(info.kind):
+        outgoing = describe(request)
+        info = info_of(request)
+        if info is not None and info.sha256 != self._last_info_sha256.get(info.kind):
             self._note(info)
-            self._described[info.kind] = info.sha256
-        if out.kind == PIECE:
-            self._add_piece(out)
-        elif out.counted:
-            self._count(out)
-        else:
-            self._note(out)
+            self._last_info_sha256[info.kind] = info.sha256
 
-    def _note(self, out: Outgoing) -> None:
+        if outgoing.kind == PIECE:
+            self._add_piece(outgoing)
+        elif outgoing.counted:
+            self._count(outgoing)
+        else:
+            self._note(outgoing)
+
+    def _note(self, outgoing: Outgoing) -> None:
+        """Give a message its row, or count another attempt if it has one. The row is on disk when this returns.
+
+        Whether its numbers are masked follows from the recorded assignment. A run's first model is uploaded like an
+        update, but is recorded as a model, and is never masked.
+        """
         now = _now()
-        by_pieces = out.kind == UPDATE and out.said is None  # pieces contain the bytes
+        announces_upload = outgoing.kind == UPDATE and outgoing.said is None
+        sent_bytes = 0 if announces_upload else outgoing.body_bytes  # an upload's pieces add its bytes later
         with self._write() as sql:
+            kind = outgoing.kind
             masked = None
-            if out.numbers:
-                row = sql.execute("SELECT about FROM asked WHERE assignment = ?", (out.assignment,)).fetchone()
-                about = self._assignment(row[0]) if row else None
-                masked = about is not None and about.secure is not None
-                if about is not None and about.kind is Kind.CREATE:
-                    out = replace(out, kind=MODEL)
+            if outgoing.numbers:
+                row = sql.execute("SELECT about FROM asked WHERE assignment = ?", (outgoing.assignment,)).fetchone()
+                assignment = self._parse_assignment(row[0]) if row else None
+                masked = assignment is not None and assignment.secure is not None
+                if assignment is not None and assignment.kind is Kind.CREATE:
+                    kind = MODEL
                     masked = False
+
             sql.execute(
                 "INSERT OR IGNORE INTO sent (kind, assignment, sha256, size, masked, said, at, last_at) "
                 "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (out.kind, out.assignment, out.sha256, out.size, masked, _dump(out.said), now, now),
+                (kind, outgoing.assignment, outgoing.sha256, outgoing.size, masked, _to_json(outgoing.said), now, now),
             )
             sql.execute(
                 "UPDATE sent SET tries = tries + 1, bytes = bytes + ?, last_at = ? "
                 "WHERE kind = ? AND assignment = ? AND sha256 = ?",
-                (0 if by_pieces else out.body_bytes, now, out.kind, out.assignment, out.sha256),
+                (sent_bytes, now, kind, outgoing.assignment, outgoing.sha256),
             )
 
-    def _add_piece(self, out: Outgoing) -> None:
+    def _add_piece(self, piece: Outgoing) -> None:
+        """Add a piece's bytes to the row of its upload. Raise OperatorError if that upload was not recorded."""
         with self._write(durable=False) as sql:
-            added = sql.execute(
+            changed_rows = sql.execute(
                 "UPDATE sent SET bytes = bytes + ?, last_at = ? WHERE id = "
                 "(SELECT max(id) FROM sent WHERE kind IN (?, ?) AND assignment = ?)",
-                (out.body_bytes, _now(), UPDATE, MODEL, out.assignment),
+                (piece.body_bytes, _now(), UPDATE, MODEL, piece.assignment),
             ).rowcount
-        if not added:
+        if not changed_rows:
             raise OperatorError(
-                f"a piece of an update for {out.assignment} is about to be sent, but {self._path} has no entry for it"
+                f"a piece of an update for {piece.assignment} is about to be sent, but {self._path} has no entry for it"
             )
 
-    def _count(self, out: Outgoing) -> None:
+    def _count(self, outgoing: Outgoing) -> None:
+        """Add a routine request to the totals of the current hour."""
         with self._write(durable=False) as sql:
             sql.execute(
                 "INSERT INTO counted (hour, kind, messages, bytes) VALUES (?, ?, 1, ?) ON CONFLICT (hour, kind) DO "
                 "UPDATE SET messages = messages + 1, bytes = bytes + excluded.bytes",
-                (_now()[:13], out.kind, out.body_bytes),
+                (_hour(_now()), outgoing.kind, outgoing.body_bytes),
             )
 
     # Reading
 
     def assignments(self, run: str | None = None, *, since: str = "", until: str = "9") -> list[Asked]:
-        """Assignments in [since, until), UTC as in 2026-11, newest last; of one run or of all."""
+        """Return the assignments of one run or of all that arrived in [since, until), newest last.
+
+        Times are compared as text in UTC, so a prefix such as "2026-11" will do. The defaults include all times.
+        """
+        query = (
+            "SELECT about, state, why, at, ended_at FROM asked WHERE run = coalesce(?, run) AND at >= ? AND at < ? "
+            "ORDER BY rowid"
+        )
         return [
-            Asked(about=self._assignment(about), state=state, why=why, at=at, ended_at=ended_at)
-            for about, state, why, at, ended_at in self._read(
-                "SELECT about, state, why, at, ended_at FROM asked WHERE run = coalesce(?, run) AND at >= ? AND at < ? "
-                "ORDER BY rowid",
-                run, since, until,
-            )
-        ]  # fmt: skip
+            Asked(about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
+            for about, state, why, at, ended_at in self._read(query, run, since, until)
+        ]
 
     def runs(self, limit: int = 50) -> list[Requests]:
-        """Runs with requests to this site, the most recent one first."""
-        return [
-            Requests(
-                last=Asked(about=self._assignment(about), state=state, why=why, at=at, ended_at=ended),
-                assignments=count,
-                since=since,
-            )
-            for about, state, why, at, ended, count, since, _ in self._read(
-                "SELECT about, state, why, at, ended_at, count(*), "
-                "(SELECT min(b.at) FROM asked b WHERE b.run = a.run), max(a.rowid) "
-                # SQLite takes other columns from the row with the maximum
-                "FROM asked a GROUP BY run ORDER BY max(a.rowid) DESC LIMIT ?",
-                limit,
-            )
-        ]  # fmt: skip
+        """Return a summary of each run that has sent assignments to this site, the most recent one first."""
+        # SQLite takes the plain columns from the row with the maximum, which is the run's newest assignment.
+        query = (
+            "SELECT about, state, why, at, ended_at, count(*), "
+            "(SELECT min(b.at) FROM asked b WHERE b.run = a.run), max(a.rowid) "
+            "FROM asked a GROUP BY run ORDER BY max(a.rowid) DESC LIMIT ?"
+        )
+        runs: list[Requests] = []
+        for about, state, why, at, ended_at, count, since, _ in self._read(query, limit):
+            newest = Asked(about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
+            runs.append(Requests(last=newest, assignments=count, since=since))
+        return runs
 
     def consents(self) -> list[Consent]:
-        """All answers, and requests without one, newest last."""
+        """Return all requests for approval, decided or not, newest last."""
+        rows = self._read("SELECT run, terms, state, asked_at, decided_at FROM consent ORDER BY rowid")
         return [
             Consent(run=run, terms=terms, state=state, asked_at=asked_at, decided_at=decided_at)
-            for run, terms, state, asked_at, decided_at in self._read(
-                "SELECT run, terms, state, asked_at, decided_at FROM consent ORDER BY rowid"
-            )
+            for run, terms, state, asked_at, decided_at in rows
         ]
 
     def sent(
         self, run: str | None = None, *, since: str = "", until: str = "9", limit: int = -1, skip: int = 0
     ) -> list[SentMessage]:
-        """Messages sent in [since, until), newest first; of one run or of all."""
-        rows = self._read(
+        """Return the messages that have their own rows, newest first.
+
+        Args:
+            run: Only those of this run; None for all.
+            since: Only those from this time on, in UTC. Times are compared as text, so "2026-11" will do.
+            until: Only those before this time. The default sorts after all times.
+            limit: The maximum number to return; -1 for all.
+            skip: How many of the newest ones to leave out.
+        """
+        query = (
             "SELECT id, kind, coalesce(asked.run, ''), sent.assignment, sha256, size, masked, said, sent.at, last_at, "
             "tries, bytes FROM sent LEFT JOIN asked ON asked.assignment = sent.assignment "
-            "WHERE (? IS NULL OR asked.run = ?) AND sent.at >= ? AND sent.at < ? ORDER BY id DESC LIMIT ? OFFSET ?",
-            run, run, since, until, limit, skip,
-        )  # fmt: skip
+            "WHERE (? IS NULL OR asked.run = ?) AND sent.at >= ? AND sent.at < ? ORDER BY id DESC LIMIT ? OFFSET ?"
+        )
+        rows = self._read(query, run, run, since, until, limit, skip)
         return [
-            SentMessage(id=id, kind=kind, run=run, assignment=assignment, sha256=sha256, size=size,
-                 masked=None if masked is None else bool(masked), said=json.loads(said) if said else None, at=at,
-                 last_at=last_at, tries=tries, bytes=count)
-            for id, kind, run, assignment, sha256, size, masked, said, at, last_at, tries, count in rows
-        ]  # fmt: skip
+            SentMessage(
+                id=id,
+                kind=kind,
+                run=run_id,
+                assignment=assignment,
+                sha256=sha256,
+                size=size,
+                masked=None if masked is None else bool(masked),
+                said=json.loads(said) if said else None,
+                at=at,
+                last_at=last_at,
+                tries=tries,
+                bytes=sent_bytes,
+            )
+            for id, kind, run_id, assignment, sha256, size, masked, said, at, last_at, tries, sent_bytes in rows
+        ]
 
     def counted(self, *, since: str = "", until: str = "9") -> list[Counted]:
-        rows = self._read(
-            "SELECT hour, kind, messages, bytes FROM counted WHERE hour >= ? AND hour < ? ORDER BY hour, kind",
-            since[:13], until[:13],
-        )  # fmt: skip
-        return [Counted(hour=hour, kind=kind, messages=n, bytes=count) for hour, kind, n, count in rows]
+        """Return the hourly totals of routine messages for the hours in [since, until), oldest first."""
+        query = "SELECT hour, kind, messages, bytes FROM counted WHERE hour >= ? AND hour < ? ORDER BY hour, kind"
+        rows = self._read(query, _hour(since), _hour(until))
+        return [
+            Counted(hour=hour, kind=kind, messages=messages, bytes=sent_bytes)
+            for hour, kind, messages, sent_bytes in rows
+        ]
 
     def totals(self, run: str | None = None) -> tuple[int, int]:
-        """Number of recorded messages, and the bytes of all messages."""
-        ((messages, count),) = self._read(
+        """Return the number and the bytes of the messages that have their own rows, of one run or of all."""
+        query = (
             "SELECT count(*), coalesce(sum(bytes), 0) FROM sent LEFT JOIN asked ON asked.assignment = sent.assignment "
-            "WHERE ? IS NULL OR asked.run = ?",
-            run, run,
-        ) or [(0, 0)]  # fmt: skip
-        return messages, count
+            "WHERE ? IS NULL OR asked.run = ?"
+        )
+        rows = self._read(query, run, run)
+        messages, sent_bytes = rows[0] if rows else (0, 0)
+        return messages, sent_bytes
 
     def updates(self) -> tuple[int, int]:
-        """Number of updates sent, and how many of them were masked."""
-        ((updates, masked),) = self._read(
-            "SELECT count(*), coalesce(sum(masked), 0) FROM sent WHERE kind = ?", UPDATE
-        ) or [(0, 0)]
+        """Return the number of updates sent, and how many of them were masked."""
+        rows = self._read("SELECT count(*), coalesce(sum(masked), 0) FROM sent WHERE kind = ?", UPDATE)
+        updates, masked = rows[0] if rows else (0, 0)
         return updates, masked
 
     def version(self) -> tuple[int, ...]:
-        """Changes after each entry, so that a page knows when to read again."""
+        """Return a value that changes with each entry by any process, so that a page knows when to read again."""
         if not self._path.exists():
             return ()
         with self._connection() as sql:
@@ -433,13 +523,14 @@ class Record:
 
     # SQL
 
-    def _assignment(self, text: str) -> Assignment:
+    def _parse_assignment(self, text: str) -> Assignment:
         try:
             return Assignment.model_validate_json(text)
         except ValidationError as error:
             raise OperatorError(f"{self._path} is from a newer release, or damaged: {error}") from None
 
     def _read(self, query: str, *values: object) -> list[tuple[Any, ...]]:
+        """Return the rows of a query. If the file does not exist yet, there are none, and it is not created."""
         if not self._path.exists():
             return []
         with self._connection() as sql:
@@ -447,6 +538,7 @@ class Record:
 
     @contextmanager
     def _write(self, *, durable: bool = True) -> Generator[sqlite3.Connection]:
+        """Run one transaction. If it is `durable`, it survives a power loss once the block has ended."""
         with self._connection() as sql:
             sql.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             sql.execute("BEGIN IMMEDIATE")
@@ -455,6 +547,13 @@ class Record:
 
     @contextmanager
     def _connection(self) -> Generator[sqlite3.Connection]:
+        """Lock the connection for the block. The first use opens the file, makes it private, and creates its tables.
+
+        Raises:
+            Unavailable: The record was closed.
+            StorageFull: The disk is full, or a write to it failed.
+            OperatorError: SQLite can't use the file for another reason.
+        """
         with self._lock:
             if self._closed:
                 raise Unavailable("the agent is stopping")
@@ -476,18 +575,29 @@ class Record:
                 ) from None
 
 
-def _expire_approval(sql: sqlite3.Connection, a: Assignment) -> None:
-    """Ask again if a run got more rounds. The earlier approval stays in the record, under other terms."""
-    newest = "SELECT json_extract(about, '$.rounds') FROM asked WHERE run = ? ORDER BY rowid DESC LIMIT 1"
-    rounds = (sql.execute(newest, (a.run,)).fetchone() or [0])[0]
-    if rounds and a.rounds > rounds:
-        renamed = "UPDATE consent SET terms = terms || '.' || ? WHERE run = ? AND state = 'approved'"
-        sql.execute(renamed, (rounds, a.run))
+def _expire_approval(sql: sqlite3.Connection, assignment: Assignment) -> None:
+    """Make a run ask again if it now has more rounds than at its last assignment.
+
+    The earlier approval stays in the record, but its terms get a suffix, so that it no longer matches.
+    """
+    query = "SELECT json_extract(about, '$.rounds') FROM asked WHERE run = ? ORDER BY rowid DESC LIMIT 1"
+    row = sql.execute(query, (assignment.run,)).fetchone()
+    earlier_rounds = row[0] if row else 0
+    if earlier_rounds and assignment.rounds > earlier_rounds:
+        sql.execute(
+            "UPDATE consent SET terms = terms || '.' || ? WHERE run = ? AND state = 'approved'",
+            (earlier_rounds, assignment.run),
+        )
 
 
-def _dump(said: dict[str, Any] | None) -> str | None:
-    return None if said is None else json.dumps(said)
+def _to_json(content: dict[str, Any] | None) -> str | None:
+    return None if content is None else json.dumps(content)
 
 
 def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+def _hour(time: str) -> str:
+    """Cut a time of the record after its hour, as in "2026-11-30T09"."""
+    return time[:13]

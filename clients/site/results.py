@@ -1,11 +1,11 @@
-"""The site's own results beside the federation's, for its page and `murmur client results`."""
+"""The site's own results next to the federation's, for its page and `murmur client results`."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from murmur.protocol.errors import MurmurError, NotFound
-from murmur.protocol.evaluation.question import question_of
+from murmur.protocol.evaluation.question import Question, question_of
 from murmur.protocol.evaluation.results import RunResults, Scores
 from murmur.web.paper.evaluation import label, scores_notes, scores_parts, text
 from murmur.web.paper.sections import Section, Table
@@ -15,11 +15,19 @@ from murmur.web.text.language import _
 from ..agent.coordinator_api import Link
 from .record import Record
 
-RUNS, VERSIONS = 10, 5  # the newest ones, unless one run is asked for
+# How many of the newest ones are shown, unless one run is asked for.
+RUNS = 10
+VERSIONS = 5
 
 
 class OwnResults(NamedTuple):
-    """model: the SHA-256 of the model that the run has evaluated; empty for a training."""
+    """The results of one run at this site.
+
+    Attributes:
+        run: The run's id.
+        model: The SHA-256 of the model that the run has evaluated; empty for a training.
+        section: The tables and figures to show.
+    """
 
     run: str
     model: str
@@ -27,39 +35,81 @@ class OwnResults(NamedTuple):
 
 
 def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnResults]:
-    """The results of one run or of the newest ones. Asks the coordinator for the federation's, and sends no figure."""
+    """Return the site's results of one run or of the newest ones, each next to the federation's.
+
+    It asks the coordinator for the federation's figures, and sends none of the site's. An evaluation is left out if a
+    newer one in the list covers the same models.
+
+    Args:
+        record: Has the site's own figures.
+        link: The connection to the coordinator; None to show only the site's figures.
+        run: The run to show with all its versions; empty for the newest runs.
+
+    Raises:
+        NotFound: The site has no results of that run.
+    """
     results = list[OwnResults]()
-    seen = set[tuple[str, str]]()
-    for name in [run] if run else record.measured_runs(RUNS):
-        if not (versions := record.measurements(name)):
-            raise NotFound(_("This site has no results of the run {run}.", run=name))
-        if question := question_of(record.assignments(name)[-1].about.custom):
-            if (question.model, question.against) in seen:
+    covered = set[tuple[str, str]]()  # the hash of each evaluated model, and of the one it was compared with or ""
+    run_ids = [run] if run else record.measured_runs(RUNS)
+    for run_id in run_ids:
+        figures_by_version = record.measurements(run_id)
+        if not figures_by_version:
+            raise NotFound(_("This site has no results of the run {run}.", run=run_id))
+
+        newest_assignment = record.assignments(run_id)[-1].about
+        evaluation = question_of(newest_assignment.custom)
+        if evaluation:
+            if (evaluation.model, evaluation.against) in covered:
                 continue
-            seen |= {(question.model, question.against), (question.model, "")}
-        theirs = RunResults()
+            covered |= {(evaluation.model, evaluation.against), (evaluation.model, "")}
+
+        federation = RunResults()
         warnings = list[str]()
         try:
-            theirs = link.run_results(name) if link else theirs
+            if link:
+                federation = link.run_results(run_id)
         except MurmurError as error:
             warnings = [_("The federation's figures are missing: {why}", why=error.detail)]
-            link = link if isinstance(error, NotFound) else None
-        if question:
-            own = Scores.model_validate(versions[0])
-            table, *parts = scores_parts(own, _("This site"), question.against_name)
-            if (pooled := theirs.pooled) and isinstance(table, Table):
-                column = {"": _("Pooled")} | {label(one): text(one) for one in pooled.metrics}
-                table = Table(table.name, table.caption, [[*row, column.get(row[0], "–")] for row in table.rows])
-            title = _("Evaluation of {model}", model=question.name)
-            results.append(
-                OwnResults(name, question.model, Section(title, [table, *parts], [], [*scores_notes(own)], warnings))
-            )
-            continue
-        names = sorted({metric for own in versions.values() for metric in own})
-        rows = [[_("Version"), *(head for n in names for head in (labels.metric(n), _("Federation")))]]
-        for n in sorted(versions, reverse=True)[: None if run else VERSIONS]:
-            both = versions[n], theirs.metrics.get(n, {})
-            rows.append([str(n), *(labels.number(of.get(metric)) for metric in names for of in both)])
-        table = Table("versions", _("On this site's test data, each beside the federation's mean"), rows)
-        results.append(OwnResults(name, "", Section(_("Run {run}", run=name), [table], [], [], warnings)))
+            if not isinstance(error, NotFound):
+                link = None  # requests for the other runs would fail, too
+
+        if evaluation:
+            scores = Scores.model_validate(figures_by_version[0])
+            section = _evaluation_section(evaluation, scores, federation, warnings)
+            results.append(OwnResults(run_id, evaluation.model, section))
+        else:
+            table = _versions_table(figures_by_version, federation, limit=None if run else VERSIONS)
+            section = Section(_("Run {run}", run=run_id), [table], [], [], warnings)
+            results.append(OwnResults(run_id, "", section))
     return results
+
+
+def _evaluation_section(evaluation: Question, scores: Scores, federation: RunResults, warnings: list[str]) -> Section:
+    """Return the site's scores of an evaluation, with a column of the pooled ones if the coordinator has them."""
+    table, *other_parts = scores_parts(scores, _("This site"), evaluation.against_name)
+    if federation.pooled and isinstance(table, Table):
+        pooled_by_label = {"": _("Pooled")}  # the header row has no label
+        pooled_by_label |= {label(metric): text(metric) for metric in federation.pooled.metrics}
+        rows = [[*row, pooled_by_label.get(row[0], "–")] for row in table.rows]
+        table = Table(table.name, table.caption, rows)
+
+    title = _("Evaluation of {model}", model=evaluation.name)
+    return Section(title, [table, *other_parts], [], [*scores_notes(scores)], warnings)
+
+
+def _versions_table(means_by_version: dict[int, dict[str, Any]], federation: RunResults, limit: int | None) -> Table:
+    """Return a row for each of the `limit` newest versions, with the site's and the federation's mean per metric."""
+    metrics = sorted({metric for means in means_by_version.values() for metric in means})
+    header = [_("Version")]
+    for metric in metrics:
+        header += [labels.metric(metric), _("Federation")]
+
+    rows = [header]
+    for version in sorted(means_by_version, reverse=True)[:limit]:
+        site_means = means_by_version[version]
+        federation_means = federation.metrics.get(version, {})
+        row = [str(version)]
+        for metric in metrics:
+            row += [labels.number(site_means.get(metric)), labels.number(federation_means.get(metric))]
+        rows.append(row)
+    return Table("versions", _("On this site's test data, each beside the federation's mean"), rows)

@@ -15,82 +15,132 @@ from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
 from murmur.web.text.language import _, many
 
-from .record import Record
+from .record import Asked, Record
 
 FOLDER = "requests"  # a file for each run, as the coordinator first described it, and one for each sent notification
 
 
 def stored_request(directory: Path, run: str) -> RunRequest | None:
-    """What the coordinator has said about a run; None if it has not been asked yet."""
+    """Return what the coordinator has said about a run, or None if it has not been asked yet."""
     with suppress(OSError, ValueError):
         return RunRequest.model_validate_json((directory / FOLDER / f"{run}.json").read_bytes())
 
 
-def request_in_words(a: Assignment, directory: Path, record: Record) -> list[tuple[str, str]]:
-    """Labels and answers. What is computed and what leaves follow from the assignment, which the agent enforces."""
-    request = stored_request(directory, a.run) or RunRequest()
+def request_in_words(assignment: Assignment, directory: Path, record: Record) -> list[tuple[str, str]]:
+    """Describe what a run asks of this site, as pairs of translated labels and answers.
+
+    Who asks and why is only the coordinator's statement, as stored in the client's `directory`. What is computed and
+    what leaves the site follow from the assignment, which the agent enforces. `record` has the earlier runs from which
+    the duration is estimated.
+    """
+    request = stored_request(directory, assignment.run) or RunRequest()
     unknown = _("not stated")
-    cohort = [] if request.sites or not a.secure else list(a.secure.cohort)
-    more = request.site_count - len(request.sites)
-    sites = ", ".join(request.sites or cohort) + (" " + _("and {n} more", n=more) if more > 0 else "")
-    question = question_in_words(a.custom, _)
-    what = question or _("Train a model with this site's task {task}", task=a.task)
-    if evaluation := question_of(a.custom):
-        what = _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=a.task)
-    elif a.run_kind is RunKind.SCANS:
-        what = _("Quartiles of the spacing, size and intensity of the scans of the task {task}", task=a.task)
+    purpose = request.description or unknown
+    if request.tags:
+        purpose += f" ({', '.join(request.tags)})"
+    study_question = question_in_words(assignment.custom, _)
+
     rows = [
         (_("Who asks"), request.requested_by or unknown),
-        (_("Why"), (request.description or unknown) + (f" ({', '.join(request.tags)})" if request.tags else "")),
-        (_("What"), what),
-        (_("With"), sites or unknown),
-        (_("How long"), _duration(a, request.rounds or a.rounds, record) or unknown),
-        (_("What leaves this site"), _leaves(a, study=bool(question))),
+        (_("Why"), purpose),
+        (_("What"), _describe_work(assignment, study_question)),
+        (_("With"), _describe_sites(assignment, request) or unknown),
+        (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
+        (_("What leaves this site"), _describe_disclosure(assignment, is_study=bool(study_question))),
     ]
-    # Without line breaks and control characters, a description can't pose as another answer in a mail or a terminal.
-    return [(label, "".join(c if c.isprintable() else " " for c in text)) for label, text in rows]
+    return [(label, _printable(text)) for label, text in rows]
 
 
-def _duration(a: Assignment, rounds: int, record: Record) -> str:
-    """The number of rounds, and an estimate from the newest run with the same task and algorithm."""
+def _describe_work(assignment: Assignment, study_question: str) -> str:
+    task = assignment.task
+    if evaluation := question_of(assignment.custom):
+        return _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=task)
+    if assignment.run_kind is RunKind.SCANS:
+        return _("Quartiles of the spacing, size and intensity of the scans of the task {task}", task=task)
+    return study_question or _("Train a model with this site's task {task}", task=task)
+
+
+def _describe_sites(assignment: Assignment, request: RunRequest) -> str:
+    """List the sites that the coordinator has named, or else the cohort of a masked round."""
+    names = request.sites
+    if not names and assignment.secure:
+        names = assignment.secure.cohort
+    text = ", ".join(names)
+
+    unnamed = request.site_count - len(request.sites)
+    if unnamed > 0:
+        text += " " + _("and {n} more", n=unnamed)
+    return text
+
+
+def _describe_duration(assignment: Assignment, rounds: int, record: Record) -> str:
+    """State the number of rounds, with an estimate of their time if possible; empty if `rounds` is 0 (unknown)."""
     if not rounds:
         return ""
-    most = _("Up to {rounds}", rounds=many(rounds, "round"))
-    for earlier in (requests.last.about for requests in record.runs()):
-        if (earlier.task, earlier.custom and earlier.custom.name) == (a.task, a.custom and a.custom.name):
-            done = [
-                one for one in record.assignments(earlier.run) if one.state == "delivered" and one.about.kind == "train"
-            ]
-            if spans := [
-                datetime.fromisoformat(one.ended_at or one.at) - datetime.fromisoformat(one.at) for one in done
-            ]:
-                round_s = max(1.0, statistics.median(span.total_seconds() for span in spans))
-                return _(
-                    "{rounds}: about {span}, judging by an earlier run", rounds=most, span=labels.span(rounds * round_s)
-                )
-    return _("{rounds}. This site has no earlier run to estimate the time from.", rounds=most)
+    rounds_text = _("Up to {rounds}", rounds=many(rounds, "round"))
+    round_s = _typical_round_s(assignment, record)
+    if round_s is None:
+        return _("{rounds}. This site has no earlier run to estimate the time from.", rounds=rounds_text)
+    span = labels.span(rounds * round_s)
+    return _("{rounds}: about {span}, judging by an earlier run", rounds=rounds_text, span=span)
 
 
-def _leaves(a: Assignment, *, study: bool) -> str:
-    evaluation = question_of(a.custom)
-    named = _("The coordinator reads this site's main metrics only if share_results in its policy allows it.")
-    if evaluation and not evaluation.sites:
-        return named
-    sentences = [
-        _("Counts and sums over the rows of this site's table, but no rows.")
-        if study
-        else _("Counts and sums of the model's predictions, but no examples.")
-        if evaluation
-        else _("The results of the algorithm {name} (see Details), but no examples.", name=a.custom.name)
-        if a.custom
-        else _("Changes to the model and sums of its metrics, but no examples."),
-        _("They are masked: the coordinator sees only the total of {n} or more sites.", n=a.secure.min_clients)
-        if a.secure
-        else _("They are not masked: the coordinator can read them."),
-        *([named] if evaluation else []),
-    ]
-    if a.dp.mode == "local":
+def _typical_round_s(assignment: Assignment, record: Record) -> float | None:
+    """Return the median time of a delivered training in the newest run with this task and algorithm, if any."""
+    for run in record.runs():
+        earlier = run.last.about
+        if earlier.task != assignment.task or _algorithm_name(earlier) != _algorithm_name(assignment):
+            continue
+        durations_s = [
+            _duration_s(entry)
+            for entry in record.assignments(earlier.run)
+            if entry.state == "delivered" and entry.about.kind == "train"
+        ]
+        if durations_s:
+            return max(1.0, statistics.median(durations_s))
+    return None
+
+
+def _algorithm_name(assignment: Assignment) -> str | None:
+    return assignment.custom.name if assignment.custom else None
+
+
+def _duration_s(entry: Asked) -> float:
+    ended_at = datetime.fromisoformat(entry.ended_at or entry.at)
+    return (ended_at - datetime.fromisoformat(entry.at)).total_seconds()
+
+
+def _describe_disclosure(assignment: Assignment, *, is_study: bool) -> str:
+    """Say what this site sends in a run, whether the coordinator can read it, and whether noise protects it."""
+    evaluation = question_of(assignment.custom)
+    own_metrics = _("The coordinator reads this site's main metrics only if share_results in its policy allows it.")
+    if evaluation and not evaluation.sites:  # no site's test data is pooled, so there are no sums
+        return own_metrics
+
+    if is_study:
+        content = _("Counts and sums over the rows of this site's table, but no rows.")
+    elif evaluation:
+        content = _("Counts and sums of the model's predictions, but no examples.")
+    elif assignment.custom:
+        content = _("The results of the algorithm {name} (see Details), but no examples.", name=assignment.custom.name)
+    else:
+        content = _("Changes to the model and sums of its metrics, but no examples.")
+
+    if terms := assignment.secure:
+        masking = _("They are masked: the coordinator sees only the total of {n} or more sites.", n=terms.min_clients)
+    else:
+        masking = _("They are not masked: the coordinator can read them.")
+
+    sentences = [content, masking]
+    if evaluation:
+        sentences.append(own_metrics)
+    if assignment.dp.mode == "local":
         sentences.append(_("This site adds noise while it trains."))
-    if a.kind is Kind.CREATE:
+    if assignment.kind is Kind.CREATE:
         sentences.append(_("It may also send the untrained first model, unmasked."))
     return " ".join(sentences)
+
+
+def _printable(text: str) -> str:
+    """Replace line breaks and control characters, so that a text can't pose as another answer in a mail or terminal."""
+    return "".join(character if character.isprintable() else " " for character in text)

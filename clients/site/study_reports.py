@@ -31,7 +31,15 @@ class MappedColumn:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StudyReport:
-    """mapping: path of map.toml. problem: why there are no columns."""
+    """How a site's table provides a study's columns.
+
+    Attributes:
+        name: The study's name.
+        mapping: The path of its map.toml.
+        table: The name of the table's file.
+        problem: Why there are no columns, or empty.
+        columns: One for each column of the study's dictionary.
+    """
 
     name: str
     mapping: str
@@ -42,14 +50,22 @@ class StudyReport:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A dictionary that the site has not accepted. changes: each key with its old and its new value."""
+    """A dictionary that the site has not accepted.
+
+    Attributes:
+        study: The new dictionary.
+        changes: Each key that differs from the accepted dictionary, with its old and its new value.
+    """
 
     study: Study
     changes: list[tuple[str, str, str]]
 
 
 def offer(name: str, path: Path, link: Link | None) -> Offer | None:
-    """The study's current dictionary, if it differs from the accepted one and the coordinator answers."""
+    """Return the coordinator's dictionary of a study with its changes, if it differs from the accepted one.
+
+    `path` is the study's map.toml. The result is also None if the coordinator or the site's files can't be read.
+    """
     if link is None or link.trouble:
         return None
     try:
@@ -57,20 +73,25 @@ def offer(name: str, path: Path, link: Link | None) -> Offer | None:
         newest = read_study(link.study(name, tries=1).values, name)
     except MurmurError:  # the page shows problems of the connection and the mapping elsewhere
         return None
-    old = _entries(accepted, newest)
-    new = _entries(newest, accepted)
-    keys = [key for key in old | new if old.get(key) != new.get(key)]
-    changes = [(key, old.get(key, ""), new.get(key, "")) for key in keys]
+
+    old = _comparable_entries(accepted, newest)
+    new = _comparable_entries(newest, accepted)
+    changed_keys = [key for key in old | new if old.get(key) != new.get(key)]
+    changes = [(key, old.get(key, ""), new.get(key, "")) for key in changed_keys]
     return Offer(newest, changes) if newest.sha256 != accepted.sha256 else None
 
 
-def _entries(study: Study, other: Study) -> dict[str, str]:
-    """A dictionary's values by key. A column that the other one lacks is one entry."""
+def _comparable_entries(study: Study, other: Study) -> dict[str, str]:
+    """Return a dictionary's values as TOML text by key, for comparing it with `other`.
+
+    A column that both have gets an entry for each of its settings. A column that `other` lacks is one entry.
+    """
     values = study.values
     columns = values.pop("columns")
-    common = toml.flat({name: column for name, column in columns.items() if name in other.columns})
-    own = ((name, column) for name, column in columns.items() if name not in other.columns)
-    return {key: toml.value(value) for key, value in (*((f"[{k}]", v) for k, v in values.items()), *common, *own)}
+    study_settings = [(f"[{key}]", value) for key, value in values.items()]
+    shared_columns = toml.flat({name: column for name, column in columns.items() if name in other.columns})
+    extra_columns = [(name, column) for name, column in columns.items() if name not in other.columns]
+    return {key: toml.value(value) for key, value in (*study_settings, *shared_columns, *extra_columns)}
 
 
 def accept(path: Path, study: Study) -> None:
@@ -78,40 +99,45 @@ def accept(path: Path, study: Study) -> None:
     mapping = load_mapping(path)
     with whole_file(Path(mapping.study)) as file:
         file.write(study_text(study).encode())
+
     if mapping.columns.keys() - study.columns.keys():
-        kept = {
-            n: s.model_dump(by_alias=True, exclude_defaults=True)
-            for n, s in mapping.columns.items()
-            if n in study.columns
+        remaining_columns = {
+            name: source.model_dump(by_alias=True, exclude_defaults=True)
+            for name, source in mapping.columns.items()
+            if name in study.columns
         }
-        change_mapping(path, {"columns": kept})
+        change_mapping(path, {"columns": remaining_columns})
 
 
 def reports(maps: dict[str, Path], studies: SiteStudies) -> list[StudyReport]:
-    """One for each study. Reads a table that has changed, which may take seconds."""
+    """Return a report for each study's map.toml. Reading a table that has changed may take seconds."""
     return [report(name, path, studies) for name, path in maps.items()]
 
 
 def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
-    """path: of map.toml."""
-    found = studies.report(name)
-    if found.problem:
-        return StudyReport(name=name, mapping=str(path), problem=found.problem)
+    """Return how the site's table provides each column of a study, and whether it fits the dictionary.
+
+    `path` is the study's map.toml. If a file can't be read, the report has only that problem.
+    """
+    table_check = studies.report(name)
+    if table_check.problem:
+        return StudyReport(name=name, mapping=str(path), problem=table_check.problem)
     try:
         mapping = load_mapping(path)
         dictionary = load_study(Path(mapping.study))
     except MurmurError as error:
         return StudyReport(name=name, mapping=str(path), problem=error.detail)
+
     columns: list[MappedColumn] = []
-    for column, about in dictionary.columns.items():
+    for column, definition in dictionary.columns.items():
         source = mapping.source(column)
-        (level, message) = found.columns.get(column, ("red", ""))
-        codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
+        level, message = table_check.columns.get(column, ("red", ""))
+        codes = ", ".join(f"{table_code} = {study_value}" for table_code, study_value in source.values.items())
         columns.append(
             MappedColumn(
                 name=column,
                 source_name=mapping.name_in_table(column),
-                unit=source.unit or about.unit,
+                unit=source.unit or definition.unit,
                 codes=codes,
                 status=LEVELS[level],
                 message=message,
