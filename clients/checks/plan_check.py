@@ -9,9 +9,11 @@ from ..job import Job
 
 
 def check_plan(job: Job, gpus: int) -> None:
-    """Raise OperatorError, with an alternative, if this job can't be trained with its plan.
+    """Raise OperatorError, with an alternative, if this job can't be trained with its parallel plan.
 
-    gpus: number of GPUs on this machine.
+    Args:
+        job: The job, whose `parallel` says over how many processes the model is split (`model`), and how.
+        gpus: The number of GPUs on this machine.
     """
     plan = job.parallel
     if plan.offload and not gpus:
@@ -20,24 +22,27 @@ def check_plan(job: Job, gpus: int) -> None:
         )
     if job.kind == "evaluate":
         return
+
     if job.dp.mode == "local" and (plan.model > 1 or plan.activation_checkpoint):
         raise OperatorError(
             "local differential privacy needs the gradients of single examples, on a process that has the whole "
             "model: use only parallel.data, without activation_checkpoint"
         )
+
     train = job.train
-    alone = {
+    whole_model_settings = {
         'strategy.name = "scaffold"': job.algorithm == "scaffold",
         "train.distill": train.distill.weight > 0,
         "train.compile": train.compile,
         "train.qat": train.qat,
         "train.keep_zeros": train.keep_zeros,
     }
-    for setting, asked in alone.items():
-        if plan.model > 1 and asked:
+    for setting, is_used in whole_model_settings.items():
+        if plan.model > 1 and is_used:
             raise OperatorError(
                 f"{setting} needs the whole model on each process: use only parallel.data, or leave it out"
             )
+
     if plan.shard * plan.tensor > 1 and job.train.optimizer not in ELEMENTWISE:
         raise OperatorError(
             f"train.optimizer = {job.train.optimizer!r} looks at whole weights, of which each process has a part: use "
