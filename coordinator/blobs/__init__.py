@@ -1,4 +1,4 @@
-"""Storage of models and updates, named by their SHA-256. A blob with its name is complete and durable.
+"""Storage of models and updates, named by their SHA-256. A blob gets its name only when it is complete and durable.
 
 `contract` defines the interface; `folder` stores blobs in a folder, `s3` in a bucket.
 """
@@ -17,18 +17,23 @@ __all__ = ["Blobs", "FolderBlobs", "Swept", "hash_file", "open_blobs"]
 
 
 def open_blobs(location: str | Path, cache: Path, cache_bytes: int = LIMIT_BYTES) -> Blobs:
-    """The blobs in a folder, or in `s3://bucket/prefix` with local copies in the folder `cache`.
+    """Open the blobs in a folder or in an S3 bucket.
 
-    The copies use at most `cache_bytes`, except that files in use in the last minutes are never deleted.
+    Args:
+        location: A folder, or `s3://bucket/prefix`. For S3, credentials, region and endpoint come from the usual AWS_…
+            environment variables.
+        cache: The folder for local copies of a bucket's blobs.
+        cache_bytes: The limit for these copies, except that files used in the last minutes are never deleted.
 
-    For S3, credentials, region and endpoint come from the usual AWS_… environment variables. Raises OperatorError for
-    another kind of location, and if the library for S3 is missing.
+    Raises:
+        OperatorError: The location is of another kind, or the library for S3 is missing.
     """
-    kind, separator, _ = str(location).partition("://")
+    scheme, separator, _ = str(location).partition("://")
     if not separator:
         return FolderBlobs(Path(location))
-    if kind != "s3":
-        raise OperatorError(f"--blobs must be a folder or s3://bucket/prefix, not {kind}://…")
+    if scheme != "s3":
+        raise OperatorError(f"--blobs must be a folder or s3://bucket/prefix, not {scheme}://…")
+
     try:
         from .s3 import S3Blobs
     except ModuleNotFoundError as error:

@@ -8,12 +8,19 @@ import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from .disk import Disk
 
 LIMIT_BYTES = 32 << 30
 IN_USE_S = 900.0  # a path may be opened this long after it was returned: by a delayed response or a long sum
-NEW = "new-"
+UNFINISHED_PREFIX = "new-"  # of files that are still being written
+
+
+class _CachedFile(NamedTuple):
+    used_at: float
+    size: int
+    path: Path
 
 
 class Cache:
@@ -29,6 +36,7 @@ class Cache:
         folder.mkdir(parents=True, exist_ok=True)
 
     def find(self, sha256: str) -> Path | None:
+        """Return the path of a blob's copy and mark it as used; None if there is no copy."""
         path = self._folder / sha256
         try:
             with self._disk.room_for(0, self._folder):
@@ -39,9 +47,9 @@ class Cache:
 
     @contextmanager
     def new(self, size: int = 0) -> Generator[Path]:
-        """A path for a new file of this size, which is deleted unless `put` accepts it."""
+        """Yield a path for a new file of this size. The file is deleted after the block, unless `put` has added it."""
         self._make_room(size)
-        path = self._folder / f"{NEW}{uuid.uuid4().hex}"
+        path = self._folder / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
             with self._disk.room_for(0, self._folder):
                 yield path
@@ -49,12 +57,16 @@ class Cache:
             self._disk.unlink(path)
 
     def put(self, path: Path, sha256: str) -> Path:
-        """Add a file with a verified hash. It is synced, so that after a power loss no name refers to missing data."""
+        """Add a file whose hash was verified, and return its new path.
+
+        The file is synced first, so that after a power loss no name refers to missing data.
+        """
         file = self._disk.open(path, os.O_RDWR)
         try:
             self._disk.sync(file)
         finally:
             os.close(file)
+
         target = self._folder / sha256
         self._disk.touch(path)
         self._disk.rename(path, target)
@@ -65,30 +77,38 @@ class Cache:
         self._disk.unlink(self._folder / sha256)
 
     def sweep(self, stored: set[str], *, grace_s: float) -> None:
-        """Delete copies of deleted blobs, and unfinished files of dead processes."""
+        """Delete unused copies of blobs that are no longer `stored`, and unfinished files older than `grace_s`."""
         now = time.time()
-        for used, _, path in self._files():
-            gone = path.name not in stored and not path.name.startswith(NEW)
-            if used < now - (IN_USE_S if gone else grace_s) and (gone or path.name.startswith(NEW)):
-                self._disk.unlink(path)
+        for file in self._files():
+            if file.path.name.startswith(UNFINISHED_PREFIX):
+                is_garbage = file.used_at < now - grace_s  # its process has died
+            else:
+                is_garbage = file.path.name not in stored and file.used_at < now - IN_USE_S
+            if is_garbage:
+                self._disk.unlink(file.path)
 
     def _make_room(self, size: int) -> None:
-        """Delete the least recently used files until the limit and the disk allow `size` more bytes."""
-        files = sorted(self._files())
-        too_many = sum(used_bytes for _, used_bytes, _ in files) + size - self._limit_bytes
-        missing = size + self._disk.reserve(self._folder) - self._disk.space(self._folder)[0]
-        for used, used_bytes, path in files:
-            if max(too_many, missing) <= 0 or used > time.time() - IN_USE_S:
-                break
-            if not path.name.startswith(NEW):
-                self._disk.unlink(path)
-                too_many = too_many - used_bytes
-                missing = missing - used_bytes
+        """Delete the least recently used files until the limit and the disk allow `size` more bytes.
 
-    def _files(self) -> Generator[tuple[float, int, Path]]:
+        Files that are unfinished or may still be in use stay, even if that leaves too little space.
+        """
+        oldest_first = sorted(self._files())
+        over_limit_bytes = sum(file.size for file in oldest_first) + size - self._limit_bytes
+        needed_bytes = size + self._disk.reserve(self._folder)
+        free_bytes, _ = self._disk.space(self._folder)
+        bytes_to_free = max(over_limit_bytes, needed_bytes - free_bytes)
+
+        for file in oldest_first:
+            if bytes_to_free <= 0 or file.used_at > time.time() - IN_USE_S:
+                break
+            if not file.path.name.startswith(UNFINISHED_PREFIX):
+                self._disk.unlink(file.path)
+                bytes_to_free -= file.size
+
+    def _files(self) -> Generator[_CachedFile]:
         for path in self._folder.iterdir():
             try:
-                found = path.stat()
-            except FileNotFoundError:
+                status = path.stat()
+            except FileNotFoundError:  # another process has deleted it
                 continue
-            yield found.st_mtime, found.st_size, path
+            yield _CachedFile(status.st_mtime, status.st_size, path)

@@ -13,7 +13,7 @@ from typing import Protocol
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, InternalError, NotFound
 
-_PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,219}")
+_UPLOAD_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,219}")
 READ_BYTES = 1 << 20
 
 
@@ -29,9 +29,11 @@ class Swept:
 class Blobs(Protocol):
     """Immutable blobs, and uploads that become blobs. Several processes may use one location at the same time.
 
-    Every method may raise Unavailable if the storage does not respond; writing methods may raise StorageFull.
-    `failpoint` is called with a name at each step where a crash matters; tests end the process there. An object that is
-    passed to another process opens the same location there.
+    The argument `part` is the name of an upload. Every method may raise Unavailable if the storage does not respond;
+    writing methods may raise StorageFull. An object that is passed to another process opens the same location there.
+
+    Attributes:
+        failpoint: Is called with a name at each step where a crash matters; tests end the process there.
     """
 
     failpoint: Callable[[str], None]
@@ -44,44 +46,51 @@ class Blobs(Protocol):
     def has(self, sha256: str) -> bool: ...
 
     def path(self, sha256: str) -> Path:
-        """A local file with the blob's content, to be read within minutes; raises NotFound if there is none."""
+        """Return a local file with the blob's content, to be read within minutes; raise NotFound if it is missing."""
         ...
 
     def keep(self, sha256: str) -> Path:
-        """Like `path`, and protects the blob from garbage collection for its grace period.
+        """Return the blob's `path`, and protect the blob from garbage collection for another grace period.
 
-        Call it before referencing the blob.
+        Call it before a row references the blob.
         """
         ...
 
     def part_size(self, part: str) -> int:
-        """Current size of an upload; 0 if it has not started."""
+        """Return the current size of an upload; 0 if it has not started."""
         ...
 
     def part_sha256(self, part: str) -> str:
-        """The hash of an upload as it is now; empty if it has not started."""
+        """Return the hash of an upload's bytes so far; empty if it has not started."""
         ...
 
     def append(self, part: str, offset: int, data: bytes, *, limit_bytes: int) -> int:
         """Append bytes to an upload at `offset` and return its new size.
 
-        Of several calls with the same offset, in any processes, one succeeds. Raises WrongOffset, with the offset to
-        continue from, unless `offset` is the current size; TooLarge, with nothing written, if the upload would exceed
-        `limit_bytes`; StorageFull, with the upload unchanged.
+        Of several calls with the same offset, in any processes, one succeeds.
+
+        Raises:
+            WrongOffset: `offset` is not the upload's current size. The error has the offset to continue from.
+            TooLarge: The upload would exceed `limit_bytes`. Nothing is written.
+            StorageFull: The bytes do not fit. The upload is unchanged.
         """
         ...
 
     def finish(self, part: str, sha256: str) -> Path:
-        """Convert an upload to a blob: check its hash, make it durable, then name it. Can be repeated.
+        """Convert an upload to a blob and return its `path`: check its hash, make it durable, then name it.
 
-        Raises BadUpdate if the hash differs; the upload is then deleted, because no part of it can be trusted.
+        The call can be repeated.
+
+        Raises:
+            BadUpdate: Nothing was uploaded, or the hash differs. Such an upload is deleted, because no part of it can
+                be trusted.
         """
         ...
 
     def discard(self, part: str) -> None: ...
 
     def new(self) -> AbstractContextManager[Path]:
-        """A path for writing a file; `adopt` converts it to a blob, otherwise it is deleted.
+        """Provide a path for writing a file, which is deleted after the block unless `adopt` has made it a blob.
 
         An OSError about a full disk inside the block becomes StorageFull.
         """
@@ -94,11 +103,11 @@ class Blobs(Protocol):
     def delete(self, sha256: str) -> None: ...
 
     def stored(self) -> set[str]:
-        """The SHA-256 of every blob."""
+        """Return the SHA-256 of every blob."""
         ...
 
     def room(self) -> float:
-        """Free bytes; infinite if unknown."""
+        """Return the number of free bytes; infinite if it is unknown."""
         ...
 
     def require(self, size: int) -> None:
@@ -110,33 +119,40 @@ class Blobs(Protocol):
     ) -> Swept:
         """Delete unreferenced blobs and abandoned uploads that are older than `grace_s`.
 
-        named: SHA-256 of every referenced blob. A function is called after the blobs have been listed, so that it sees
-        every row committed before.
-        live_parts: names of uploads that may continue.
-        now: seconds since the epoch. A blob's age counts from when it was created, or last used by `finish`, `adopt` or
-        `keep`.
-
         No blob is lost if it is referenced within `grace_s` after the call of `finish`, `adopt` or `keep`: either the
         row was committed before `named` was called, or the call was less than `grace_s` ago, so the blob is young.
         Renewing a blob and deleting it exclude each other, and the age is checked again in between.
+
+        Args:
+            named: The SHA-256 of every referenced blob, or a function that returns them. The function is called after
+                the blobs have been listed, so that it sees every row committed before.
+            live_parts: The names of uploads that may continue.
+            grace_s: The age below which nothing is deleted. A blob's age counts from when it was created, or last used
+                by `finish`, `adopt` or `keep`.
+            now: The seconds since the epoch.
+
+        Returns:
+            How much was deleted.
         """
         ...
 
 
 def checked_digest(sha256: str) -> str:
+    """Return a hash that is safe to use in a path; raise NotFound for any other text."""
     if not DIGEST.fullmatch(sha256):
         raise NotFound("a blob is named by 64 hex digits")
     return sha256
 
 
 def checked_part(part: str) -> str:
-    if not _PART.fullmatch(part):
+    """Return an upload's name that is safe to use in a path; raise InternalError for any other text."""
+    if not _UPLOAD_NAME.fullmatch(part):
         raise InternalError(f"not a name for an upload: {part!r}")
     return part
 
 
-def other_bytes(got: str, announced: str) -> BadUpdate:
-    return BadUpdate(f"the uploaded bytes hash to {got[:12]}…, {announced[:12]}… was announced; send them again")
+def hash_mismatch(actual: str, announced: str) -> BadUpdate:
+    return BadUpdate(f"the uploaded bytes hash to {actual[:12]}…, {announced[:12]}… was announced; send them again")
 
 
 def hash_file(path: Path) -> str:

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Protocol
 
-REMEMBERED = 1024  # number of uploads, a few hundred bytes each; others are read from their file
+REMEMBERED = 1024  # uploads whose hashers are kept, a few hundred bytes each; others are read from their file
 INLINE_BYTES = 1 << 17  # for smaller data, using a thread costs more time than it saves
 
 
@@ -18,45 +18,47 @@ class Hasher(Protocol):
     def hexdigest(self) -> str: ...
 
 
-State = tuple[int, int, int, int]
+FileState = tuple[int, int, int, int]  # inode, size, modification time and change time
 
 
 class Digests:
-    """Hashes together with the state of their file; if the file has changed, there is no hash.
+    """The running hashes of uploads, each valid only while its file is unchanged.
 
-    The state is inode, size and both times, which detects writes by other processes. The caller holds the lock of the
-    file.
+    A hasher is stored with its file's inode, size and both times, which detects writes by other processes. Callers hold
+    the lock of the file.
     """
 
     def __init__(self) -> None:
-        self._known: OrderedDict[str, tuple[State, Hasher]] = OrderedDict()
-        self._guard = threading.Lock()
+        self._hashers: OrderedDict[str, tuple[FileState, Hasher]] = OrderedDict()
+        self._lock = threading.Lock()
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="sha256")
 
     def take(self, part: str, file: int) -> Hasher | None:
-        """Remove and return the hash of exactly the file's content, or None."""
-        found = os.fstat(file)
-        with self._guard:
-            state, hasher = self._known.pop(part, (None, None))
-        if found.st_size == 0:
+        """Remove and return a hasher that has read exactly the content of the upload's open file, or None."""
+        status = os.fstat(file)
+        with self._lock:
+            state, hasher = self._hashers.pop(part, (None, None))
+        if status.st_size == 0:
             return hashlib.sha256()
-        return hasher if state == _state(found) else None
+        return hasher if state == _file_state(status) else None
 
     def put(self, part: str, file: int, hasher: Hasher) -> None:
-        with self._guard:
-            self._known[part] = _state(os.fstat(file)), hasher
-            while len(self._known) > REMEMBERED:
-                self._known.popitem(last=False)
+        """Store a hasher that has read exactly the content of the upload's open file."""
+        with self._lock:
+            self._hashers[part] = _file_state(os.fstat(file)), hasher
+            while len(self._hashers) > REMEMBERED:
+                self._hashers.popitem(last=False)
 
     def feed(self, hasher: Hasher, data: bytes) -> Future[None]:
-        """Hash in a thread while the caller writes: for 1 GiB, both take 0.57 s instead of 1.02 s."""
+        """Hash data, in a thread if it is large, while the caller writes it: 1 GiB takes 0.57 s instead of 1.02 s."""
         if len(data) >= INLINE_BYTES:
             return self._threads.submit(hasher.update, data)
+
         done: Future[None] = Future()
         hasher.update(data)
         done.set_result(None)
         return done
 
 
-def _state(found: os.stat_result) -> State:
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+def _file_state(status: os.stat_result) -> FileState:
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -14,12 +14,12 @@ from murmur.protocol.errors import StorageFull
 from murmur.protocol.reasons import Why
 
 RESERVE_BYTES = 64 << 20  # reserve for a database on the same disk, so that it can record why a run is paused
-RESERVE_SHARE = 20  # on small disks, the reserve is only this fraction
-FULL = (errno.ENOSPC, errno.EDQUOT)
+RESERVE_DIVISOR = 20  # on small disks, the reserve is only the disk's size divided by this
+FULL = (errno.ENOSPC, errno.EDQUOT)  # the error numbers of a full disk and of an exceeded quota
 
 
 class Disk:
-    """A file is durable after `sync`, its name after `sync_folder` of its folder."""
+    """The file operations of blob storage. A file is durable after `sync`, its name after `sync_folder`."""
 
     def open(self, path: Path, flags: int) -> int:
         return os.open(path, flags | os.O_CLOEXEC, 0o666)
@@ -30,9 +30,10 @@ class Disk:
 
     def write(self, file: int, data: bytes) -> None:
         """Append all of the data."""
-        left = memoryview(data)
-        while left:
-            left = left[os.write(file, left) :]
+        remaining = memoryview(data)
+        while remaining:
+            written = os.write(file, remaining)
+            remaining = remaining[written:]
 
     def send_out(self, file: int, offset: int, size: int) -> None:
         """Start writing these bytes to disk without waiting, so that `sync` is faster.
@@ -71,40 +72,46 @@ class Disk:
         os.utime(path)
 
     def space(self, folder: Path) -> tuple[int, int]:
-        """(free bytes, total bytes) of a folder's file system."""
-        found = shutil.disk_usage(folder)
-        return found.free, found.total
+        """Return the free and the total bytes of a folder's file system."""
+        usage = shutil.disk_usage(folder)
+        return usage.free, usage.total
 
     def reserve(self, folder: Path) -> int:
-        return min(RESERVE_BYTES, self.space(folder)[1] // RESERVE_SHARE)
+        """Return the bytes that blobs must leave free on a folder's file system."""
+        _, total = self.space(folder)
+        return min(RESERVE_BYTES, total // RESERVE_DIVISOR)
 
     def require(self, folder: Path, size: int) -> None:
         """Raise StorageFull unless `size` bytes and the reserve fit."""
-        free = self.space(folder)[0]
+        free, _ = self.space(folder)
         needed = size + self.reserve(folder)
         if free < needed:
-            raise _full(Why.SPACE_FREE(free=in_words(free)), free, needed)
+            raise _storage_full(Why.SPACE_FREE(free=in_words(free)), free, needed)
 
     @contextmanager
     def room_for(self, size: int, folder: Path) -> Generator[None]:
-        """Convert the system's error for a full disk, or an exceeded quota, to StorageFull; size: 0 if unknown."""
+        """Convert the block's OSError for a full disk or an exceeded quota to StorageFull.
+
+        `size` is the number of bytes that the block writes to `folder`, for the message; 0 if it is unknown.
+        """
         try:
             yield
         except OSError as error:
             if error.errno not in FULL:
                 raise
             free, _ = self.space(folder)
-            left = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=in_words(free))
-            raise _full(left, free, size) from error
+            cause = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=in_words(free))
+            raise _storage_full(cause, free, size) from error
 
 
-def _full(what: str, free: int, needed: int) -> StorageFull:
-    what = Why.SPACE_NEEDED(what=what, needed=in_words(needed)) if needed else what
-    return StorageFull(Why.DISK_FULL(what=what), free_bytes=free, needed_bytes=needed)
+def _storage_full(cause: str, free: int, needed: int) -> StorageFull:
+    if needed:
+        cause = Why.SPACE_NEEDED(what=cause, needed=in_words(needed))
+    return StorageFull(Why.DISK_FULL(what=cause), free_bytes=free, needed_bytes=needed)
 
 
 def in_words(size: int) -> str:
-    """A readable size: 0 bytes, 12.3 MB."""
+    """Format a number of bytes for people, such as "0 bytes" or "12.3 MB"."""
     value = float(size)
     unit = "bytes"
     for larger in ("kB", "MB", "GB", "TB"):

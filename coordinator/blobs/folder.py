@@ -18,34 +18,36 @@ from typing import Any
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, TooLarge, WrongOffset
 
-from .contract import Swept, checked_digest, checked_part, hash_file, other_bytes
+from .contract import Swept, checked_digest, checked_part, hash_file, hash_mismatch
 from .digests import Digests
 from .disk import Disk
 
-NEW = "new-"
+UNFINISHED_PREFIX = "new-"  # of the files of `new`, which are stored next to the uploads
 
 
 def blob_file(root: Path, sha256: str) -> Path:
-    """The path of this hash's blob in the folder `root`."""
+    """Return the path of this hash's blob in the folder `root`."""
     return root / "sha256" / checked_digest(sha256)[:2] / sha256
 
 
 class FolderBlobs:
-    """Blobs in a folder, which is created if necessary."""
+    """The implementation of `Blobs` for a folder, which is created if necessary."""
 
     def __init__(self, root: Path, disk: Disk | None = None) -> None:
+        """Create the folders and the lock file if they are missing, and make them durable."""
         self.root = root
         self.failpoint: Callable[[str], None] = lambda name: None
         self._disk = disk or Disk()
         self._digests = Digests()
-        self._blobs = root / "sha256"
-        self._parts = root / "parts"
-        self._lock = root / "lock"
+        self._blobs_folder = root / "sha256"
+        self._uploads_folder = root / "parts"
+        self._lock_path = root / "lock"
+
         root.parent.mkdir(parents=True, exist_ok=True)
         with self._disk.room_for(0, root.parent):
-            for folder in (root, self._blobs, self._parts):
+            for folder in (root, self._blobs_folder, self._uploads_folder):
                 self._disk.mkdir(folder)
-            os.close(self._disk.open(self._lock, os.O_RDWR | os.O_CREAT))
+            os.close(self._disk.open(self._lock_path, os.O_RDWR | os.O_CREAT))
             for folder in (root.parent, root):
                 self._disk.sync_folder(folder)
 
@@ -54,21 +56,21 @@ class FolderBlobs:
         return str(self.root.absolute())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _opened_once, (self.root.absolute(),)
+        return _open_cached, (self.root.absolute(),)
 
     def has(self, sha256: str) -> bool:
-        return self._path(sha256).is_file()
+        return self._blob_path(sha256).is_file()
 
     def path(self, sha256: str) -> Path:
-        path = self._path(sha256)
+        path = self._blob_path(sha256)
         if not path.is_file():
             raise NotFound(f"no blob {sha256[:12]}…")
         return path
 
     def keep(self, sha256: str) -> Path:
-        path = self._path(sha256)
+        path = self._blob_path(sha256)
         try:
-            with self._disk.room_for(0, self.root), self._sweeping(shared=True):
+            with self._disk.room_for(0, self.root), self._collection_lock(shared=True):
                 self._disk.touch(path)
                 self._sync_name(path)  # the process that named it may have died before syncing
         except FileNotFoundError:
@@ -77,17 +79,19 @@ class FolderBlobs:
 
     def part_size(self, part: str) -> int:
         try:
-            return self._part(part).stat().st_size
+            return self._upload_path(part).stat().st_size
         except FileNotFoundError:
             return 0
 
     def append(self, part: str, offset: int, data: bytes, *, limit_bytes: int) -> int:
-        with self._disk.room_for(len(data), self.root), self._opened(part, create=offset == 0) as file:
+        """Append to an upload under its file's lock, and return the new size. Only offset 0 may start an upload."""
+        with self._disk.room_for(len(data), self.root), self._locked_upload(part, create=offset == 0) as file:
             size = 0 if file is None else os.fstat(file).st_size
             if file is None or offset != size:
                 raise WrongOffset(f"the upload continues at byte {size}, not {offset}", offset=size)
             if size + len(data) > limit_bytes:
                 raise TooLarge(f"the upload exceeds its announced size of {limit_bytes} bytes")
+
             self.require(len(data))
             self.failpoint("before append")
             self._write(part, file, size, data)
@@ -95,6 +99,10 @@ class FolderBlobs:
             return size + len(data)
 
     def _write(self, part: str, file: int, size: int, data: bytes) -> None:
+        """Append data to an upload's locked file of `size` bytes, and to its running hash if there is one.
+
+        After a failed write, the file is cut back to `size`, and the hash is forgotten.
+        """
         hasher = self._digests.take(part, file)
         hashing = self._digests.feed(hasher, data) if hasher else None
         try:
@@ -105,38 +113,48 @@ class FolderBlobs:
         finally:
             if hashing:
                 hashing.result()
+
         self._disk.send_out(file, size, len(data))
         if hasher:
             self._digests.put(part, file, hasher)
 
     def part_sha256(self, part: str) -> str:
-        with self._opened(part) as file:
-            return "" if file is None else hash_file(self._part(part))
+        with self._locked_upload(part) as file:
+            return "" if file is None else hash_file(self._upload_path(part))
 
     def finish(self, part: str, sha256: str) -> Path:
-        if found := self._find_again(sha256):
+        """Check an upload's hash, make it a blob, and return the blob's path.
+
+        If the blob exists already, it is renewed and the upload is discarded.
+
+        Raises:
+            BadUpdate: Nothing was uploaded, or the hash differs; the upload is then deleted.
+        """
+        if existing := self._keep_if_stored(sha256):
             self.discard(part)
-            return found
-        with self._disk.room_for(0, self.root), self._opened(part) as file:
+            return existing
+
+        with self._disk.room_for(0, self.root), self._locked_upload(part) as file:
             if file is None:
-                if found := self._find_again(sha256):  # another call has finished it meanwhile
-                    return found
+                if existing := self._keep_if_stored(sha256):  # another call has finished it meanwhile
+                    return existing
                 raise BadUpdate("nothing has been uploaded")
+
             hasher = self._digests.take(part, file)
-            got = hasher.hexdigest() if hasher else hash_file(self._part(part))
-            if got != sha256:
-                self._disk.unlink(self._part(part))
-                raise other_bytes(got, sha256)
-            return self._name(self._part(part), file, sha256)
+            actual_sha256 = hasher.hexdigest() if hasher else hash_file(self._upload_path(part))
+            if actual_sha256 != sha256:
+                self._disk.unlink(self._upload_path(part))
+                raise hash_mismatch(actual_sha256, sha256)
+            return self._rename_to_blob(self._upload_path(part), file, sha256)
 
     def discard(self, part: str) -> None:
-        with self._opened(part) as file:  # waits while another call finishes it
+        with self._locked_upload(part) as file:  # waits while another call finishes it
             if file is not None:
-                self._disk.unlink(self._part(part))
+                self._disk.unlink(self._upload_path(part))
 
     @contextmanager
     def new(self) -> Generator[Path]:
-        path = self._parts / f"{NEW}{uuid.uuid4().hex}"
+        path = self._uploads_folder / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
             with self._disk.room_for(0, self.root):
                 yield path
@@ -145,23 +163,25 @@ class FolderBlobs:
 
     def adopt(self, path: Path) -> str:
         sha256 = hash_file(path)
-        if self._find_again(sha256):
+        if self._keep_if_stored(sha256):
             return sha256
+
         file = self._disk.open(path, os.O_RDWR)
         try:
-            self._name(path, file, sha256)
+            self._rename_to_blob(path, file, sha256)
         finally:
             os.close(file)
         return sha256
 
     def delete(self, sha256: str) -> None:
-        self._disk.unlink(self._path(sha256))
+        self._disk.unlink(self._blob_path(sha256))
 
     def stored(self) -> set[str]:
-        return {path.name for path in self._blobs.glob("??/*") if DIGEST.fullmatch(path.name)}
+        return {path.name for path in self._blobs_folder.glob("??/*") if DIGEST.fullmatch(path.name)}
 
     def room(self) -> float:
-        return self._disk.space(self.root)[0]
+        free_bytes, _ = self._disk.space(self.root)
+        return free_bytes
 
     def require(self, size: int) -> None:
         self._disk.require(self.root, size)
@@ -169,58 +189,84 @@ class FolderBlobs:
     def sweep(
         self, named: Callable[[], set[str]] | set[str], live_parts: set[str], *, grace_s: float, now: float
     ) -> Swept:
-        old = {path.name for path, _ in _older(map(self._path, self.stored()), now - grace_s)}
-        needed = named() if callable(named) else named
-        blobs = freed = parts = 0
-        for sha256 in sorted(old - needed):
-            self.failpoint("before sweep")
-            with self._sweeping():
-                for path, size in _older([self._path(sha256)], now - grace_s):  # it may have been renewed meanwhile
-                    self._disk.unlink(path)
-                    blobs = blobs + 1
-                    freed = freed + size
-        for path, _ in _older(self._parts.iterdir(), now - grace_s):
-            if path.name not in live_parts:
-                if path.name.startswith("."):  # not an upload, but the temporary file of a killed process
-                    self._disk.unlink(path)
-                else:
-                    self.discard(path.name)
-                parts += 1
-        return Swept(blobs=blobs, bytes=freed, parts=parts)
+        """Delete unreferenced blobs and abandoned uploads that were last used more than `grace_s` before `now`.
 
-    def _find_again(self, sha256: str) -> Path | None:
+        `named` gives the hashes of the referenced blobs, and `live_parts` the names of the uploads that may continue.
+        """
+        cutoff = now - grace_s
+        blob_paths = map(self._blob_path, self.stored())
+        old_blobs = {path.name for path, _ in _last_used_before(blob_paths, cutoff)}
+        referenced = named() if callable(named) else named  # after the listing, so that no new reference is missed
+
+        deleted_blobs = 0
+        freed_bytes = 0
+        for sha256 in sorted(old_blobs - referenced):
+            self.failpoint("before sweep")
+            with self._collection_lock():
+                # Check the age again, because the blob may have been renewed meanwhile.
+                for path, size in _last_used_before([self._blob_path(sha256)], cutoff):
+                    self._disk.unlink(path)
+                    deleted_blobs += 1
+                    freed_bytes += size
+
+        deleted_uploads = self._delete_abandoned_uploads(live_parts, cutoff)
+        return Swept(blobs=deleted_blobs, bytes=freed_bytes, parts=deleted_uploads)
+
+    def _delete_abandoned_uploads(self, live_parts: set[str], cutoff: float) -> int:
+        """Delete the uploads that are not live and were last written before `cutoff`; return their number."""
+        deleted = 0
+        for path, _ in _last_used_before(self._uploads_folder.iterdir(), cutoff):
+            if path.name in live_parts:
+                continue
+            if path.name.startswith("."):  # not an upload, but the temporary file of a killed process
+                self._disk.unlink(path)
+            else:
+                self.discard(path.name)
+            deleted += 1
+        return deleted
+
+    def _keep_if_stored(self, sha256: str) -> Path | None:
         try:
             return self.keep(sha256)
         except NotFound:
             return None
 
-    def _name(self, source: Path, file: int, sha256: str) -> Path:
-        """Name a complete and verified file after making it durable."""
-        target = self._path(sha256)
+    def _rename_to_blob(self, source: Path, file: int, sha256: str) -> Path:
+        """Make a complete and verified file durable, rename it to its blob's path, and return that path.
+
+        `file` is an open descriptor of `source`. The content is synced before the rename and the folders after it, so a
+        crash never leaves an incomplete blob.
+        """
+        target = self._blob_path(sha256)
         self._disk.mkdir(target.parent)
+
         self.failpoint("before sync")
         try:
             self._disk.sync(file)
         except OSError:
-            # after a failed sync, the content on disk is unknown, so it must be uploaded again
+            # After a failed sync, the content on disk is unknown, so it must be uploaded again.
             self._disk.unlink(source)
             raise
+
         self.failpoint("before rename")
-        with self._sweeping(shared=True):
-            self._disk.touch(source)
+        with self._collection_lock(shared=True):
+            self._disk.touch(source)  # its grace period starts now
             self._disk.rename(source, target)
         self.failpoint("after rename")
+
         self._sync_name(target)
         self.failpoint("after sync")
         return target
 
     def _sync_name(self, path: Path) -> None:
+        """Make a blob's name durable, by syncing its folder and the folder above, in which that one may be new."""
         for folder in (path.parent, path.parent.parent):
             self._disk.sync_folder(folder)
 
     @contextmanager
-    def _sweeping(self, *, shared: bool = False) -> Generator[None]:
-        file = self._disk.open(self._lock, os.O_RDWR)
+    def _collection_lock(self, *, shared: bool = False) -> Generator[None]:
+        """Hold the lock of garbage collection: exclusive to delete a blob, shared to name or renew one."""
+        file = self._disk.open(self._lock_path, os.O_RDWR)
         try:
             self._disk.lock(file, shared=shared)
             yield
@@ -228,22 +274,28 @@ class FolderBlobs:
             os.close(file)
 
     @contextmanager
-    def _opened(self, part: str, *, create: bool = False) -> Generator[int | None]:
-        """The locked file of an upload; None if it does not exist."""
-        path = self._part(part)
-        file = self._lock_file(path, os.O_RDWR | os.O_APPEND | (os.O_CREAT if create else 0))
+    def _locked_upload(self, part: str, *, create: bool = False) -> Generator[int | None]:
+        """Yield the descriptor of an upload's file, opened for appending and locked; None if it does not exist."""
+        path = self._upload_path(part)
+        flags = os.O_RDWR | os.O_APPEND
+        if create:
+            flags |= os.O_CREAT
+
+        file = self._open_and_lock(path, flags)
         try:
             yield file
         finally:
             if file is not None:
                 os.close(file)
 
-    def _lock_file(self, path: Path, flags: int) -> int | None:
+    def _open_and_lock(self, path: Path, flags: int) -> int | None:
+        """Open and lock a file, and return its descriptor once `path` still names that file; None if there is none."""
         while True:
             try:
                 file = self._disk.open(path, flags)
             except FileNotFoundError:
                 return None
+
             self._disk.lock(file)
             try:
                 if os.path.samestat(os.fstat(file), path.stat()):
@@ -252,25 +304,25 @@ class FolderBlobs:
                 pass
             os.close(file)  # the upload was finished or discarded while waiting for the lock, so check again
 
-    def _path(self, sha256: str) -> Path:
+    def _blob_path(self, sha256: str) -> Path:
         return blob_file(self.root, sha256)
 
-    def _part(self, part: str) -> Path:
-        return self._parts / checked_part(part)
+    def _upload_path(self, part: str) -> Path:
+        return self._uploads_folder / checked_part(part)
 
 
 @lru_cache(maxsize=1)
-def _opened_once(root: Path) -> FolderBlobs:
-    """The aggregation worker receives its blobs with every sum, and opening them waits for the disk twice."""
+def _open_cached(root: Path) -> FolderBlobs:
+    """Open a folder once per process: the worker receives its blobs with every sum, and opening them syncs twice."""
     return FolderBlobs(root)
 
 
-def _older(paths: Iterable[Path], than: float) -> Generator[tuple[Path, int]]:
-    """Paths, with their sizes, that were last used before a time; skips those that disappear."""
+def _last_used_before(paths: Iterable[Path], cutoff: float) -> Generator[tuple[Path, int]]:
+    """Yield the paths that were last used before `cutoff`, with their sizes; skip those that disappear."""
     for path in paths:
         try:
-            found = path.stat()
+            status = path.stat()
         except FileNotFoundError:
             continue
-        if found.st_mtime < than:
-            yield path, found.st_size
+        if status.st_mtime < cutoff:
+            yield path, status.st_size
