@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from types import FrameType
 
 from murmur.aggregation.algorithm.installed import installed, make
-from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
@@ -23,13 +22,16 @@ from murmur.rounds.steps import Mean
 from ..blobs import Blobs
 from ..store.attempts import Attempt
 from .first_model import Start, algorithm_file
+from .new_version import NewVersion
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Algorithms:
-    """Files of algorithms by name, in addition to Murmur's own.
+    """The algorithms that the operator has installed in addition to Murmur's own.
 
-    limit_s: time limit for each call of their functions.
+    Attributes:
+        files: The file of each algorithm, by name.
+        limit_s: The time limit for each call of their functions.
     """
 
     files: Mapping[str, str]
@@ -37,9 +39,17 @@ class Algorithms:
 
 
 def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, algorithms: Algorithms) -> Start:
-    """Let the algorithm plan round 1. model: blob of the initial model. clients: all approved ones.
+    """Let a run's algorithm write version 0 and the server's first state, and plan round 1.
 
-    Raises OperatorError if the algorithm is not installed here, or does not support this recipe or model.
+    Args:
+        recipe: The run's recipe. The result has it with the strategy as the algorithm has completed it.
+        model: The SHA-256 of the initial model's blob.
+        clients: All approved clients.
+        blobs: Has the model, and gets the new files.
+        algorithms: The installed algorithms.
+
+    Raises:
+        OperatorError: The algorithm is not installed here, does not support this recipe or model, or takes too long.
     """
     files = installed(algorithms.files)
     file = algorithm_file(recipe, algorithms.files)
@@ -47,45 +57,66 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
         strategy, algorithm = resolve_installed(file, recipe.strategy)
         check_server_optimizer(algorithm, strategy)
         recipe = recipe.model_copy(update={"strategy": strategy})
-        trains = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
-        trains &= recipe.run_kind is not RunKind.EVALUATION
-        plan = _server(recipe, files, clients, trains=trains).begin(blobs.path(model), version, state)
+
+        has_model = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
+        trains = has_model and recipe.run_kind is not RunKind.EVALUATION
+        server = _load_server(recipe, files, clients, trains=trains)
+        plan = server.begin(blobs.path(model), version, state)
+
         size = version.stat().st_size
         return Start(recipe=recipe, sha256=blobs.adopt(version), bytes=size, state=blobs.adopt(state), plan=plan)
 
 
-class OwnStep:
-    """The server's step of an attempt whose run has an installed algorithm."""
+class CustomStep:
+    """The server's step of an attempt whose run has an installed algorithm.
+
+    Attributes:
+        seen: Collects the reports and updates of individual clients; None if the algorithm only sees their sum.
+    """
 
     def __init__(self, attempt: Attempt, algorithms: Algorithms) -> None:
         self._attempt = attempt
         self._limit_s = algorithms.limit_s
         files = installed(algorithms.files)
-        plan = attempt.plan
-        self._server = _server(attempt.recipe, files, attempt.members, trains=plan.trains)
+        self._server = _load_server(attempt.recipe, files, attempt.members, trains=attempt.plan.trains)
         algorithm = self._server.algorithm
-        self.seen = Seen(algorithm=algorithm) if algorithm.sees != "sum" else None  # data on individual clients
+        self.seen = Seen(algorithm=algorithm) if algorithm.sees != "sum" else None
 
-    def step(self, found: Mean, blobs: Blobs) -> tuple[str, int, str, RoundPlan]:
-        """The new version's blob, its size, the blob of the server's state, and the plan of the next round."""
+    def step(self, mean: Mean, blobs: Blobs) -> NewVersion:
+        """Let the algorithm apply the round's mean and plan the next round, and store its files as blobs."""
         attempt = self._attempt
         base = blobs.path(attempt.base)
-        before = blobs.path(attempt.optimizer) if attempt.optimizer else None
-        asked = tuple(sorted(p.client for p in attempt.uploaded))
-        n = attempt.key.round
+        old_state = blobs.path(attempt.optimizer) if attempt.optimizer else None
+        clients = tuple(sorted(part.client for part in attempt.uploaded))
+
         with _within(self._limit_s, attempt.recipe.strategy.name), blobs.new() as version, blobs.new() as state:
-            files = base, before, version, state
-            plan = self._server.step(found, attempt.plan, *files, round=n, asked=asked, seen=self.seen)
+            next_plan = self._server.step(
+                mean,
+                attempt.plan,
+                base,
+                old_state,
+                version,
+                state,
+                round=attempt.key.round,
+                asked=clients,
+                seen=self.seen,
+            )
             size = version.stat().st_size
-            return blobs.adopt(version), size, blobs.adopt(state), plan
+            return NewVersion(sha256=blobs.adopt(version), size=size, optimizer=blobs.adopt(state), next_plan=next_plan)
 
 
-def _server(
+def _load_server(
     recipe: Recipe, files: Mapping[str, str], clients: tuple[str, ...], *, trains: bool = True
 ) -> AlgorithmServer:
+    """Load the recipe's algorithm from its file, which must match the recipe's hash, and return its server side.
+
+    `files` has the installed algorithms by name, and `clients` are all approved ones. `trains` is false for a run that
+    trains no model.
+    """
     strategy = recipe.strategy
     if strategy.name not in files:
         raise OperatorError(f"the algorithm {strategy.name!r} is no longer installed at this coordinator")
+
     algorithm = make(files[strategy.name], strategy.options, sha256=strategy.sha256)
     return AlgorithmServer(
         algorithm=algorithm,
@@ -103,13 +134,16 @@ class _TooLong(BaseException):
 
 @contextmanager
 def _within(limit_s: float, name: str) -> Generator[None]:
-    """Interrupt a block that takes too long, because other algorithms need the same process."""
+    """Interrupt the block with OperatorError if the algorithm `name` takes longer than `limit_s`.
 
-    def ring(number: int, frame: FrameType | None) -> None:
+    Other algorithms need the same process. The limit uses SIGALRM, so it only works in the main thread.
+    """
+
+    def on_alarm(number: int, frame: FrameType | None) -> None:
         _ = number, frame
         raise _TooLong
 
-    before = signal.signal(signal.SIGALRM, ring)
+    previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, limit_s)
     try:
         yield
@@ -120,4 +154,4 @@ def _within(limit_s: float, name: str) -> Generator[None]:
         ) from None
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)

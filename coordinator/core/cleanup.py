@@ -11,49 +11,60 @@ from murmur.protocol.errors import StorageFull
 
 from ..blobs import Blobs
 from ..store import Store
-from .simulation_locks import left
+from .simulation_locks import folders_without_process
 
 log = logging.getLogger(__name__)
 
-SWEEP_S = 3600.0
-FIRST_S = 60.0  # after the start, to serve waiting agents first
-GRACE_S = 86_400.0  # a model may be uploaded one day and its run started the next
-TALLY_S = 0.2  # at a time: after an upgrade, all earlier runs are waiting
+SWEEP_S = 3600.0  # between two garbage collections
+FIRST_SWEEP_S = 60.0  # after the start, to serve waiting agents first
+GRACE_S = 86_400.0  # how long an unreferenced blob stays: a model may be uploaded one day and its run started the next
+TALLY_S = 0.2  # time for adding ended runs to the totals, per check: after an upgrade, all earlier runs are waiting
 STATE_S = 300.0  # how long a replaced server state stays: a backup that has begun still needs it
 EXPIRE_S = 20.0  # between two checks for such states
 ROOM_S = 2.0  # between two checks for free space
 
 
 class Janitor:
+    """The maintenance that the leader does in its ticks. `simulations` is the folder of this machine's simulations."""
+
     def __init__(self, store: Store, blobs: Blobs, simulations: Path | None) -> None:
-        """simulations: folder of simulations on this machine."""
         self._store = store
         self._blobs = blobs
         self._simulations = simulations
-        self._looked_at = self._expired_at = time.monotonic()
         self._open_runs = set[str]()
-        self._swept_at = self._looked_at - SWEEP_S + FIRST_S
+
+        # When each kind of maintenance last ran.
+        now = time.monotonic()
+        self._looked_at = now
+        self._expired_at = now
+        self._swept_at = now - SWEEP_S + FIRST_SWEEP_S
 
     def tend(self) -> None:
-        """Run all maintenance that is due."""
+        """Run all maintenance that is due.
+
+        Every few seconds, this checks free space and simulations, and adds ended runs to the totals. Less often, it
+        deletes replaced states of the server optimizer, and collects garbage.
+        """
         now = time.monotonic()
         if now - self._looked_at >= ROOM_S:
             self._looked_at = now
-            self._let_go_on()
-            self._hold()
-            self._clear()
+            self._resume_runs_with_space()
+            self._pause_runs_without_space()
+            self._clean_up_simulations()
             while self._store.tallies.add_ended() and time.monotonic() - now < TALLY_S:
-                pass
+                pass  # each call adds one batch of runs
+
         if now - self._expired_at >= EXPIRE_S:
             self._expired_at = now
             for sha256 in self._store.deletion.expire_states(STATE_S):
                 self._blobs.delete(sha256)
+
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
-            self._sweep()
+            self._collect_garbage()
 
     def forget_steps(self, open_runs: set[str]) -> None:
-        """Delete the files of the steps of analyses that have ended since the last call. A sweep finds any others."""
+        """Delete the intermediate versions of analyses that ended since the last call; a sweep finds any others."""
         for run in self._open_runs - open_runs:
             if steps := self._store.deletion.steps_of(run):
                 for blob in steps - self._store.rounds.named_blobs():
@@ -65,7 +76,8 @@ class Janitor:
         if self._store.runs.pause(run, error.detail):
             log.error("run paused", extra={"run": run, "why": error.detail})
 
-    def _let_go_on(self) -> None:
+    def _resume_runs_with_space(self) -> None:
+        """Resume the runs that were paused for a full disk, if there is enough space again."""
         for run in self._store.runs.held():
             try:
                 self._blobs.require(2 * self._store.runs.newest_bytes(run))  # space for a version and for updates
@@ -74,7 +86,7 @@ class Janitor:
             if self._store.runs.resume(run):
                 log.info("run resumed: there is enough disk space again", extra={"run": run})
 
-    def _hold(self) -> None:
+    def _pause_runs_without_space(self) -> None:
         """Pause runs without space for their next version; otherwise uploads would fail and clients time out."""
         for run in sorted({key.run for key in self._store.rounds.open()}):
             try:
@@ -82,15 +94,20 @@ class Janitor:
             except StorageFull as error:
                 self.pause(run, error)
 
-    def _clear(self) -> None:
+    def _clean_up_simulations(self) -> None:
         """Mark simulations whose process was killed as interrupted, and delete files of ended ones."""
-        for place in left(self._simulations) if self._simulations else ():
-            if self._store.simulations.left(place.name):
-                shutil.rmtree(place, ignore_errors=True)
+        if not self._simulations:
+            return
 
-    def _sweep(self) -> None:
+        for folder in folders_without_process(self._simulations):
+            has_ended = self._store.simulations.left(folder.name)  # also marks a running one as interrupted
+            if has_ended:
+                shutil.rmtree(folder, ignore_errors=True)
+
+    def _collect_garbage(self) -> None:
+        """Apply the retention rules, then delete unreferenced blobs and abandoned uploads."""
         self._store.deletion.apply_rules()
-        live = self._store.assignments.parts_under_way()
-        swept = self._blobs.sweep(self._store.rounds.named_blobs, live, grace_s=GRACE_S, now=time.time())
+        live_uploads = self._store.assignments.parts_under_way()
+        swept = self._blobs.sweep(self._store.rounds.named_blobs, live_uploads, grace_s=GRACE_S, now=time.time())
         if swept.blobs or swept.parts:
             log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})

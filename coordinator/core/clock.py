@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 
-def steady(since: float) -> Callable[[], float]:
-    """A clock that starts at `since` (seconds since 1970) now, and never jumps."""
-    offset = since - time.monotonic()
+def steady(start: float) -> Callable[[], float]:
+    """Return a clock that shows `start` (seconds since 1970) now, and never jumps."""
+    offset = start - time.monotonic()
     return lambda: time.monotonic() + offset

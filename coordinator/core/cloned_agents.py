@@ -1,4 +1,4 @@
-"""Cloned machines: two agents with one identity would take each other's work forever."""
+"""Detects cloned machines: two agents with one identity would take each other's work forever."""
 
 from __future__ import annotations
 
@@ -11,38 +11,41 @@ from murmur.protocol.errors import Conflict
 
 log = logging.getLogger(__name__)
 
-ALIVE_S = 300.0  # an agent that has asked for work since then is alive: a poll lasts up to 240 s
-RETURNS = 2  # polls of an earlier process that prove it alive; a single one may have been late on the way
-REFUSED = ""  # in the news for other coordinators, instead of a process
+ALIVE_S = 300.0  # an agent that has polled within this time is alive: a poll lasts up to 240 s
+POLLS_TO_PROVE_ALIVE = 2  # of an earlier process; a single one may have been delayed in the network
+REFUSED = ""  # instead of a process, tells other coordinators that a client's poll was refused
 
 
 @dataclass(slots=True)
-class _Client:
+class _Processes:
+    """The processes that have polled under one client's identity."""
+
     current: str
-    polled_at: float
-    before: str = ""
-    returned: int = 0
+    polled_at: float  # the last accepted poll
+    previous: str = ""  # the process that `current` seemed to replace
+    previous_polls: int = 0  # since it seemed to be replaced
     refused: set[str] = field(default_factory=set[str])
-    refused_at: float = float("-inf")
+    refused_at: float = float("-inf")  # the last refused poll
 
 
 class ClonedAgents:
-    """Tells a restarted agent from a second one: after a restart, the earlier process never asks again."""
+    """A record of polls that tells a restarted agent from a second one: a replaced process never polls again."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._clients: dict[str, _Client] = {}
-        self._news: dict[str, str] = {}
+        self._clients: dict[str, _Processes] = {}
+        self._recent_polls: dict[str, str] = {}
         self._lock = threading.Lock()
 
     def check(self, client: str, process: str) -> bool:
-        """Note a poll of a client's process; returns whether another agent with its identity was refused lately.
+        """Record a poll of a client's process, and return whether another agent with its identity was refused lately.
 
-        Raises Conflict for the process that came second, while the first is alive.
+        Raises:
+            Conflict: This process came second, and the first one is still alive.
         """
         with self._lock:
-            accepted = self._note(client, process)
-            self._news[client] = process if accepted else REFUSED
+            accepted = self._record_poll(client, process)
+            self._recent_polls[client] = process if accepted else REFUSED
         if not accepted:
             raise Conflict(
                 f"another agent with the identity of {client} is running: if this machine is a copy, stop its agent "
@@ -51,40 +54,46 @@ class ClonedAgents:
         return self._clock() - self._clients[client].refused_at <= ALIVE_S
 
     def news(self) -> dict[str, str]:
-        """For other coordinators: the last process of each client that has polled here since the previous call."""
+        """Return each client's last process to poll here since the previous call, for other coordinators."""
         with self._lock:
-            news = self._news
-            self._news = {}
-        return news
+            polls = self._recent_polls
+            self._recent_polls = {}
+        return polls
 
-    def hear(self, news: Mapping[str, str]) -> None:
-        """Note the polls at another coordinator."""
+    def hear(self, polls: Mapping[str, str]) -> None:
+        """Record the polls that another coordinator has received."""
         with self._lock:
-            for client, process in news.items():
+            for client, process in polls.items():
                 if process != REFUSED:
-                    self._note(client, process)
+                    self._record_poll(client, process)
                 elif client in self._clients:
                     self._clients[client].refused_at = self._clock()
 
-    def _note(self, client: str, process: str) -> bool:
-        """Whether a poll is accepted."""
+    def _record_poll(self, client: str, process: str) -> bool:
+        """Record a poll, and return whether it is accepted. The caller holds the lock.
+
+        A new process is first taken for a restart, and becomes the current one. If the previous process keeps polling,
+        the new one was a clone. It is then refused, until no poll has been accepted for `ALIVE_S`.
+        """
         now = self._clock()
-        known = self._clients.setdefault(client, _Client(process, now))
-        if now - known.polled_at > ALIVE_S:
-            known.refused.clear()
-        if process in known.refused:
-            known.refused_at = now
+        processes = self._clients.setdefault(client, _Processes(process, now))
+        if now - processes.polled_at > ALIVE_S:  # the original is gone, so a clone may take over
+            processes.refused.clear()
+        if process in processes.refused:
+            processes.refused_at = now
             return False
-        if process == known.before:
-            known.returned += 1
-            if known.returned >= RETURNS:
+
+        if process == processes.previous:
+            processes.previous_polls += 1
+            if processes.previous_polls >= POLLS_TO_PROVE_ALIVE:
                 log.warning("two agents with one identity: the second is refused", extra={"client": client})
-                known.refused.add(known.current)
-                known.current = process
-                known.before = ""
-        elif process != known.current:
-            known.before = known.current
-            known.current = process
-            known.returned = 0
-        known.polled_at = now
+                processes.refused.add(processes.current)
+                processes.current = process
+                processes.previous = ""
+        elif process != processes.current:
+            processes.previous = processes.current
+            processes.current = process
+            processes.previous_polls = 0
+
+        processes.polled_at = now
         return True

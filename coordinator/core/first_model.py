@@ -29,7 +29,15 @@ MAX_MODEL_BYTES = 64 << 30
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Start:
-    """What a run starts with: its version 0, and of an installed algorithm the server's state and round 1."""
+    """What a run starts with.
+
+    Attributes:
+        recipe: The run's recipe, which an installed algorithm may have completed.
+        sha256: The blob of version 0.
+        bytes: Its size.
+        state: The blob of the server's first state, if the run has an installed algorithm.
+        plan: That algorithm's plan for round 1.
+    """
 
     recipe: Recipe
     sha256: str
@@ -46,32 +54,55 @@ def prepare(
     check_flower: Callable[[Recipe, Layout], None],
     begin: Callable[[Recipe, str], Start],
 ) -> Start:
-    """Make version 0 from a model's blob; raises OperatorError if the recipe can't train this model.
+    """Check that the recipe can train a model, and make the model the run's version 0.
 
-    check_flower, begin: run the code of a Flower strategy and of an installed algorithm, outside the API's process.
+    Args:
+        recipe: The run's recipe.
+        sha256: The blob of the initial model.
+        blobs: Has that blob, and gets version 0 if that differs.
+        check_flower: Checks a Flower strategy against the model's layout, outside the API's process.
+        begin: Lets an installed algorithm begin the run from a model's blob, outside the API's process.
+
+    Raises:
+        OperatorError: The recipe can't train this model.
     """
     path = blobs.keep(sha256)
     layout = read_layout(path)
-    if recipe.rounds and not recipe.strategy.custom and not any(t.dtype in FLOATS for t in layout.tensors):
-        raise OperatorError("the model has no floating-point tensors to train")
-    if recipe.rounds and recipe.strategy.server == "Muon":
-        for t in layout.tensors:
-            if t.dtype in FLOATS and t.name not in layout.buffers and t.numel and len(t.shape) != 2:
-                raise OperatorError(f"Muon needs matrices, and {t.name!r} is not one: choose another strategy.server")
-    check_run(recipe, without_extras(layout))
+    if recipe.rounds:
+        _check_trainable(recipe, layout)
+    check_run(recipe, without_extras(layout))  # the settings of differential privacy
     if recipe.strategy.flower:
         check_flower(recipe, without_extras(layout))
-    with blobs.new() as first:
-        if first_version(path, layout, recipe.strategy, first):
-            sha256 = blobs.adopt(first)
+
+    # Version 0 differs from the model if control variates must be added or removed, or compiled names changed.
+    with blobs.new() as version_path:
+        is_rewritten = first_version(path, layout, recipe.strategy, version_path)
+        if is_rewritten:
+            sha256 = blobs.adopt(version_path)
+
     if recipe.strategy.custom:
         return begin(recipe, sha256)
     return Start(recipe=recipe, sha256=sha256, bytes=blobs.path(sha256).stat().st_size)
 
 
-def algorithm_file(recipe: Recipe, named: Mapping[str, str]) -> str:
-    """The file of the recipe's own algorithm; raises OperatorError if there is none. named: in murmur.toml."""
-    files = installed(named)
+def _check_trainable(recipe: Recipe, layout: Layout) -> None:
+    """Raise OperatorError if the server's optimizer can't train a model of this layout."""
+    float_tensors = [tensor for tensor in layout.tensors if tensor.dtype in FLOATS]
+    if not recipe.strategy.custom and not float_tensors:
+        raise OperatorError("the model has no floating-point tensors to train")
+
+    if recipe.strategy.server == "Muon":
+        for tensor in float_tensors:
+            is_trained = tensor.name not in layout.buffers and tensor.numel
+            if is_trained and len(tensor.shape) != 2:
+                raise OperatorError(
+                    f"Muon needs matrices, and {tensor.name!r} is not one: choose another strategy.server"
+                )
+
+
+def algorithm_file(recipe: Recipe, configured_files: Mapping[str, str]) -> str:
+    """Return the file of the recipe's algorithm, one of Murmur's or of murmur.toml; otherwise raise OperatorError."""
+    files = installed(configured_files)
     if recipe.strategy.name not in files:
         raise OperatorError(
             f"this coordinator has no algorithm {recipe.strategy.name!r}, only {', '.join(sorted(files))}: name its "
@@ -81,15 +112,22 @@ def algorithm_file(recipe: Recipe, named: Mapping[str, str]) -> str:
 
 
 def assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
-    """A request for a first model or for an approval, with the terms that a round would have among these clients."""
+    """Return an assignment that asks a client to create a first model, or to approve a run.
+
+    No cohort exists yet. So that the site can judge a masked run by its policy, the assignment has the terms that a
+    round would have among this client and the others that are `online`.
+    """
     recipe = attempt.recipe
-    empty = Layout(()).header()
-    if not attempt.base:
-        attempt = replace(attempt, base=hashlib.sha256(empty).hexdigest(), base_bytes=len(empty))
-    asked = masked_round.assignment(replace(attempt, threshold=0), client, fence)
+    if not attempt.base:  # there is no version yet, so a model without tensors stands in
+        empty_model = Layout(()).header()
+        attempt = replace(attempt, base=hashlib.sha256(empty_model).hexdigest(), base_bytes=len(empty_model))
+
+    plain_assignment = masked_round.assignment(replace(attempt, threshold=0), client, fence)
     if not recipe.secure.on:
-        return asked
-    names = [client, *(name for name in recipe.cohort.among([*online]) if name != client)][: recipe.asked]
-    size = max(len(names) // (recipe.secure.groups or 1), recipe.fewest)
-    terms = terms_of(recipe, tuple(sorted(names[:size])), recipe.mask_graph(size))
-    return asked.model_copy(update={"secure": terms})
+        return plain_assignment
+
+    others = [name for name in recipe.cohort.among([*online]) if name != client]
+    cohort = [client, *others][: recipe.asked]
+    sum_size = max(len(cohort) // (recipe.secure.groups or 1), recipe.fewest)  # each group is summed separately
+    terms = terms_of(recipe, tuple(sorted(cohort[:sum_size])), recipe.mask_graph(sum_size))
+    return plain_assignment.model_copy(update={"secure": terms})

@@ -20,11 +20,11 @@ from ..store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
 
 log = logging.getLogger(__name__)
 
-MOST = 1_000  # heartbeats per transaction
-SOON_S = 0.5  # maximum delay of a heartbeat without a waiting client
+MAX_BATCH_REQUESTS = 1_000  # per transaction
+MAX_DELAY_S = 0.5  # of a heartbeat for which no client waits
 
 
-_Done = asyncio.Future[list[MurmurError | None]]
+_Refusals = asyncio.Future[list[MurmurError | None]]
 
 
 class _Request:
@@ -32,32 +32,36 @@ class _Request:
 
     __slots__ = ("beats", "done", "seen")
 
-    def __init__(self, seen: Sequence[ClientSeen], beats: Sequence[Heartbeat], done: _Done | None):
+    def __init__(self, seen: Sequence[ClientSeen], beats: Sequence[Heartbeat], done: _Refusals | None):
         self.seen = seen
         self.beats = beats
         self.done = done
 
 
 class Heartbeats:
-    """One thread that writes; call `note` from coroutines of one event loop."""
+    """A thread that writes heartbeats in batches. Call `note` from coroutines of one event loop."""
 
     def __init__(self, beats: HeartbeatStore) -> None:
         self._store = beats
         self._queue: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
-        self._soon: deque[ClientSeen] = deque()
+        self._unawaited: deque[ClientSeen] = deque()
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="heartbeats", daemon=True)
         self._thread.start()
 
     async def note(self, seen: Sequence[ClientSeen], beats: Sequence[Heartbeat]) -> list[MurmurError | None]:
-        """Write heartbeats; returns for each why it was refused, or None, after they are on disk."""
+        """Write that clients have polled (`seen`) and the heartbeats of their assignments, and wait for the disk.
+
+        Returns:
+            For each of `beats`, the error with which it was refused, or None.
+        """
         done = asyncio.get_running_loop().create_future()
         self._queue.put(_Request(seen, beats, done))
         return await done
 
     def tell(self, seen: ClientSeen) -> None:
-        """Write it soon without waiting, so that many share a transaction."""
-        self._soon.append(seen)
+        """Write soon that a client has polled, without waiting, so that many share a transaction."""
+        self._unawaited.append(seen)
 
     def close(self) -> None:
         """Write all pending heartbeats and end."""
@@ -66,44 +70,52 @@ class Heartbeats:
 
     def _run(self) -> None:
         while not self._closed:
-            if batch := self._gather():
+            if batch := self._next_batch():
                 self._write(batch)
 
-    def _gather(self) -> list[_Request]:
-        """Heartbeats that arrived during the last write; if there are none, wait for the next."""
+    def _next_batch(self) -> list[_Request]:
+        """Return the requests that arrived during the last write; if there are none, wait briefly for the next."""
         batch: list[_Request] = []
         with suppress(queue.Empty):
-            while len(batch) < MOST:
-                request = self._queue.get(not batch, SOON_S)
+            while len(batch) < MAX_BATCH_REQUESTS:
+                request = self._queue.get(block=not batch, timeout=MAX_DELAY_S)
                 if request is None:
                     self._closed = True
                     break
                 batch.append(request)
-        soon = [self._soon.popleft() for _ in range(len(self._soon))]
-        return [*batch, _Request(soon, [], None)] if soon else batch
+
+        unawaited = [self._unawaited.popleft() for _ in range(len(self._unawaited))]
+        if unawaited:
+            batch.append(_Request(unawaited, beats=[], done=None))
+        return batch
 
     def _write(self, batch: list[_Request]) -> None:
+        """Write a batch in one transaction, and pass the results or the error to the waiting coroutines."""
         error: MurmurError | None = None
-        refused: list[MurmurError | None] = []
+        refusals: list[MurmurError | None] = []
         try:
-            refused = self._store.note([s for h in batch for s in h.seen], [s for h in batch for s in h.beats])
-        except MurmurError as failed:
-            error = failed
+            clients_seen = [client for request in batch for client in request.seen]
+            beats = [beat for request in batch for beat in request.beats]
+            refusals = self._store.note(clients_seen, beats)
+        except MurmurError as failure:
+            error = failure
         except Exception:
             log.exception("heartbeats could not be stored")
             error = InternalError("heartbeats could not be stored")
-        loop = next((h.done.get_loop() for h in batch if h.done is not None), None)
+
+        loop = next((request.done.get_loop() for request in batch if request.done is not None), None)
         if loop is not None and not loop.is_closed():
-            loop.call_soon_threadsafe(_resolve, batch, refused, error)
+            loop.call_soon_threadsafe(_resolve, batch, refusals, error)
 
 
-def _resolve(batch: list[_Request], refused: list[MurmurError | None], error: MurmurError | None) -> None:
-    first = 0
+def _resolve(batch: list[_Request], refusals: list[MurmurError | None], error: MurmurError | None) -> None:
+    """Give each waiting request the error, or its slice of `refusals`, which has an entry for each heartbeat."""
+    start = 0
     for request in batch:
-        after = first + len(request.beats)
+        end = start + len(request.beats)
         if request.done is not None and not request.done.done():  # the caller may be gone
             if error is not None:
                 request.done.set_exception(error)
             else:
-                request.done.set_result(refused[first:after])
-        first = after
+                request.done.set_result(refusals[start:end])
+        start = end

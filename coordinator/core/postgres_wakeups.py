@@ -27,22 +27,24 @@ from .wakeups import ALL, Hub, Notice
 log = logging.getLogger(__name__)
 
 CHANNEL = "murmur"
-NAMES = 100  # per notification, whose payload PostgreSQL limits to 8,000 bytes; for more, all are woken
-AGAIN_S = 1.0
-MOST_REST_S = 0.1
-REST = 4.0  # pause after a notification, relative to its duration; those that arrive meanwhile share the next one
+MAX_NAMES = 100  # per notification, whose payload PostgreSQL limits to 8,000 bytes; for more, all are woken
+AGAIN_S = 1.0  # between reports of polls, checks for the end, and tries to reconnect
+MAX_PAUSE_S = 0.1
+PAUSE_FACTOR = 4.0  # pause after a notification, relative to its duration; those that arrive meanwhile share the next
 
 
 class Bus:
-    """Two threads: one sends notifications, one listens."""
+    """Two threads: one sends this process's notices, one listens to the others'. `me` identifies this process."""
 
     def __init__(self, db: Database, hub: Hub, cloned: ClonedAgents, *, me: str) -> None:
+        """Subscribe to the hub's notices, and start both threads."""
         self._db = db
         self._hub = hub
         self._cloned = cloned
         self._me = me
         self._queue: queue.SimpleQueue[Notice | None] = queue.SimpleQueue()
         self._stopping = False
+
         self._threads = [
             threading.Thread(target=work, name=f"bus {work.__name__}", daemon=True)
             for work in (self._send, self._listen)
@@ -58,36 +60,43 @@ class Bus:
             thread.join()
 
     def _send(self) -> None:
-        news_at = 0.0
+        """Send the hub's notices, merged into one at a time, until `close`. Regularly, also send who has polled."""
+        polls_sent_at = 0.0
         while not (self._stopping and self._queue.empty()):
-            if notices := self._gather():
+            if notices := self._queued_notices():
                 began = time.monotonic()
-                names = {name for n in notices for name in n.wake}
-                wake = tuple(sorted(names)) if len(names) <= NAMES else (ALL,)
-                self._notify(Notice(wake, max(n.newest_event for n in notices), any(n.work for n in notices)), {})
-                time.sleep(min(MOST_REST_S, (time.monotonic() - began) * REST))
-            if time.monotonic() >= news_at + AGAIN_S:
-                news_at = time.monotonic()
-                news = iter(self._cloned.news().items())
-                while polls := dict(islice(news, NAMES // 2)):
+                self._notify(_merge(notices), {})
+                time.sleep(min(MAX_PAUSE_S, (time.monotonic() - began) * PAUSE_FACTOR))
+
+            if time.monotonic() >= polls_sent_at + AGAIN_S:
+                polls_sent_at = time.monotonic()
+                unsent_polls = iter(self._cloned.news().items())
+                while polls := dict(islice(unsent_polls, MAX_NAMES // 2)):  # each has a client and a process
                     self._notify(Notice(), polls)
 
-    def _gather(self) -> list[Notice]:
-        """All waiting notices; waits a while for the first."""
+    def _queued_notices(self) -> list[Notice]:
+        """Return all queued notices, waiting up to `AGAIN_S` for the first."""
         notices: list[Notice] = []
         with suppress(queue.Empty):
-            while (notice := self._queue.get(not notices, AGAIN_S)) is not None:
+            while (notice := self._queue.get(block=not notices, timeout=AGAIN_S)) is not None:
                 notices.append(notice)
         return notices
 
     def _notify(self, notice: Notice, polls: dict[str, str]) -> None:
-        said = {"by": self._me, "wake": notice.wake, "event": notice.newest_event, "work": notice.work, "polls": polls}
+        payload = {
+            "by": self._me,
+            "wake": notice.wake,
+            "event": notice.newest_event,
+            "work": notice.work,
+            "polls": polls,
+        }
         try:
-            self._db.at_once(select(func.pg_notify(CHANNEL, json.dumps(said))))
+            self._db.at_once(select(func.pg_notify(CHANNEL, json.dumps(payload))))
         except (Unavailable, SQLAlchemyError) as error:
             log.warning("other coordinators not notified", extra={"why": str(getattr(error, "orig", error))})
 
     def _listen(self) -> None:
+        """Receive notifications on a separate connection until `close`, and reconnect after errors."""
         while not self._stopping:
             try:
                 pooled = self._db.engine.raw_connection()
@@ -100,15 +109,28 @@ class Bus:
                 time.sleep(AGAIN_S)
 
     def _receive(self, connection: Any) -> None:
+        """Pass other coordinators' notifications from this connection to the hub and to the detection of clones."""
         connection.rollback()
         connection.autocommit = True
         connection.execute(f"LISTEN {CHANNEL}")
-        self._hub.hear(Notice(wake=(ALL,), work=True))
+        self._hub.hear(Notice(wake=(ALL,), work=True))  # notifications may have been lost before this connection
+
         while not self._stopping:
             for notify in connection.notifies(timeout=AGAIN_S):
-                said = json.loads(notify.payload)
-                if said["by"] != self._me:
-                    self._hub.hear(Notice(tuple(said["wake"]), said["event"], said["work"]))
-                    self._cloned.hear(said.get("polls", {}))
+                payload = json.loads(notify.payload)
+                if payload["by"] != self._me:
+                    notice = Notice(wake=tuple(payload["wake"]), newest_event=payload["event"], work=payload["work"])
+                    self._hub.hear(notice)
+                    self._cloned.hear(payload.get("polls", {}))
                 if self._stopping:
                     return
+
+
+def _merge(notices: list[Notice]) -> Notice:
+    """Return one notice that wakes at least everything that these would."""
+    names = {name for notice in notices for name in notice.wake}
+    return Notice(
+        wake=tuple(sorted(names)) if len(names) <= MAX_NAMES else (ALL,),
+        newest_event=max(notice.newest_event for notice in notices),
+        work=any(notice.work for notice in notices),
+    )

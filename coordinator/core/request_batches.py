@@ -24,12 +24,14 @@ BATCH_S = 0.02  # after this time, a batch takes no more requests
 class _Call:
     work: Callable[[], Any]
     done: asyncio.Future[Any]
-    asked_at: float
+    queued_at: float
     result: Any = None
     error: Exception | None = None
 
 
 class RequestBatches:
+    """A thread that runs short handlers one after the other, and commits their writes together."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
         self._queue: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
@@ -37,7 +39,7 @@ class RequestBatches:
         self._thread.start()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """The result of `work`, once its writes are on disk. It must be short, because all others wait for it."""
+        """Return the result of `work` once its writes are on disk. It must be short, because all others wait for it."""
         done = asyncio.get_running_loop().create_future()
         self._queue.put(_Call(work, done, time.monotonic()))
         return await done
@@ -48,30 +50,36 @@ class RequestBatches:
         self._thread.join()
 
     def _serve(self) -> None:
+        """Run batch after batch until `close`, and wake the callers of each after its commit."""
         while (first := self._queue.get()) is not None:
             batch = [first]
             try:
-                with self._db.together(first.asked_at):
-                    self._fill(batch)
-            except Exception as error:
+                with self._db.together(first.queued_at):
+                    self._run_batch(batch)
+            except Exception as error:  # the common transaction has failed, and with it every call
                 for call in batch:
                     call.error = error
+
             for loop in {call.done.get_loop() for call in batch}:
                 if not loop.is_closed():
-                    loop.call_soon_threadsafe(_resolve, [call for call in batch if call.done.get_loop() is loop])
+                    calls = [call for call in batch if call.done.get_loop() is loop]
+                    loop.call_soon_threadsafe(_resolve, calls)
 
-    def _fill(self, batch: list[_Call]) -> None:
-        """Run the batch's first call, and add and run those that arrive meanwhile."""
-        until = time.monotonic() + BATCH_S
-        for call in batch:
+    def _run_batch(self, batch: list[_Call]) -> None:
+        """Run the batch's first call, and add and run those that arrive meanwhile, for up to `BATCH_S`."""
+        deadline = time.monotonic() + BATCH_S
+        for call in batch:  # it grows during the loop
             try:
                 call.result = call.work()
             except Exception as error:
                 call.error = error
-            if time.monotonic() < until and not self._queue.empty():
-                if (following := self._queue.get()) is None:
-                    return self._queue.put(None)
-                batch.append(following)
+
+            if time.monotonic() < deadline and not self._queue.empty():
+                next_call = self._queue.get()
+                if next_call is None:
+                    self._queue.put(None)  # leave the signal of `close` for `_serve`
+                    return
+                batch.append(next_call)
 
 
 def _resolve(batch: list[_Call]) -> None:

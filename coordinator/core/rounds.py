@@ -30,7 +30,7 @@ class State(StrEnum):
     FAILED = "failed"
 
     def after(self, other: State) -> bool:
-        """Whether an attempt in this state has left or skipped the other one."""
+        """Return whether an attempt in this state has left or skipped the other one."""
         return _POSITION[self] > _POSITION[other]
 
 
@@ -44,11 +44,11 @@ class Event:
 
 
 class SecureCohortChosen(Event):
-    pass
+    """The clients of a masked attempt were chosen."""
 
 
 class PlainCohortChosen(Event):
-    pass
+    """The clients of a plain attempt were chosen."""
 
 
 class KeysIn(Event):
@@ -101,7 +101,7 @@ NEXT: dict[tuple[State, type[Event]], State] = {
 
 
 def advance(state: State, event: Event) -> State:
-    """The state after `event`; raises IllegalTransition, without any change, if the table has no such transition."""
+    """Return the state after `event`; raise IllegalTransition if the table has no such transition."""
     try:
         return NEXT[state, type(event)]
     except KeyError:
@@ -109,8 +109,15 @@ def advance(state: State, event: Event) -> State:
 
 
 def diagram() -> str:
-    """The table as a Mermaid state diagram, for `docs/rounds.md`."""
-    lines = ["stateDiagram-v2", "    [*] --> selecting"]
-    lines += [f"    {a} --> {b}: {event.__name__}" for (a, event), b in NEXT.items() if event is not Abandoned]
-    lines += [f"    {a} --> failed: Abandoned" for (a, event), _ in NEXT.items() if event is Abandoned]
-    return "\n".join([*lines, "    committed --> [*]", "    failed --> [*]", ""])
+    """Return the table as a Mermaid state diagram, for `docs/rounds.md`."""
+    successes: list[str] = []
+    failures: list[str] = []
+    for (state, event), next_state in NEXT.items():
+        if event is Abandoned:
+            failures.append(f"    {state} --> failed: Abandoned")
+        else:
+            successes.append(f"    {state} --> {next_state}: {event.__name__}")
+
+    head = ["stateDiagram-v2", "    [*] --> selecting"]
+    tail = ["    committed --> [*]", "    failed --> [*]", ""]
+    return "\n".join([*head, *successes, *failures, *tail])

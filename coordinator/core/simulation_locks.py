@@ -13,35 +13,37 @@ from murmur.protocol.errors import Conflict
 
 FOLDER = "simulations"  # in the data folder
 LOCK = "lock"
-TRIES, PAUSE_S = 3, 0.05  # a coordinator that tests the lock holds it briefly
+TRIES = 3  # a coordinator that tests the lock holds it briefly
+PAUSE_S = 0.05  # after a failed try
 
 
 @contextmanager
-def held(place: Path) -> Generator[None]:
-    """Lock a run's folder, creating it if necessary; raises Conflict if another process holds the lock."""
-    place.mkdir(parents=True, exist_ok=True)
-    lock = os.open(place / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def held(folder: Path) -> Generator[None]:
+    """Lock a run's folder, creating it if necessary; raise Conflict if another process holds the lock."""
+    folder.mkdir(parents=True, exist_ok=True)
+    lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        if not any(_taken(lock) for _ in range(TRIES)):
-            raise Conflict(f"{place.name} is being simulated by another process")
+        if not any(_try_lock(lock) for _ in range(TRIES)):
+            raise Conflict(f"{folder.name} is being simulated by another process")
         yield
     finally:
         os.close(lock)
 
 
-def left(simulations: Path) -> Iterator[Path]:
-    """Folders of simulations on this machine without a running process."""
+def folders_without_process(simulations: Path) -> Iterator[Path]:
+    """Yield the folders of simulations on this machine that no process has locked."""
     for lock in simulations.glob(f"*/{LOCK}"):
-        with suppress(OSError):  # it has ended meanwhile, or belongs to another user
-            looked = os.open(lock, os.O_RDONLY | os.O_CLOEXEC)
+        with suppress(OSError):  # it is locked, has ended meanwhile, or belongs to another user
+            descriptor = os.open(lock, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                fcntl.flock(looked, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
             finally:
-                os.close(looked)
+                os.close(descriptor)
             yield lock.parent
 
 
-def _taken(lock: int) -> bool:
+def _try_lock(lock: int) -> bool:
+    """Try once to take the lock, and return whether that worked. Pause after a failure."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:

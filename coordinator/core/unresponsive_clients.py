@@ -9,7 +9,10 @@ from murmur.protocol.reasons import EXCUSES, Reason, Why
 from ..store.attempts import Attempt, Participation
 from .rounds import State
 
-UNKNOWN, SLACK, MOST = 5.0, 3.0, 20.0  # multiples of the patience, the longest gap, and the patience: see `pace_s`
+# How long a client with heartbeats may make no progress; see `pace_s`.
+UNKNOWN_PACE_FACTOR = 5.0  # times the patience, if the client has no earlier assignments
+GAP_FACTOR = 3.0  # times its longest earlier gap
+MAX_PATIENCE_FACTOR = 20.0  # times the patience, at most
 
 
 def why_lost(
@@ -19,27 +22,45 @@ def why_lost(
     gaps_s: Callable[[str], Sequence[float]],
     wait: Reason | None = None,
 ) -> str:
-    """Why a client is not waited for any longer; empty otherwise.
+    """Return why an attempt stops waiting for a client; empty if it keeps waiting.
 
-    A client without heartbeats is dropped. One with heartbeats but no progress gets more time, based on its earlier
-    gaps between two steps (gaps_s, by name), because compiling or a large batch can take minutes.
-    wait: why it says that it is not working. It then needs no progress, and its silence is no failure.
+    A client without heartbeats is dropped after the recipe's patience. One with heartbeats but no progress gets more
+    time, based on its earlier gaps between two steps, because compiling or a large batch can take minutes. No time
+    counts from before the attempt's current state began.
+
+    Args:
+        attempt: The attempt that waits.
+        part: The client's part in it.
+        now: The current time on the store's clock.
+        gaps_s: Returns a client's longest time without progress in each of its last assignments.
+        wait: The client's own reason for not working, if it gives one. It then needs no progress, and with an excuse
+            its silence is no failure.
     """
     patience_s = attempt.recipe.cohort.patience_s
-    if now - max(part.heard_at, attempt.state_at) > patience_s:
-        return wait if wait and wait.code in EXCUSES else Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
+    silent_s = now - max(part.heard_at, attempt.state_at)
+    if silent_s > patience_s:
+        if wait and wait.code in EXCUSES:
+            return wait
+        return Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
     if wait:
         return ""
+
+    # If the attempt waits for a message of secure aggregation, progress in training does not count.
     owes_an_answer = attempt.state != State.COLLECTING and part.phase != "downloading"
-    moved_at = attempt.state_at if owes_an_answer else max(part.progress_at, attempt.state_at)
-    if now - moved_at <= patience_s:
+    progress_at = attempt.state_at if owes_an_answer else max(part.progress_at, attempt.state_at)
+    stalled_s = now - progress_at
+    if stalled_s <= patience_s:
         return ""
+
     allowed_s = pace_s(patience_s, gaps_s(part.client))
-    return Why.NO_PROGRESS(s=round(allowed_s, 1), state=attempt.state.value) if now - moved_at > allowed_s else ""
+    if stalled_s > allowed_s:
+        return Why.NO_PROGRESS(s=round(allowed_s, 1), state=attempt.state.value)
+    return ""
 
 
 def pace_s(patience_s: float, gaps_s: Sequence[float]) -> float:
-    """How long a client with heartbeats may make no progress, based on the longest gaps in its last assignments."""
+    """Return how long a client with heartbeats may make no progress, given the longest gaps of its last assignments."""
     if not gaps_s:
-        return UNKNOWN * patience_s
-    return min(MOST * patience_s, max(patience_s, SLACK * max(gaps_s)))
+        return UNKNOWN_PACE_FACTOR * patience_s
+    allowed_s = max(patience_s, GAP_FACTOR * max(gaps_s))
+    return min(MAX_PATIENCE_FACTOR * patience_s, allowed_s)

@@ -23,33 +23,52 @@ LACKS = frozenset({Why.TASK_MISSING, Why.TASK_DIFFERS, Why.AGENT_TOO_OLD, Why.NO
 def before_round(
     store: Store, attempt: Attempt, sites: Iterable[Site], *, record: bool = False
 ) -> dict[str, Reason | None]:
-    """The sites that may take part in an attempt, each with the reason why it can't start now; None if it can.
+    """Return the sites that may take part in an attempt, each with the reason why it can't start now, or None.
 
-    record: also store which sites have other code than most.
+    Args:
+        store: The coordinator's database.
+        attempt: An attempt whose cohort is not chosen yet.
+        sites: The sites to consider. Those that the recipe or the algorithm's plan excludes are left out.
+        record: Whether to also store which sites have other code for the task than most.
     """
     cohort = attempt.recipe.cohort
-    chosen = attempt.plan.clients
-    named = {*cohort.clients}
-    held_out = {*cohort.hold_out}
+    named_by_recipe = set(cohort.clients)  # empty: any site
+    chosen_by_algorithm = attempt.plan.clients  # None: any site
+    held_out = set(cohort.hold_out)
     unfit = store.run_sites.review(attempt.key.run, attempt.recipe, trains=attempt.kind == Kind.TRAIN, record=record)
-    invited = (s for s in sites if (not named or s.name in named) and (chosen is None or s.name in chosen))
-    return {
-        site.name: unfit.get(site.name) or _obstacle(attempt, site) for site in invited if site.name not in held_out
-    }
+
+    obstacles: dict[str, Reason | None] = {}
+    for site in sites:
+        is_named = not named_by_recipe or site.name in named_by_recipe
+        is_chosen = chosen_by_algorithm is None or site.name in chosen_by_algorithm
+        if is_named and is_chosen and site.name not in held_out:
+            obstacles[site.name] = unfit.get(site.name) or _obstacle(attempt, site)
+    return obstacles
 
 
 def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reason]:
-    """The clients of an attempt that say why they don't deliver. Those that only can't train still exchange keys."""
+    """Return the clients whose update an attempt still expects and that report why they don't work, with their reasons.
+
+    Reports only count while keys or updates are collected. A client that merely can't train still exchanges keys, so
+    in that state only a pending approval counts.
+    """
     if attempt.state not in (State.KEYS, State.COLLECTING):
         return {}
-    due = {p.client for p in attempt.parts if not p.update and not p.lost}
-    reasons = {s.name: why for s in reporting if s.name in due and (why := s.availability.why(attempt.key.run))}
+
+    expected = {part.client for part in attempt.parts if not part.update and not part.lost}
+    reasons: dict[str, Reason] = {}
+    for site in reporting:
+        why = site.availability.why(attempt.key.run) if site.name in expected else None
+        if why:
+            reasons[site.name] = why
+
     if attempt.state == State.KEYS:
         return {name: why for name, why in reasons.items() if why.code is Why.AWAITS_APPROVAL}
     return reasons
 
 
 def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
+    """Return the first reason why a site can't start on an attempt now; None if it can, or if it is only busy."""
     custom = attempt.plan.custom
     reported = site.availability.why(attempt.key.run)
     if attempt.recipe.task not in site.tasks:
@@ -62,4 +81,6 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
         return Why.OFFLINE()
     if custom is not None and stated(custom.name, custom.sha256) not in site.knows:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
-    return None if reported and reported.code is Why.BUSY else reported
+    if reported and reported.code is Why.BUSY:
+        return None
+    return reported
