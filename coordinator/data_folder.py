@@ -21,8 +21,12 @@ LOCK = "lock"
 
 
 @contextmanager
-def alone(folder: Path) -> Generator[None]:
-    """Create the folder if necessary, and lock it; raises OperatorError if another process holds the lock."""
+def lock_data_folder(folder: Path) -> Generator[None]:
+    """Hold the lock of a data folder during the block, creating the folder if necessary.
+
+    Raises:
+        OperatorError: Another process holds the lock, or the folder is not writable.
+    """
     require_writable(folder)
     descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -33,6 +37,7 @@ def alone(folder: Path) -> Generator[None]:
             f"another coordinator is already running in {folder}. Several coordinators need PostgreSQL "
             "(--database), a shared folder or bucket (--blobs), and a data folder each"
         ) from None
+
     try:
         yield
     finally:
@@ -40,20 +45,24 @@ def alone(folder: Path) -> Generator[None]:
 
 
 def secret_keys(settings: Settings) -> list[bytes]:
-    """Key material for the secrets in the database: what all coordinators of that database have in common.
+    """Return the key material that encrypts secrets in the database; empty if they have to stay unencrypted.
 
-    That is `secret_key`, or else the CA's key. With SQLite and neither of them, a random key is created.
+    All coordinators of a database must have the key in common, so it is `secret_key`, or else the CA's key. With SQLite
+    and neither of them, a random key is created in the data folder. The list has all keys that exist, in this order.
     """
-    random, ca_key = (settings.data / "tls" / name for name in ("secrets.key", "ca-key.pem"))
-    if not (settings.secret_key or settings.database or ca_key.exists() or random.exists()):
-        random.parent.mkdir(exist_ok=True)
-        with whole_file(random, mode=0o600) as file:
+    random_key_file = settings.data / "tls" / "secrets.key"
+    ca_key_file = settings.data / "tls" / "ca-key.pem"
+    if not (settings.secret_key or settings.database or ca_key_file.exists() or random_key_file.exists()):
+        random_key_file.parent.mkdir(exist_ok=True)
+        with whole_file(random_key_file, mode=0o600) as file:
             file.write(os.urandom(32))
-    keys = [key for key in (settings.secret_key.encode(), *map(_content, (ca_key, random))) if key]
+
+    candidates = (settings.secret_key.encode(), _read_if_exists(ca_key_file), _read_if_exists(random_key_file))
+    keys = [key for key in candidates if key]
     if not keys:
         log.warning("secrets are stored unencrypted: set MURMUR_SECRET_KEY, the same for all coordinators")
     return keys
 
 
-def _content(path: Path) -> bytes:
+def _read_if_exists(path: Path) -> bytes:
     return path.read_bytes() if path.exists() else b""

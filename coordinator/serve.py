@@ -27,7 +27,7 @@ from .api.http import Parts
 from .app import Studies, create_app
 from .backup import record_settings
 from .certificates import Keeper
-from .data_folder import alone
+from .data_folder import lock_data_folder
 from .settings import Settings
 from .store.access.credentials import MACHINE_TOKEN
 from .upgrade import back_up_before_migration
@@ -35,15 +35,21 @@ from .upgrade import back_up_before_migration
 log = logging.getLogger(__name__)
 
 ADMIN = "admin"  # the account created if there is no admin
-FILES = 1_024
-TOKEN_S = 10 * 365 * 86_400.0
-EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # listens on every address -> its loopback address
+MIN_OPEN_FILES = 1_024  # a lower limit gets a warning
+OPERATOR_TOKEN_S = 10 * 365 * 86_400.0  # lifetime of the token in operator.json; each start replaces it
+LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # for the hosts that mean "listen on every address"
 GRACE_S = 5  # long polls return immediately at shutdown; this limits uploads
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Address:
-    """The address of a running coordinator. `login` has a link for 15 minutes, unless a second factor is required."""
+    """The address of a running coordinator.
+
+    Attributes:
+        url: Where people and agents reach it.
+        login: The sign-in page, with a link that is valid for 15 minutes unless a second factor is required.
+        token_file: The path of `operator.json`.
+    """
 
     url: str
     login: str
@@ -51,42 +57,56 @@ class Address:
 
 
 def serve(settings: Settings, *, started: Callable[[Address], None], studies: Studies | None = None) -> None:
-    """Serve until SIGTERM or SIGINT; `started` is called with the address once the port is open.
+    """Serve until SIGTERM or SIGINT.
 
     Writes `operator.json` (mode 0600) to the data folder, with the address and API token for the CLI on this machine.
-    Raises OperatorError if the port is in use or the settings are unsafe.
+
+    Args:
+        settings: The coordinator's settings.
+        started: Is called with the address once the port is open.
+        studies: Creates the object that works on studies for pages and routes.
+
+    Raises:
+        OperatorError: The port or the data folder is in use, or the settings are unsafe.
     """
     settings = settings.checked()
     require_shared_memory("which the aggregation worker needs")
-    with alone(settings.data):
+    with lock_data_folder(settings.data):
         _serve(settings, started, studies)
 
 
 def _serve(settings: Settings, started: Callable[[Address], None], studies: Studies | None) -> None:
-    _allow_files()
-    bound = _bind(settings)
-    port = bound.getsockname()[1]
+    """Open the port, prepare TLS, create the app and run its server. The caller has locked the data folder."""
+    _raise_open_file_limit()
+    listener = _bind(settings)
+    port = listener.getsockname()[1]  # the system chooses it if the setting is 0
     hosts = _hosts(settings)
-    name = hosts[0]
-    folder = settings.data / "tls"
+    invitation_host = hosts[0]
+
+    # Unless the operator provides a certificate or turns TLS off, the coordinator's own CA issues one.
+    ensure_certificates = partial(tls.ensure, settings.data / "tls", hosts)
     certificates = None
-    renew = partial(tls.ensure, folder, hosts)
+    chain = settings.tls_cert
+    key = settings.tls_key
     if not settings.insecure_http and settings.tls_cert is None:
-        certificates = renew(now=dt.datetime.now(dt.UTC))
-    chain, key = (certificates.chain, certificates.key) if certificates else (settings.tls_cert, settings.tls_key)
+        certificates = ensure_certificates(now=dt.datetime.now(dt.UTC))
+        chain = certificates.chain
+        key = certificates.key
+
     back_up_before_migration(settings)
-    app = create_app(settings, ca_pem=certificates.ca.read_text() if certificates else None, studies=studies)
+    ca_pem = certificates.ca.read_text() if certificates else None
+    app = create_app(settings, ca_pem=ca_pem, studies=studies)
     record_settings(settings)
     parts: Parts = app.state.parts
-    if names := parts.store.second_factors.unreadable():
-        remedy = "restore tls/ or secret_key, or use `murmur coordinator sign-in --reset NAME`"
-        log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
-    public = settings.public
-    system = SYSTEM if settings.https else None
-    trusted = certificates.fingerprint if certificates and settings.pins_ca else system
-    parts.service.address = (name, public.port if public else port, trusted)
-    if public and settings.pins_ca:
+    _warn_of_unreadable_second_factors(parts)
+
+    # Invitations tell agents where to connect, and whom to trust.
+    public_url = settings.public
+    invitation_port = public_url.port if public_url else port
+    parts.service.address = (invitation_host, invitation_port, _trust_anchor(settings, certificates))
+    if public_url and settings.pins_ca:
         log.info("agents will trust only this coordinator's CA: if the proxy has its own, set proxy_certificate")
+
     config = uvicorn.Config(
         app,
         log_config=None,
@@ -98,78 +118,105 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         server_header=False,
         proxy_headers=False,  # the app reads them, from trusted proxies only
     )
-    if chain and key:
-        keeper = Keeper(chain, key, renew=(lambda now: renew(now=now)) if certificates else None)
+    if chain and key:  # renew and reload the certificate without a restart
+        keeper = Keeper(chain, key, renew=(lambda now: ensure_certificates(now=now)) if certificates else None)
         keeper.look(dt.datetime.now(dt.UTC))
         config.load()
         assert config.ssl is not None
         keeper.start(config.ssl)
         parts.service.watched = lambda: keeper.warning(dt.datetime.now(dt.UTC))
+
     scheme = "http" if settings.insecure_http else "https"
-    url = f"{scheme}://{_netloc(name, port)}"
-    local = f"{scheme}://{_netloc(_local(settings.host), port)}"
-    url = str(public) if public else url
-    ca = str(certificates.ca.absolute()) if certificates else ""
-    server = _Server(config, parts, lambda: started(_introduce(parts, settings, url, ca, local)))
+    url = str(public_url) if public_url else f"{scheme}://{_netloc(invitation_host, port)}"
+    local_url = f"{scheme}://{_netloc(_local_host(settings.host), port)}"
+    ca_file = str(certificates.ca.absolute()) if certificates else ""
+    server = _Server(config, parts, lambda: started(_introduce(parts, settings, url, ca_file, local_url)))
+
     gc.collect()
     gc.freeze()  # existing objects are permanent; scanning them, and thousands of waiting requests, would cost time
     gc.set_threshold(50_000, 20, 100)
-    server.run(sockets=[bound])
+    server.run(sockets=[listener])
 
 
-def _allow_files() -> None:
+def _warn_of_unreadable_second_factors(parts: Parts) -> None:
+    if names := parts.store.second_factors.unreadable():
+        remedy = "restore tls/ or secret_key, or use `murmur coordinator sign-in --reset NAME`"
+        log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
+
+
+def _trust_anchor(settings: Settings, certificates: tls.Certificates | None) -> str | None:
+    """Return what agents must trust: the fingerprint of Murmur's CA, or their system's CAs; None for plain HTTP."""
+    if certificates and settings.pins_ca:
+        return certificates.fingerprint
+    return SYSTEM if settings.https else None
+
+
+def _raise_open_file_limit() -> None:
     """Raise the limit of open files to the maximum; each waiting client needs a connection."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if hard < FILES:
+    if hard < MIN_OPEN_FILES:
         log.warning("too few connections allowed: raise the limit of open files", extra={"limit": hard})
 
 
 def _hosts(settings: Settings) -> tuple[str, ...]:
-    """This machine's names for its certificate; invitations contain the first one."""
-    public = settings.public_hosts
-    if not public and settings.host in EVERYWHERE:
-        public = valid([socket.gethostname()])
-        log.warning("no --public-host: invitations have this machine's name", extra={"host": ", ".join(public)})
-    return valid((*public, settings.host, "localhost", "127.0.0.1", socket.gethostname()))
+    """Return this machine's names for its certificate. Invitations contain the first one."""
+    public_hosts = settings.public_hosts
+    if not public_hosts and settings.host in LOOPBACK_OF_WILDCARD:
+        public_hosts = valid([socket.gethostname()])
+        log.warning("no --public-host: invitations have this machine's name", extra={"host": ", ".join(public_hosts)})
+    return valid((*public_hosts, settings.host, "localhost", "127.0.0.1", socket.gethostname()))
 
 
-def _local(host: str) -> str:
-    """The address for reaching a server that listens on `host` from this machine, independent of DNS."""
-    return EVERYWHERE.get(host, host)
+def _local_host(host: str) -> str:
+    """Return the address for reaching a server that listens on `host` from this machine, independent of DNS."""
+    return LOOPBACK_OF_WILDCARD.get(host, host)
 
 
-def _introduce(parts: Parts, settings: Settings, url: str, ca: str, local: str = "") -> Address:
+def _introduce(parts: Parts, settings: Settings, url: str, ca_file: str, local_url: str = "") -> Address:
+    """Give the operator access to a coordinator that has just started, and return its address.
+
+    Creates an admin's account if there is none. Writes `operator.json`, from which commands on this machine read the
+    two URLs, the CA's file (empty without a CA) and a new API token. That token replaces the previous start's.
+    """
     if not parts.store.accounts.has_admin():
         parts.people.add(ADMIN, "admin")
+
     path = settings.data / "operator.json"
-    token = parts.people.api_token(None, lifetime_s=TOKEN_S, label=MACHINE_TOKEN).token
+    token = parts.people.api_token(None, lifetime_s=OPERATOR_TOKEN_S, label=MACHINE_TOKEN).token  # None: the operator
     with suppress(FileNotFoundError, json.JSONDecodeError):  # earlier releases could leave it empty after a crash
-        parts.people.replace(json.loads(path.read_text()).get("token", ""), token)
+        previous_token = json.loads(path.read_text()).get("token", "")
+        parts.people.replace(previous_token, token)
     with whole_file(path, mode=0o600) as file:  # commands may read it at any moment
-        file.write(json.dumps({"url": url, "token": token, "ca": ca, "local": local}).encode())
-    link = "" if parts.service.sign_in_policy().second_factor else f"?link={parts.people.link(None)}"
-    return Address(url=url, login=f"{url}/login{link}", token_file=str(path))
+        file.write(json.dumps({"url": url, "token": token, "ca": ca_file, "local": local_url}).encode())
+
+    login_url = f"{url}/login"
+    if not parts.service.sign_in_policy().second_factor:
+        login_url += f"?link={parts.people.link(None)}"
+    return Address(url=url, login=login_url, token_file=str(path))
 
 
 def _bind(settings: Settings) -> socket.socket:
+    """Return a TCP socket bound to the host and port of the settings; raise OperatorError if that is impossible."""
     family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
-    bound = socket.socket(family)
-    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    # accepted connections inherit it; on a lossy network it is forty times as fast as CUBIC
+    listener = socket.socket(family)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+    # Accepted connections inherit the congestion control. On a lossy network, BBR is forty times as fast as CUBIC.
     with suppress(OSError, AttributeError):
-        bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+
     try:
-        bound.bind((settings.host, settings.port))
+        listener.bind((settings.host, settings.port))
     except OSError as error:
-        bound.close()
-        where = f"{settings.host}:{settings.port}"
+        listener.close()
+        address = f"{settings.host}:{settings.port}"
         raise OperatorError(
-            f"cannot listen on {where}: {error.strerror}; choose another --port, or find the process that uses it "
+            f"cannot listen on {address}: {error.strerror}; choose another --port, or find the process that uses it "
             f"with `ss -ltnp 'sport = :{settings.port}'`"
         ) from None
-    return bound
+    return listener
 
 
 def _netloc(host: str, port: int) -> str:
@@ -177,17 +224,20 @@ def _netloc(host: str, port: int) -> str:
 
 
 class _Server(uvicorn.Server):
+    """A uvicorn server that reports when it has started, and ends long polls when it is told to stop."""
+
     def __init__(self, config: uvicorn.Config, parts: Parts, started: Callable[[], None]) -> None:
         super().__init__(config)
         self._parts = parts
-        self._started = started
+        self._on_started = started
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         if self.started:
-            self._started()
+            self._on_started()
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """End gracefully at the first signal, with exit code 0, and immediately at the second."""
         self._parts.hub.stop()  # uvicorn waits for open requests, and long polls would take too long
-        self.should_exit, self.force_exit = True, self.should_exit
+        self.force_exit = self.should_exit
+        self.should_exit = True

@@ -1,4 +1,4 @@
-"""What a new release does to an older data folder before it migrates the database: it keeps a copy."""
+"""The backup that a new release makes of an older data folder before it migrates the database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
-from .backup import DATABASE, SMALL
+from .backup import DATABASE, SMALL_FOLDERS
 from .settings import Settings
 from .store.sql.copying import copy_to_file
 from .store.sql.database import Database
@@ -23,33 +23,46 @@ FOLDER = "before-upgrade"
 
 
 def back_up_before_migration(settings: Settings) -> Path | None:
-    """Write a backup to the data folder if this release will migrate the database; returns the backup's folder.
+    """Write a backup into the data folder if this release will migrate the database.
 
-    Models and the CA are links, because a migration does not change them. Raises OperatorError if the disk is full.
+    Only the database is copied. Models and the CA are symbolic links, because a migration does not change them.
+
+    Returns:
+        The backup's folder; None if the database is new, is up to date, or has a schema that this release doesn't know.
+
+    Raises:
+        OperatorError: The copy can't be written, for example because the disk is full.
     """
     if not settings.database and not (settings.data / DATABASE).exists():
         return None
-    newest, known = revisions()
+
+    newest_revision, known_revisions = revisions()
     with closing(Database(settings.database_url, clock=time.time)) as database:
         wait_for_server(database.engine)
-        found = current(database.engine)
-        if found == newest or found not in known:
+        revision = current(database.engine)
+        if revision == newest_revision or revision not in known_revisions:
             return None
-        path = settings.data / FOLDER / f"{found}-{dt.datetime.now(dt.UTC):%Y-%m-%dT%H%M%SZ}"
-        partial = path.with_suffix(".partial")
-        path.parent.mkdir(mode=0o700, exist_ok=True)
+
+        folder = settings.data / FOLDER / f"{revision}-{dt.datetime.now(dt.UTC):%Y-%m-%dT%H%M%SZ}"
+        partial_copy = folder.with_suffix(".partial")
+        folder.parent.mkdir(mode=0o700, exist_ok=True)
         try:
-            copy_to_file(database.engine, partial)
+            copy_to_file(database.engine, partial_copy)
         except Exception as error:
-            partial.unlink(missing_ok=True)
+            partial_copy.unlink(missing_ok=True)
             raise OperatorError(
-                f"the database must be migrated, but cannot be backed up to {path.parent} first: {error}. Free some "
+                f"the database must be migrated, but cannot be backed up to {folder.parent} first: {error}. Free some "
                 "space there, and start again"
             ) from error
-        path.mkdir(exist_ok=True)
-        for name in ("blobs", *SMALL):
-            if (settings.data / name).exists() and not (path / name).exists():
-                (path / name).symlink_to(f"../../{name}")
-        partial.rename(path / DATABASE)
-    log.info("database backed up before its migration", extra={"schema": found, "to": newest, "copy": str(path)})
-    return path
+
+        folder.mkdir(exist_ok=True)
+        for name in ("blobs", *SMALL_FOLDERS):
+            if (settings.data / name).exists() and not (folder / name).exists():
+                (folder / name).symlink_to(f"../../{name}")
+        partial_copy.rename(folder / DATABASE)
+
+    log.info(
+        "database backed up before its migration",
+        extra={"schema": revision, "to": newest_revision, "copy": str(folder)},
+    )
+    return folder

@@ -17,7 +17,7 @@ from .http import Admin, Holder, WithParts, person
 
 router = APIRouter(prefix="/v1/admin", dependencies=[Depends(person)])
 Count = Annotated[int, Query(ge=0, lt=1 << 63)]
-Part = Annotated[str, Query(max_length=64)]
+SearchText = Annotated[str, Query(max_length=64)]
 Label = Annotated[str, Field(max_length=64)]
 
 
@@ -93,19 +93,24 @@ def make_token(wanted: NewToken, who: Holder, p: WithParts) -> CredentialView:
 @router.delete("/credentials/{credential}", status_code=204)
 def withdraw(credential: str, who: Holder, p: WithParts) -> None:
     """Revoke the token of the request, or one that it created; as an admin, any token or session."""
-    if not who.may("ADMINISTER") and credential not in {c.id for c in p.service.own_tokens(who)}:
-        raise NotAllowed("a token can revoke only itself and tokens that it made")
+    if not who.may("ADMINISTER"):
+        own_token_ids = {token.id for token in p.service.own_tokens(who)}
+        if credential not in own_token_ids:
+            raise NotAllowed("a token can revoke only itself and tokens that it made")
     p.service.withdraw(credential, who.name)
 
 
 @router.get("/audit")
-def audit(p: WithParts, by: Part = "", what: Part = "", skip: Count = 0, limit: Count = 50) -> list[AuditView]:
+def audit(
+    p: WithParts, by: SearchText = "", what: SearchText = "", skip: Count = 0, limit: Count = 50
+) -> list[AuditView]:
     """The audit log, newest entries first. what: part of an action or of its subject."""
-    return p.service.audit(by=by, what=what, skip=skip, limit=min(limit, 1000))[0]
+    entries, _ = p.service.audit(by=by, what=what, skip=skip, limit=min(limit, 1000))
+    return entries
 
 
 @router.get("/audit/log")
-def audit_log(p: WithParts, by: Part = "", what: Part = "", after: Count = 0) -> StreamingResponse:
+def audit_log(p: WithParts, by: SearchText = "", what: SearchText = "", after: Count = 0) -> StreamingResponse:
     """The whole log as JSON Lines, oldest entry first, for `murmur audit verify-log`."""
     lines = (entry.model_dump_json() + "\n" for entry in p.service.audit_entries(by=by, what=what, after=after))
     return StreamingResponse(lines, media_type="application/x-ndjson")

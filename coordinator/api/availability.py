@@ -1,4 +1,4 @@
-"""The route with which agents say why they are not working."""
+"""The route with which agents report why they are not working."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from starlette.concurrency import run_in_threadpool
 from murmur.protocol.availability import ROUTE, Availability
 
 from .agents import Bearer
-from .http import WithParts, answer, body_of, read
+from .http import WithParts, message_response, parse_message, read_body
 
 router = APIRouter()
 
@@ -17,5 +17,5 @@ router = APIRouter()
 @router.post(ROUTE)
 async def availability(request: Request, client: Bearer, p: WithParts) -> JSONResponse:
     """Why this site is not working. A site that approves runs gets their requests in return."""
-    report = read(Availability, await body_of(request))
-    return answer(await run_in_threadpool(p.service.report_availability, client, report))
+    report = parse_message(Availability, await read_body(request))
+    return message_response(await run_in_threadpool(p.service.report_availability, client, report))

@@ -17,7 +17,7 @@ from .admin import Key
 from .http import Admin, Starter, WithParts, person
 
 router = APIRouter(prefix="/v1/admin", dependencies=[Depends(person)])
-Number = Annotated[int, Path(ge=0, lt=1 << 31)]
+VersionNumber = Annotated[int, Path(ge=0, lt=1 << 31)]
 
 
 class Promote(BaseModel):
@@ -48,7 +48,7 @@ def history(model: str, p: WithParts) -> list[AliasView]:
 def rollback(model: str, alias: str, wanted: Rollback, who: Admin, p: WithParts) -> AliasView:
     """Set an alias back to its previous target."""
     p.service.rollback(model, alias, who.name, wanted.seen)
-    return next(a for a in p.service.aliases(model) if a.alias == alias)
+    return next(view for view in p.service.aliases(model) if view.alias == alias)
 
 
 @router.delete("/aliases/{model}/{alias}", status_code=204)
@@ -60,27 +60,27 @@ def remove(
 
 
 @router.post("/runs/{run}/versions/{n}/promote")
-def promote(run: str, n: Number, wanted: Promote, who: Admin, p: WithParts) -> AliasView:
+def promote(run: str, n: VersionNumber, wanted: Promote, who: Admin, p: WithParts) -> AliasView:
     """Set an alias of the run's model to a version."""
     p.service.promote(run, n, wanted.alias, who.name)
     model = p.service.run(run, rounds=0).run.name
-    return next(a for a in p.service.aliases(model) if a.alias == wanted.alias)
+    return next(view for view in p.service.aliases(model) if view.alias == wanted.alias)
 
 
 @router.get("/runs/{run}/versions/{n}/lineage")
-def lineage(run: str, n: Number, p: WithParts) -> LineageView:
+def lineage(run: str, n: VersionNumber, p: WithParts) -> LineageView:
     """The origin of a version."""
     return p.service.lineage(run, n)
 
 
 @router.get("/runs/{run}/versions/{n}/card")
-def card(run: str, n: Number, p: WithParts, license: Annotated[str, Query(max_length=64)] = "") -> Response:
+def card(run: str, n: VersionNumber, p: WithParts, license: Annotated[str, Query(max_length=64)] = "") -> Response:
     """The model card of a version, in Markdown."""
     return Response(p.service.card(run, n, license), media_type="text/markdown; charset=utf-8")
 
 
 @router.delete("/runs/{run}/versions/{n}", status_code=204)
-def delete_version(run: str, n: Number, who: Admin, p: WithParts) -> None:
+def delete_version(run: str, n: VersionNumber, who: Admin, p: WithParts) -> None:
     """Delete the file of a version. Its metrics and lineage stay."""
     p.service.delete_version(run, n, who.name)
 
@@ -89,7 +89,7 @@ def delete_version(run: str, n: Number, who: Admin, p: WithParts) -> None:
 def evaluate(key: Key, wanted: Request, who: Starter, p: WithParts, answer: Response) -> dict[str, str]:
     """Start a run that measures a model at the sites. Repeat with the same random key until the response is 201."""
     start = partial(p.service.evaluate, wanted, by=who.name, owner=who.id, key=key)
-    run = p.service.long_calls.result(f"evaluation {who.id} {key}", start)
+    run = p.service.long_calls.result(f"evaluation {who.id} {key}", start)  # None while it is still starting
     answer.status_code = 201 if run else 202
     return {"id": run} if run else {}
 

@@ -40,7 +40,7 @@ def offer(wanted: Offer, who: Starter, p: WithParts) -> UploadState:
     """Begin or continue the upload of a model; the response has the byte to continue from."""
     if p.blobs.has(wanted.sha256):
         return UploadState(offset=wanted.size, size=wanted.size)
-    offset = p.blobs.part_size(_part(who, wanted.sha256))
+    offset = p.blobs.part_size(_upload_name(who, wanted.sha256))
     p.blobs.require(wanted.size - offset)
     return UploadState(offset=offset, size=wanted.size)
 
@@ -50,30 +50,33 @@ async def append(
     sha256: Digest, size: Size, upload_offset: Offset, request: Request, who: Starter, p: WithParts
 ) -> UploadState:
     """Add the body's bytes at `Upload-Offset`; 409 names the byte to continue from."""
-    data = bytearray()
+    piece = bytearray()
     async for chunk in chunks_of(request):
-        data += chunk
-        if len(data) > PIECE_BYTES:
+        piece += chunk
+        if len(piece) > PIECE_BYTES:
             raise TooLarge(f"a piece has at most {PIECE_BYTES} bytes")
-    append = p.blobs.append
-    offset = await run_in_threadpool(append, _part(who, sha256), upload_offset, bytes(data), limit_bytes=size)
+
+    upload = _upload_name(who, sha256)
+    offset = await run_in_threadpool(p.blobs.append, upload, upload_offset, bytes(piece), limit_bytes=size)
     return UploadState(offset=offset, size=size)
 
 
 @router.post("/{sha256}/complete", response_model=Stored, responses={202: {"description": "Still working: ask again"}})
 def complete(sha256: Digest, who: Starter, p: WithParts) -> Response:
     """Check the whole file and store it."""
-    part = _part(who, sha256)
-    stored = p.service.long_calls.result(f"model {part}", lambda: _store(p, part, sha256))
-    return JSONResponse({} if stored is None else stored.model_dump(), 202 if stored is None else 200)
+    upload = _upload_name(who, sha256)
+    stored = p.service.long_calls.result(f"model {upload}", lambda: _finish_upload(p, upload, sha256))
+    if stored is None:  # still being checked: the caller asks again
+        return JSONResponse({}, 202)
+    return JSONResponse(stored.model_dump(), 200)
 
 
-def _store(p: Parts, part: str, sha256: str) -> Stored:
-    path = p.blobs.finish(part, sha256)
-    read_layout(path)
+def _finish_upload(parts: Parts, upload: str, sha256: str) -> Stored:
+    path = parts.blobs.finish(upload, sha256)
+    read_layout(path)  # raises an error unless it is a valid model file
     return Stored(sha256=sha256, bytes=path.stat().st_size)
 
 
-def _part(who: Account, sha256: str) -> str:
-    """An upload's name, separate for each account, so that no account can damage another's upload."""
-    return f"model-{sha256_hex(who.name.encode())[:16]}-{sha256}"
+def _upload_name(account: Account, sha256: str) -> str:
+    """Return an upload's name, which differs between accounts, so that none can damage another's upload."""
+    return f"model-{sha256_hex(account.name.encode())[:16]}-{sha256}"
