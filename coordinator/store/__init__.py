@@ -38,9 +38,16 @@ class Store:
     """The tables by subject, in one database whose schema is upgraded when it is opened."""
 
     def __init__(self, url: str, *, clock: Callable[[], float], keys: Sequence[bytes] = ()) -> None:
-        """keys: for the secrets in the database, see `Vault`."""
+        """Open the database and upgrade its schema.
+
+        Args:
+            url: A `sqlite:///` or `postgresql://` URL.
+            clock: Returns the current time in seconds since 1970.
+            keys: The keys that encrypt the secrets in the database. The first one encrypts, and any decrypts.
+        """
         self.db = Database(url, clock=clock)
         migrate(self.db.engine)
+
         self.credentials = Credentials(self.db)
         self.accounts = Accounts(self.db, self.credentials)
         self.second_factors = SecondFactors(self.db, self.credentials, Vault(keys))

@@ -1,6 +1,6 @@
 """Deleting runs and model files, by hand or by rule. Rows stay: budgets, manifests and the audit log need them.
 
-The files themselves are deleted by the next sweep, if nothing else needs them.
+Versions are only marked as deleted here. The next garbage collection removes their files, if nothing else needs them.
 """
 
 from __future__ import annotations
@@ -19,125 +19,163 @@ from .access.audit import note
 from .sql.database import Database, Transaction
 from .tables import alias, result, retention, run, version
 
-NEWEST = 3  # versions that a running run still needs
-BATCH = 500  # runs whose files a rule gives up in one transaction
+NEEDED_VERSIONS = 3  # number of the newest versions that a running run still needs
+BATCH_RUNS = 500  # runs whose files a rule deletes in one transaction
 ALL = "*"  # in the audit log, the subject of the rule for all models
 
 
 class Deletion:
+    """Deletes runs and the files of versions, and stores the retention rules."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def prune(self, run_id: str, *, every: int, by: str) -> tuple[int, int]:
-        """Give up the files of a run's versions; returns their number and bytes. Raises NotFound.
+        """Mark most of a run's versions as deleted, and return their number and bytes.
 
         These stay: every `every`th version (0: none of them), the first and the newest ones, the best ones, and all
         that an alias points or pointed to.
+
+        Raises:
+            NotFound: There is no such run.
         """
-        with self._db.write() as t:
-            if t.scalar(select(run.c.id).where(run.c.id == run_id)) is None:
+        with self._db.write() as transaction:
+            if transaction.scalar(select(run.c.id).where(run.c.id == run_id)) is None:
                 raise NotFound(Why.NO_RUN(run=run_id))
-            return _give_up(t, run_id, version.c.run == run_id, *_spare(every), by=by)
+            return _mark_deleted(transaction, run_id, version.c.run == run_id, *_prunable(every), by=by)
 
     def rules(self) -> list[Retention]:
-        """The retention rules, the one for all models first."""
-        with self._db.read() as c:
-            rows = c.execute(select(retention).order_by(retention.c.model))
+        """Return the retention rules, the one for all models first."""
+        with self._db.read() as connection:
+            rows = connection.execute(select(retention).order_by(retention.c.model))
             return [Retention(model=row.model or None, every=row.every, days=row.days) for row in rows]
 
     def set_rule(self, rule: Retention, *, by: str) -> None:
         """Add a rule, or replace that of its model. Raises NotFound for a model without runs, which may be a typo."""
-        with self._db.write() as t:
-            if rule.model and t.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
+        with self._db.write() as transaction:
+            if rule.model and transaction.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
                 raise NotFound(Why.NO_MODEL(model=rule.model))
-            t.execute(delete(retention).where(retention.c.model == (rule.model or "")))
-            t.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
-            note(t, "retention rule set", rule.model or ALL, by=by, every=str(rule.every), days=f"{rule.days:g}")
+            transaction.execute(delete(retention).where(retention.c.model == (rule.model or "")))
+            transaction.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
+            note(
+                transaction,
+                "retention rule set",
+                rule.model or ALL,
+                by=by,
+                every=str(rule.every),
+                days=f"{rule.days:g}",
+            )
 
     def remove_rule(self, model: str | None, *, by: str) -> None:
         """Remove a model's rule, or the one for all models. Raises NotFound."""
-        with self._db.write() as t:
-            if not t.execute(delete(retention).where(retention.c.model == (model or ""))).rowcount:
+        with self._db.write() as transaction:
+            if not transaction.execute(delete(retention).where(retention.c.model == (model or ""))).rowcount:
                 raise NotFound(Why.NO_RETENTION_RULE())
-            note(t, "retention rule removed", model or ALL, by=by)
+            note(transaction, "retention rule removed", model or ALL, by=by)
 
     def due(self, rule: Retention) -> tuple[int, int]:
-        """Number and bytes of the files that a rule would delete now."""
-        with self._db.read() as c:
-            count, size = c.execute(_FILES.where(*_due(rule, self._db.clock()))).one()
+        """Return the number and bytes of the files that a rule would delete now."""
+        with self._db.read() as connection:
+            count, size = connection.execute(_COUNT_AND_BYTES.where(*_due_under(rule, self._db.clock()))).one()
         return count, int(size)
 
     def apply_rules(self) -> None:
-        """Give up the files that the retention rules don't keep."""
+        """Mark the versions that the retention rules don't keep as deleted."""
         for rule in self.rules():
-            unchanged = select(retention).filter_by(model=rule.model or "", every=rule.every, days=rule.days).exists()
-            due = [unchanged, *_due(rule, self._db.clock())]
-            with self._db.read() as c:
-                runs = c.scalars(select(version.c.run).distinct().where(*_UNNAMED, *due)).all()
-            for at in range(0, len(runs), BATCH):
-                with self._db.write() as t:
-                    _give_up(t, rule.model or ALL, version.c.run.in_(runs[at : at + BATCH]), *due, by="coordinator")
+            subject = rule.model or ALL
+            # An admin may change the rule between these transactions, and then it must delete nothing more.
+            same_rule = select(retention).filter_by(model=rule.model or "", every=rule.every, days=rule.days)
+            is_due = [same_rule.exists(), *_due_under(rule, self._db.clock())]
+            with self._db.read() as connection:
+                run_ids = connection.scalars(select(version.c.run).distinct().where(*_DELETABLE, *is_due)).all()
+
+            for start in range(0, len(run_ids), BATCH_RUNS):
+                in_batch = version.c.run.in_(run_ids[start : start + BATCH_RUNS])
+                with self._db.write() as transaction:
+                    _mark_deleted(transaction, subject, in_batch, *is_due, by="coordinator")
 
     def expire_states(self, age_s: float) -> set[str]:
-        """Give up server states that a newer version replaced this long ago; returns those that nothing else needs.
+        """Unlink a batch of server states from versions that were superseded at least `age_s` ago.
 
         Runs continue only from their newest version. The first one's state stays, because a new run may have the same.
+
+        Returns:
+            The blobs of these states that no version references any more, and that the caller may delete.
         """
-        following = (_later.c.run == version.c.run, _later.c.n == version.c.n + 1)
-        replaced = select(_later.c.n).where(*following, _later.c.created_at <= self._db.clock() - age_s).exists()
-        query = select(version.c.run, version.c.n, version.c.optimizer).join_from(version, run)
-        query = query.where(version.c.optimizer.is_not(None), version.c.n > 0, run.c.simulation.is_(None), replaced)
-        with self._db.read() as c:
-            rows = c.execute(query.limit(4 * BATCH)).all()
-        if not (states := {row.optimizer for row in rows}):
+        is_successor = (_later.c.run == version.c.run, _later.c.n == version.c.n + 1)
+        replaced = select(_later.c.n).where(*is_successor, _later.c.created_at <= self._db.clock() - age_s).exists()
+        query = (
+            select(version.c.run, version.c.n, version.c.optimizer)
+            .join_from(version, run)
+            .where(version.c.optimizer.is_not(None), version.c.n > 0, run.c.simulation.is_(None), replaced)
+            .limit(4 * BATCH_RUNS)
+        )
+        with self._db.read() as connection:
+            rows = connection.execute(query).all()
+        states = {row.optimizer for row in rows}
+        if not states:
             return states
-        with self._db.write() as t:
+
+        with self._db.write() as transaction:
             expired = tuple_(version.c.run, version.c.n).in_([(row.run, row.n) for row in rows])
-            t.execute(update(version).where(expired).values(optimizer=None))
+            transaction.execute(update(version).where(expired).values(optimizer=None))
             for column in (version.c.optimizer, version.c.sha256):
-                states -= set(t.execute(select(column).where(column.in_(states))).scalars())
+                still_referenced = transaction.execute(select(column).where(column.in_(states))).scalars()
+                states -= set(still_referenced)
         return states
 
     def delete_version(self, run_id: str, n: int, *, by: str) -> None:
-        """Give up the file of one version. Raises NotFound, and Conflict if it is needed."""
-        this = (version.c.run == run_id, version.c.n == n)
-        with self._db.write() as t:
-            query = select(run.c.state, version.c.deleted_at, _OLD.label("old")).join_from(version, run)
-            row = t.execute(query.where(*this)).first()
+        """Mark one version as deleted, unless it already is.
+
+        Raises:
+            NotFound: There is no such version.
+            Conflict: Its running run still needs it, or an alias points or pointed to it.
+        """
+        this_version = (version.c.run == run_id, version.c.n == n)
+        with self._db.write() as transaction:
+            query = select(run.c.state, version.c.deleted_at, _IS_OLD.label("old")).join_from(version, run)
+            row = transaction.execute(query.where(*this_version)).first()
             if row is None:
                 raise NotFound(Why.NO_VERSION(n=n, run=run_id))
             if row.state == "running" and not row.old:
                 raise Conflict(Why.VERSION_NEEDED())
-            if row.deleted_at is None and not _give_up(t, f"{run_id}@{n}", *this, by=by)[0]:
+            if row.deleted_at is not None:
+                return
+            deleted_count, _ = _mark_deleted(transaction, f"{run_id}@{n}", *this_version, by=by)
+            if not deleted_count:  # an alias points or pointed to it
                 raise Conflict(Why.VERSION_ALIASED())
 
     def delete(self, run_id: str, *, by: str) -> None:
-        """Remove an ended run from all lists and give up its files. Raises NotFound, and Conflict if it is needed."""
-        with self._db.write() as t:
-            row = t.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()
+        """Remove an ended run from all lists, and mark its versions as deleted.
+
+        Raises:
+            NotFound: There is no such run, or it is already deleted.
+            Conflict: It is running, or an alias points to one of its versions.
+        """
+        with self._db.write() as transaction:
+            row = transaction.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()
             if row is None or row.deleted_at is not None:
                 raise NotFound(Why.NO_RUN(run=run_id))
             if row.state == "running":
                 raise Conflict("the run has not ended: stop it first")
-            later = alias.alias("later")
-            last = select(func.max(later.c.n)).where(later.c.model == alias.c.model, later.c.alias == alias.c.alias)
-            points = select(alias.c.alias).where(alias.c.run == run_id, alias.c.action != "removed")
-            if name := t.scalar(points.where(alias.c.n == last.scalar_subquery()).limit(1)):
+            if name := _alias_pointing_to(transaction, run_id):
                 raise Conflict(f"the alias {name} points to a version of this run: move or remove it first")
-            kept = (version.c.run == run_id, version.c.deleted_at.is_(None))
-            t.execute(update(version).where(*kept).values(deleted_at=t.now))
-            t.execute(update(run).where(run.c.id == run_id).values(deleted_at=t.now))
-            t.append("run", run_id, state="deleted", by=by)
-            note(t, "run deleted", run_id, by=by)
+
+            with_file = (version.c.run == run_id, version.c.deleted_at.is_(None))
+            transaction.execute(update(version).where(*with_file).values(deleted_at=transaction.now))
+            transaction.execute(update(run).where(run.c.id == run_id).values(deleted_at=transaction.now))
+            transaction.append("run", run_id, state="deleted", by=by)
+            note(transaction, "run deleted", run_id, by=by)
 
     def steps_of(self, run_id: str) -> set[str]:
-        """The blobs that `give_up_steps` has given up."""
-        with self._db.read() as c:
-            recipe = c.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}
+        """Return the blobs of a run that `delete_intermediate_versions` has marked as deleted, except version 0."""
+        with self._db.read() as connection:
+            recipe = connection.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}
             if stored_run_kind(recipe).rules.deleted_versions is DeletedVersions.NONE:
                 return set()
             query = select(version.c.sha256, version.c.optimizer).where(version.c.run == run_id, version.c.n > 0)
-            return {blob for row in c.execute(query.where(version.c.deleted_at.is_not(None))) for blob in row if blob}
+            rows = connection.execute(query.where(version.c.deleted_at.is_not(None)))
+            return {blob for row in rows for blob in row if blob}
 
 
 def stored_run_kind(recipe: Mapping[str, Any]) -> RunKind:
@@ -145,47 +183,68 @@ def stored_run_kind(recipe: Mapping[str, Any]) -> RunKind:
     return RunKind.of(recipe.get("strategy", {}).get("name", ""))
 
 
-def give_up_steps(t: Transaction, run_id: str) -> None:
-    """Delete the versions and server states of an ended run that contain sums which its result suppresses."""
-    ended = t.execute(select(run.c.state, run.c.recipe).where(run.c.id == run_id)).one()
-    deleted_versions = stored_run_kind(ended.recipe).rules.deleted_versions
+def delete_intermediate_versions(transaction: Transaction, run_id: str) -> None:
+    """Delete the versions and server states of an ended run that contain sums which its result suppresses.
+
+    The run's kind decides which these are: none, all, or all except version 0 and a finished run's last version, which
+    holds its result. They are marked as deleted here, and their files are removed later.
+    """
+    ended_run = transaction.execute(select(run.c.state, run.c.recipe).where(run.c.id == run_id)).one()
+    deleted_versions = stored_run_kind(ended_run.recipe).rules.deleted_versions
     match deleted_versions:
         case DeletedVersions.NONE:
             pass
         case DeletedVersions.INTERMEDIATE:
-            newest = t.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
-            spared = (0, newest) if ended.state == "finished" else (0,)
-            _give_up(t, run_id, version.c.run == run_id, version.c.n.not_in(spared), by="coordinator")
+            newest = transaction.scalar(select(func.max(version.c.n)).where(version.c.run == run_id))
+            kept_versions = (0, newest) if ended_run.state == "finished" else (0,)
+            _mark_deleted(
+                transaction, run_id, version.c.run == run_id, version.c.n.not_in(kept_versions), by="coordinator"
+            )
         case DeletedVersions.ALL:
-            _give_up(t, run_id, version.c.run == run_id, by="coordinator")
+            _mark_deleted(transaction, run_id, version.c.run == run_id, by="coordinator")
         case _:
             assert_never(deleted_versions)
 
 
 _later = version.alias("later")
-_OLD = select(_later.c.n).where(_later.c.run == version.c.run, _later.c.n >= version.c.n + NEWEST).exists()
-_UNNAMED = (
+_IS_OLD = select(_later.c.n).where(_later.c.run == version.c.run, _later.c.n >= version.c.n + NEEDED_VERSIONS).exists()
+_DELETABLE = (  # the version has its file, and no alias points or ever pointed to it
     version.c.deleted_at.is_(None),
     tuple_(version.c.run, version.c.n).not_in(select(alias.c.run, alias.c.version)),
 )
-_FILES = select(func.count(), func.coalesce(func.sum(version.c.bytes), 0)).where(*_UNNAMED)
+_COUNT_AND_BYTES = select(func.count(), func.coalesce(func.sum(version.c.bytes), 0)).where(*_DELETABLE)
 
 
-def _spare(every: int) -> list[ColumnElement[bool]]:
-    """Versions that are neither the first, the newest or the best of their run, nor a multiple of `every`."""
+def _alias_pointing_to(transaction: Transaction, run_id: str) -> str | None:
+    """Return the name of an alias that currently points to a version of the run, or None."""
+    later = alias.alias("later")
+    newest_move = select(func.max(later.c.n)).where(later.c.model == alias.c.model, later.c.alias == alias.c.alias)
+    moves_to_run = select(alias.c.alias).where(alias.c.run == run_id, alias.c.action != "removed")
+    return transaction.scalar(moves_to_run.where(alias.c.n == newest_move.scalar_subquery()).limit(1))
+
+
+def _prunable(every: int) -> list[ColumnElement[bool]]:
+    """Return the conditions for versions that are not their run's first, newest or best, nor a multiple of `every`."""
+    between_kept_versions = version.c.n % every != 0 if every else version.c.n > 0
     best = select(result.c.name).where(result.c.run == version.c.run, result.c.best_version == version.c.n)
-    return [version.c.n % every != 0 if every else version.c.n > 0, _OLD, ~best.exists()]
+    return [between_kept_versions, _IS_OLD, ~best.exists()]
 
 
-def _due(rule: Retention, now: float) -> list[ColumnElement[bool]]:
-    named = run.c.name == rule.model if rule.model else run.c.name.not_in(select(retention.c.model))
-    real = select(run.c.id).where(run.c.id == version.c.run, named, run.c.simulation.is_(None))  # simulations keep two
-    return [version.c.created_at <= now - rule.days * 86_400, *_spare(rule.every), real.exists()]
+def _due_under(rule: Retention, now: float) -> list[ColumnElement[bool]]:
+    """Return the conditions for the versions whose files a rule deletes.
+
+    The rule for all models applies to those without their own. Simulations are exempt, because they keep only two.
+    """
+    under_rule = run.c.name == rule.model if rule.model else run.c.name.not_in(select(retention.c.model))
+    real_run = select(run.c.id).where(run.c.id == version.c.run, under_rule, run.c.simulation.is_(None))
+    old_enough = version.c.created_at <= now - rule.days * 86_400
+    return [old_enough, *_prunable(rule.every), real_run.exists()]
 
 
-def _give_up(t: Transaction, subject: str, *fits: ColumnElement[bool], by: str) -> tuple[int, int]:
-    count, size = t.execute(_FILES.where(*fits)).one()
+def _mark_deleted(transaction: Transaction, subject: str, *conditions: ColumnElement[bool], by: str) -> tuple[int, int]:
+    """Mark matching versions as deleted unless an alias points or pointed to them; return their number and bytes."""
+    count, size = transaction.execute(_COUNT_AND_BYTES.where(*conditions)).one()
     if count:
-        t.execute(update(version).where(*_UNNAMED, *fits).values(deleted_at=t.now))
-        note(t, "model files deleted", subject, by=by, versions=str(count))
+        transaction.execute(update(version).where(*_DELETABLE, *conditions).values(deleted_at=transaction.now))
+        note(transaction, "model files deleted", subject, by=by, versions=str(count))
     return count, int(size)

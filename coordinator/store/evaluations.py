@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, select
+from sqlalchemy import ColumnElement, Row, select
 
 from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.results import Evaluation
@@ -15,11 +15,17 @@ from .sql.database import Database
 from .sql.times import utc
 from .tables import evaluation, metric, run, version
 
-_KEPT = run.c.deleted_at.is_(None)
+_NOT_DELETED = run.c.deleted_at.is_(None)
 
 
 class History(NamedTuple):
-    """groups: the sites of each mean. named: those whose own results are known. running: an unfinished evaluation."""
+    """The sites behind the published figures of a model.
+
+    Attributes:
+        groups: The sites of each mean.
+        named: The sites whose own results are known.
+        running: The run of an unfinished evaluation, or None.
+    """
 
     groups: tuple[tuple[str, ...], ...]
     named: tuple[str, ...]
@@ -27,61 +33,79 @@ class History(NamedTuple):
 
 
 class Evaluations:
+    """Reads evaluations. All lists are ordered newest first."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def get(self, run_id: str) -> Evaluation:
-        """Raises NotFound."""
-        for one in self._where(run.c.id == run_id, _KEPT):
-            return one
-        raise NotFound(f"there is no evaluation {run_id!r}")
+        """Return the evaluation of this run. Raises NotFound."""
+        evaluations = self._read_matching(run.c.id == run_id, _NOT_DELETED)
+        if not evaluations:
+            raise NotFound(f"there is no evaluation {run_id!r}")
+        return evaluations[0]
 
     def of_file(self, sha256: str) -> list[Evaluation]:
-        """Newest first, as in all lists here."""
-        return self._where(evaluation.c.model == sha256, _KEPT)
+        """Return the evaluations of the model with this SHA-256."""
+        return self._read_matching(evaluation.c.model == sha256, _NOT_DELETED)
 
     def of_model(self, name: str) -> list[Evaluation]:
-        """The finished ones of the versions of all runs with this name."""
+        """Return the finished evaluations of the versions of all runs with this name."""
         trained = run.alias("trained")
         files = select(version.c.sha256).join(trained, trained.c.id == version.c.run).where(trained.c.name == name)
-        return self._where(evaluation.c.model.in_(files), run.c.state == "finished", _KEPT)
+        return self._read_matching(evaluation.c.model.in_(files), run.c.state == "finished", _NOT_DELETED)
 
     def last_pooled(self, task: str) -> Evaluation | None:
-        """The task's newest finished evaluation with pooled figures."""
-        return next(
-            iter(self._where(run.c.task == task, run.c.state == "finished", run.c.masked_seed.is_not(None))), None
-        )
+        """Return the task's newest finished evaluation with pooled figures, or None."""
+        evaluations = self._read_matching(run.c.task == task, run.c.state == "finished", run.c.masked_seed.is_not(None))
+        return evaluations[0] if evaluations else None
 
     def history(self, sha256: str) -> History:
-        """All that may have published a file's figures: evaluations, even deleted ones, and masked rounds."""
-        same = (version.c.run == metric.c.run) & (version.c.n == metric.c.version)
-        query = select(metric.c.sites).join(version, same).join(run, run.c.id == version.c.run)
-        query = query.where(version.c.sha256 == sha256, run.c.masked_seed.is_not(None), run.c.simulation.is_(None))
-        with self._db.read() as c:
-            groups = {tuple(sites) for sites in c.scalars(query.where(metric.c.name.not_in(OF_TRAINING))) if sites}
-        either = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
-        earlier = self._where(either, run.c.state.in_(("running", "finished")))
-        return History(
-            groups=tuple(sorted(groups | {one.sites for one in earlier if one.sites})),
-            named=tuple(sorted({site for one in earlier if one.model == sha256 for site in one.by_site})),
-            running=next((one.run for one in earlier if one.state == "running"), None),
+        """Return the sites behind all figures that may have been published about a model's file.
+
+        Figures come from evaluations, even deleted ones, and from the masked rounds that measured the file. Callers
+        need them because the difference between two means over almost the same sites would reveal a site's own figures.
+        """
+        sites_of_masked_rounds = (
+            select(metric.c.sites)
+            .join(version, (version.c.run == metric.c.run) & (version.c.n == metric.c.version))
+            .join(run, run.c.id == version.c.run)
+            .where(version.c.sha256 == sha256, run.c.masked_seed.is_not(None), run.c.simulation.is_(None))
+            .where(metric.c.name.not_in(OF_TRAINING))
         )
+        with self._db.read() as connection:
+            groups = {tuple(sites) for sites in connection.scalars(sites_of_masked_rounds) if sites}
 
-    def _where(self, *fits: ColumnElement[bool]) -> list[Evaluation]:
-        query = select(run, evaluation.c.findings).join(evaluation, evaluation.c.run == run.c.id).where(*fits)
-        with self._db.read() as c:
-            rows = c.execute(query.order_by(run.c.created_at.desc())).all()
-        return [
-            Evaluation.model_validate(
-                json.loads(row.recipe["strategy"]["options"]["question"])
-                | (row.findings or {})
-                | {"run": row.id, "state": row.state, "created_at": utc(row.created_at)}
-                | {"classes": _classes(row.recipe.get("task_options", {}))}
-            )
-            for row in rows
-        ]
+        involves_file = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
+        evaluations = self._read_matching(involves_file, run.c.state.in_(("running", "finished")))
+        named_sites = set[str]()
+        for earlier in evaluations:
+            if earlier.sites:
+                groups.add(earlier.sites)
+            if earlier.model == sha256:
+                named_sites.update(earlier.by_site)
+
+        running = next((earlier.run for earlier in evaluations if earlier.state == "running"), None)
+        return History(groups=tuple(sorted(groups)), named=tuple(sorted(named_sites)), running=running)
+
+    def _read_matching(self, *conditions: ColumnElement[bool]) -> list[Evaluation]:
+        """Return the matching evaluations, newest first."""
+        query = select(run, evaluation.c.findings).join(evaluation, evaluation.c.run == run.c.id).where(*conditions)
+        with self._db.read() as connection:
+            rows = connection.execute(query.order_by(run.c.created_at.desc())).all()
+        return [_evaluation_of(row) for row in rows]
 
 
-def _classes(options: dict[str, Any]) -> list[str]:
-    """A task of a user may have an option of this name that is a number."""
-    return [*map(str, names)] if isinstance(names := options.get("classes"), list) else []
+def _evaluation_of(row: Row[Any]) -> Evaluation:
+    """Return an evaluation from its run's row: the question in the recipe, and the findings once there are any."""
+    question = json.loads(row.recipe["strategy"]["options"]["question"])
+    findings = row.findings or {}
+    run_fields = {"run": row.id, "state": row.state, "created_at": utc(row.created_at)}
+    classes = _class_names(row.recipe.get("task_options", {}))
+    return Evaluation.model_validate(question | findings | run_fields | {"classes": classes})
+
+
+def _class_names(task_options: dict[str, Any]) -> list[str]:
+    """Return the task's option `classes` if it is a list. In a user's task, an option of this name may be a number."""
+    classes = task_options.get("classes")
+    return [str(name) for name in classes] if isinstance(classes, list) else []

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sqlalchemy import func, select
+from typing import Any
+
+from sqlalchemy import Select, func, select
 
 from murmur.protocol.views import EventView
 
@@ -12,38 +14,53 @@ from .tables import event
 
 
 class Events:
+    """Reads the event log, and appends the events that have no transaction of their own."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def sink(self, name: str, why: str, /, *, rejected: bool = False) -> None:
         """Log that a sink fails, and why; or that it works again, if `why` is empty.
 
-        rejected: it accepts other events and will never accept this one.
+        `rejected` means that the sink accepts other events but will never accept this one.
         """
-        state = "rejected" if rejected else "failed" if why else "working"
-        with self._db.write() as t:
-            t.append("sink", sink=name, state=state, reason=why)
+        if rejected:
+            state = "rejected"
+        elif why:
+            state = "failed"
+        else:
+            state = "working"
+        with self._db.write() as transaction:
+            transaction.append("sink", sink=name, state=state, reason=why)
 
     def dismiss_alerts(self, *, by: str) -> None:
         """Mark the earlier events as seen."""
-        with self._db.write() as t:
-            t.append("audit", action="alerts dismissed", by=by)
+        with self._db.write() as transaction:
+            transaction.append("audit", action="alerts dismissed", by=by)
 
     def since(self, after: int, run: str | None = None, limit: int = 500) -> list[EventView]:
-        """Events with an id above `after`, oldest first."""
+        """Return the events with an id above `after`, oldest first."""
         query = select(event).where(event.c.id > after).order_by(event.c.id).limit(limit)
-        return self._views(query if run is None else query.where(event.c.run == run))
+        if run is not None:
+            query = query.where(event.c.run == run)
+        return self._read_views(query)
 
     def recent(self, run: str | None = None, limit: int = 100) -> list[EventView]:
-        """The newest events, newest last."""
+        """Return the newest events, newest last."""
         query = select(event).order_by(event.c.id.desc()).limit(limit)
-        return self._views(query if run is None else query.where(event.c.run == run))[::-1]
+        if run is not None:
+            query = query.where(event.c.run == run)
+        return self._read_views(query)[::-1]
 
     def newest(self) -> int:
-        with self._db.read() as c:
-            return c.scalar(select(func.max(event.c.id))) or 0
+        """Return the id of the newest event; 0 if there is none."""
+        with self._db.read() as connection:
+            return connection.scalar(select(func.max(event.c.id))) or 0
 
-    def _views(self, query) -> list[EventView]:  # pyright: ignore[reportMissingParameterType]
-        with self._db.read() as c:
-            rows = c.execute(query).mappings().all()
-        return [EventView(id=r["id"], at=utc(r["at"]), run=r["run"], kind=r["kind"], data=r["data"]) for r in rows]
+    def _read_views(self, query: Select[Any]) -> list[EventView]:
+        with self._db.read() as connection:
+            rows = connection.execute(query).mappings().all()
+        return [
+            EventView(id=row["id"], at=utc(row["at"]), run=row["run"], kind=row["kind"], data=row["data"])
+            for row in rows
+        ]

@@ -1,4 +1,4 @@
-"""Writes heartbeats in batches, because every client sends them regularly and each one is small.
+"""Batched writes of heartbeats, because every client sends them regularly and each one is small.
 
 Receiving a heartbeat shows that the client is alive (`heard_at`). More bytes or steps than before, or another phase,
 show that it makes progress (`progress_at`).
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, delete, or_, select, update
 
@@ -20,22 +20,22 @@ from .sql.database import Database, Transaction
 from .sql.times import ONLINE_S
 from .tables import assignment, attempt, client, event
 
-EVENT_S = 1.0  # minimum interval between two progress events of a run; pages then read the rows
+EVENT_INTERVAL_S = 1.0  # minimum interval between two progress events of a run; pages then read the rows
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The progress of a client's assignment. fence: None if the agent does not send it."""
+    """The progress of a client's assignment. `fence` is None if the agent does not send it."""
 
     client: str
     assignment: str
     fence: int | None
-    said: Progress
+    progress: Progress
 
 
 @dataclass(frozen=True, slots=True)
 class ClientSeen:
-    """A client polled for work. expected_s: how long it will now be silent."""
+    """A client's poll for work. `info` describes its agent, and `expected_s` is how long it will now be silent."""
 
     client: str
     info: dict[str, Any]
@@ -43,66 +43,82 @@ class ClientSeen:
 
 
 class HeartbeatStore:
+    """Writes many polls and heartbeats in one transaction."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
         self._last_event: dict[str, tuple[float, int]] = {}  # run -> time and id of its last progress event
 
     def note(self, seen: Sequence[ClientSeen], beats: Sequence[Heartbeat]) -> list[MurmurError | None]:
-        """Write all heartbeats; returns for each why it was refused, or None."""
-        with self._db.write() as t:
+        """Write polls and heartbeats, and return for each heartbeat why it was refused, or None."""
+        with self._db.write() as transaction:
             if seen:
-                _see(t, {s.client: s for s in seen})
-            return self._record(t, beats) if beats else []
+                _record_polls(transaction, {poll.client: poll for poll in seen})
+            return self._record_heartbeats(transaction, beats) if beats else []
 
-    def _record(self, t: Transaction, beats: Sequence[Heartbeat]) -> list[MurmurError | None]:
-        rows = {row.id: row for row in t.execute(_PARTS, {"ids": list({s.assignment for s in beats})})}
-        refused: list[MurmurError | None] = []
-        moved = list[dict[str, Any]]()
-        turned = list[dict[str, Any]]()
-        unchanged = list[dict[str, Any]]()
-        runs = set[str]()
+    def _record_heartbeats(self, transaction: Transaction, beats: Sequence[Heartbeat]) -> list[MurmurError | None]:
+        """Write heartbeats to their assignments, and return for each why it was refused, or None.
+
+        The accepted ones are sorted by the columns that they change, so that three statements write all of them.
+        """
+        assignment_ids = list({beat.assignment for beat in beats})
+        rows = {row.id: row for row in transaction.execute(_ASSIGNMENTS_BY_ID, {"ids": assignment_ids})}
+
+        refusals: list[MurmurError | None] = []
+        only_alive = list[dict[str, Any]]()
+        progressed = list[dict[str, Any]]()
+        changed_phase = list[dict[str, Any]]()
+        runs_with_progress = set[str]()
         for beat in beats:
             row = rows.get(beat.assignment)
-            refused.append(_refusal(row, beat))
-            if row is None or refused[-1] is not None:
+            error = _refusal(row, beat)
+            refusals.append(error)
+            if row is None or error is not None:
                 continue
-            counts = _counts(beat.said)
+
+            position = _position_of(beat.progress)
             if row.state == "uploaded":  # the complete update was already counted
-                counts = (*counts[:3], row.bytes)
-            key = {"_id": row.id, "_fence": row.fence, "_now": t.now}
-            if counts == (row.phase, row.step, row.steps, row.bytes):
-                unchanged.append(key)
+                position = position._replace(sent_bytes=row.bytes)
+            values = {"_id": row.id, "_fence": row.fence, "_now": transaction.now}
+            if position == (row.phase, row.step, row.steps, row.bytes):
+                only_alive.append(values)
                 continue
-            phase, step, steps, sent = counts
-            gap_s = max(row.gap_s, t.now - row.progress_at)
-            values = {**key, "_phase": phase, "_step": step, "_steps": steps, "_bytes": sent, "_gap_s": gap_s}
-            if phase == row.phase:
-                moved.append(values)
+
+            values |= {
+                "_phase": position.phase,
+                "_step": position.step,
+                "_steps": position.steps,
+                "_bytes": position.sent_bytes,
+                "_gap_s": max(row.gap_s, transaction.now - row.progress_at),  # its longest time without progress
+            }
+            if position.phase == row.phase:
+                progressed.append(values)
             else:
-                turned.append({**values, "_phases": phases_with(row.phases, phase, t.now)})
-            runs.add(row.run)
-        if moved:
-            t.execute(_MOVED, moved)
-        if turned:
-            t.execute(_TURNED, turned)
-        if unchanged:
-            t.execute(_UNCHANGED, unchanged)
-        for run in sorted(runs):
-            self._log_progress(t, run)
-        return refused
+                changed_phase.append({**values, "_phases": phases_with(row.phases, position.phase, transaction.now)})
+            runs_with_progress.add(row.run)
 
-    def _log_progress(self, t: Transaction, run: str) -> None:
+        if progressed:
+            transaction.execute(_RECORD_PROGRESS, progressed)
+        if changed_phase:
+            transaction.execute(_RECORD_NEW_PHASE, changed_phase)
+        if only_alive:
+            transaction.execute(_RECORD_ALIVE, only_alive)
+        for run in sorted(runs_with_progress):
+            self._log_progress(transaction, run)
+        return refusals
+
+    def _log_progress(self, transaction: Transaction, run: str) -> None:
         """Log one event for the progress of a run's clients; the next one replaces it, to keep the log small."""
-        logged_at, last = self._last_event.get(run, (0.0, 0))
-        if t.now - logged_at < EVENT_S:
+        logged_at, last_event_id = self._last_event.get(run, (0.0, 0))
+        if transaction.now - logged_at < EVENT_INTERVAL_S:
             return
-        if last:
-            t.execute(delete(event).where(event.c.id == last))
-        t.append("progress", run)
-        self._last_event[run] = (t.now, t.newest_event)
+        if last_event_id:
+            transaction.execute(delete(event).where(event.c.id == last_event_id))
+        transaction.append("progress", run)
+        self._last_event[run] = (transaction.now, transaction.newest_event)
 
 
-_PARTS = (
+_ASSIGNMENTS_BY_ID = (
     select(
         *(assignment.c[name] for name in ("id", "run", "client", "state", "fence", "phase", "step", "steps", "bytes"))
     )
@@ -112,10 +128,10 @@ _PARTS = (
     .where(assignment.c.id.in_(bindparam("ids", expanding=True)))
 )
 # SQLAlchemy does not support IN with several parameter sets
-_STILL = or_(*(assignment.c.state == state for state in HELD))
-_MINE = (assignment.c.id == bindparam("_id"), assignment.c.fence == bindparam("_fence"), _STILL)
-_UNCHANGED = update(assignment).where(*_MINE).values(heard_at=bindparam("_now"))
-_MOVED = _UNCHANGED.values(
+_IS_HELD = or_(*(assignment.c.state == state for state in HELD))
+_OF_CURRENT_HOLDER = (assignment.c.id == bindparam("_id"), assignment.c.fence == bindparam("_fence"), _IS_HELD)
+_RECORD_ALIVE = update(assignment).where(*_OF_CURRENT_HOLDER).values(heard_at=bindparam("_now"))
+_RECORD_PROGRESS = _RECORD_ALIVE.values(
     progress_at=bindparam("_now"),
     phase=bindparam("_phase"),
     step=bindparam("_step"),
@@ -123,14 +139,24 @@ _MOVED = _UNCHANGED.values(
     bytes=bindparam("_bytes"),
     gap_s=bindparam("_gap_s"),
 )
-_TURNED = _MOVED.values(phases=bindparam("_phases"))  # started another phase
+_RECORD_NEW_PHASE = _RECORD_PROGRESS.values(phases=bindparam("_phases"))  # started another phase
 
 
-def _counts(said: Progress) -> tuple[str, int, int, int]:
-    """(phase, step, steps, bytes sent). Downloaded bytes count as steps, because they are not sent."""
-    if said.phase == "downloading":
-        return said.phase, said.bytes, said.steps, 0
-    return said.phase, said.step, said.steps, said.bytes if said.phase == "uploading" else 0
+class _Position(NamedTuple):
+    """How far a client is with its assignment, as the assignment's row stores it."""
+
+    phase: str
+    step: int
+    steps: int
+    sent_bytes: int
+
+
+def _position_of(progress: Progress) -> _Position:
+    """Return the position that a client reports. Downloaded bytes count as steps, because they are not sent."""
+    if progress.phase == "downloading":
+        return _Position(progress.phase, progress.bytes, progress.steps, 0)
+    sent_bytes = progress.bytes if progress.phase == "uploading" else 0
+    return _Position(progress.phase, progress.step, progress.steps, sent_bytes)
 
 
 def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:
@@ -139,20 +165,29 @@ def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:
     return refusal(row._mapping, beat.fence)
 
 
-def _see(t: Transaction, seen: dict[str, ClientSeen]) -> None:
-    rows = {row.id: row for row in t.execute(_BEFORE, {"names": list(seen)})}
-    if back := [name for name, row in rows.items() if (row.expected_at or 0.0) < t.now]:
-        t.append_each("client", [{"client": name, "online": True} for name in back])
-        t.execute(_CHANGED, [{"_id": name, "online_at": t.now} for name in back])
-    until = [{"_id": name, "_now": t.now, "_expected_at": t.now + seen[name].expected_s + ONLINE_S} for name in rows]
-    if until:
-        t.execute(_SEEN, until)
-    if changed := [name for name, row in rows.items() if seen[name].info and row.info != seen[name].info]:
-        t.execute(_CHANGED, [{"_id": name, "info": seen[name].info} for name in changed])
+def _record_polls(transaction: Transaction, seen: dict[str, ClientSeen]) -> None:
+    """Record the polls of clients, by name: who is online again, until when, and what its agent says of itself."""
+    rows = {row.id: row for row in transaction.execute(_CLIENTS_BY_NAME, {"names": list(seen)})}
+
+    back_online = [name for name, row in rows.items() if (row.expected_at or 0.0) < transaction.now]
+    if back_online:
+        transaction.append_each("client", [{"client": name, "online": True} for name in back_online])
+        transaction.execute(_UPDATE_CLIENT, [{"_id": name, "online_at": transaction.now} for name in back_online])
+
+    times = [
+        {"_id": name, "_now": transaction.now, "_expected_at": transaction.now + seen[name].expected_s + ONLINE_S}
+        for name in rows
+    ]
+    if times:
+        transaction.execute(_RECORD_SEEN, times)
+
+    with_new_info = [name for name, row in rows.items() if seen[name].info and row.info != seen[name].info]
+    if with_new_info:
+        transaction.execute(_UPDATE_CLIENT, [{"_id": name, "info": seen[name].info} for name in with_new_info])
 
 
-_BEFORE = select(client.c.id, client.c.expected_at, client.c.info).where(
+_CLIENTS_BY_NAME = select(client.c.id, client.c.expected_at, client.c.info).where(
     client.c.id.in_(bindparam("names", expanding=True))
 )
-_CHANGED = update(client).where(client.c.id == bindparam("_id"))  # the columns are those named at execution
-_SEEN = _CHANGED.values(seen_at=bindparam("_now"), expected_at=bindparam("_expected_at"))
+_UPDATE_CLIENT = update(client).where(client.c.id == bindparam("_id"))  # the columns are those named at execution
+_RECORD_SEEN = _UPDATE_CLIENT.values(seen_at=bindparam("_now"), expected_at=bindparam("_expected_at"))

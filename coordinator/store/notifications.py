@@ -18,16 +18,19 @@ from .tables import client, event, notification
 
 
 class Notifications:
+    """The subscriptions, and the events about absent clients that they may report."""
+
     def __init__(self, db: Database, vault: Vault) -> None:
         self._db = db
         self._vault = vault
 
     def all(self) -> list[NotificationView]:
-        with self._db.read() as c:
-            rows = c.execute(select(notification).order_by(notification.c.id)).mappings()
-            return [self._view({**row}) for row in rows]
+        with self._db.read() as connection:
+            rows = connection.execute(select(notification).order_by(notification.c.id)).mappings()
+            return [self._decrypted_view({**row}) for row in rows]
 
-    def _view(self, row: dict[str, Any]) -> NotificationView:
+    def _decrypted_view(self, row: dict[str, Any]) -> NotificationView:
+        """Return a subscription with its decrypted destination, or marked as unreadable if the key is missing."""
         try:
             if encrypted := row["settings"].get("encrypted"):  # earlier releases stored the destination as it is
                 row["settings"]["destination"] = json.loads(self._vault.decrypt(encrypted))
@@ -35,41 +38,50 @@ class Notifications:
             row |= {"readable": False, "error": error.detail}
         return NotificationView.model_validate(row)
 
-    def add(self, wanted: Subscription, *, by: str) -> None:
-        """Subscribe to the events from now on. Replaces a subscription that differs at most in its secrets."""
-        id = sha256_hex(wanted.model_dump_json(exclude={"destination": {"password", "secret"}}).encode())[:16]
-        settings = wanted.model_dump(mode="json", exclude={"destination": {"password", "secret"}})
-        settings["encrypted"] = self._vault.encrypt(wanted.destination.model_dump_json())
+    def add(self, subscription: Subscription, *, by: str) -> None:
+        """Subscribe to the events from now on, replacing a subscription that differs at most in its secrets.
+
+        The complete destination is stored only through the vault. The readable settings have no secrets.
+        """
+        secret_fields = {"destination": {"password", "secret"}}
+        id = sha256_hex(subscription.model_dump_json(exclude=secret_fields).encode())[:16]
+        settings = subscription.model_dump(mode="json", exclude=secret_fields)
+        settings["encrypted"] = self._vault.encrypt(subscription.destination.model_dump_json())
         if "url" in settings["destination"]:  # its path is a secret
-            settings["destination"]["url"] = f"https://{wanted.destination.target}"
-        with self._db.write() as t:
-            t.execute(delete(notification).where(notification.c.id == id))
-            row = {"id": id, "settings": settings, "error": ""}
-            t.execute(insert(notification).values(**row, after=t.scalar(select(func.max(event.c.id))) or 0))
-            note(t, "notification added", wanted.destination.target[:200], by=by)
+            settings["destination"]["url"] = f"https://{subscription.destination.target}"
+
+        with self._db.write() as transaction:
+            transaction.execute(delete(notification).where(notification.c.id == id))
+            newest_event = transaction.scalar(select(func.max(event.c.id))) or 0
+            transaction.execute(insert(notification).values(id=id, settings=settings, error="", after=newest_event))
+            note(transaction, "notification added", subscription.destination.target[:200], by=by)
 
     def remove(self, id: str, *, by: str) -> None:
-        with self._db.write() as t:
-            settings = t.scalar(delete(notification).where(notification.c.id == id).returning(notification.c.settings))
+        """Delete a subscription. Raises NotFound."""
+        with self._db.write() as transaction:
+            deletion = delete(notification).where(notification.c.id == id).returning(notification.c.settings)
+            settings = transaction.scalar(deletion)
             if settings is None:
                 raise NotFound("there is no such notification")
-            note(t, "notification removed", Subscription.model_validate(settings).destination.target[:200], by=by)
+            target = Subscription.model_validate(settings).destination.target
+            note(transaction, "notification removed", target[:200], by=by)
 
     def record(self, id: str, **values: int | str) -> None:
-        """Set `after` or `error`."""
-        with self._db.write() as t:
-            t.execute(update(notification).where(notification.c.id == id).values(**values))
+        """Store a subscription's last handled event (`after`), or why its last message was not delivered (`error`)."""
+        with self._db.write() as transaction:
+            transaction.execute(update(notification).where(notification.c.id == id).values(**values))
 
     def log_absences(self) -> None:
         """Log each approved client that has gone offline, once per absence, unless its staff stopped it."""
         unlogged = func.coalesce(client.c.offline_at, 0) < client.c.expected_at
-        gone = (client.c.state == "active", client.c.expected_at < self._db.clock(), unlogged)
-        with self._db.read() as c:
-            if c.scalar(select(client.c.id).where(*gone).limit(1)) is None:
+        newly_offline = (client.c.state == "active", client.c.expected_at < self._db.clock(), unlogged)
+        with self._db.read() as connection:  # usually there is none, and then the write lock is not needed
+            if connection.scalar(select(client.c.id).where(*newly_offline).limit(1)) is None:
                 return
-        with self._db.write() as t:
-            cause = client.c.availability[("site", "code")].as_string()
-            names = t.execute(select(client.c.id).where(*gone, cause.is_distinct_from("stopped"))).scalars().all()
-            t.execute(update(client).where(*gone).values(offline_at=t.now))
+
+        not_stopped = client.c.availability[("site", "code")].as_string().is_distinct_from("stopped")
+        with self._db.write() as transaction:
+            names = transaction.execute(select(client.c.id).where(*newly_offline, not_stopped)).scalars().all()
+            transaction.execute(update(client).where(*newly_offline).values(offline_at=transaction.now))
             for name in sorted(names):
-                t.append("client", client=name, state="offline")
+                transaction.append("client", client=name, state="offline")

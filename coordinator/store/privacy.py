@@ -25,46 +25,56 @@ class Spent:
 
 
 class Ledger:
+    """The privacy events of runs and their totals."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def of(self, run_id: str) -> list[PrivacyEvent]:
-        """All privacy events of a run, including sums without a version."""
+        """Return all privacy events of a run, oldest first, including sums without a version."""
         query = select(privacy_event.c.event).where(privacy_event.c.run == run_id)
-        with self._db.read() as c:
-            return [PrivacyEvent.from_json(row) for row in c.scalars(query.order_by(privacy_event.c.at))]
+        with self._db.read() as connection:
+            return [PrivacyEvent.from_json(row) for row in connection.scalars(query.order_by(privacy_event.c.at))]
 
     def rounds(self, runs: Sequence[str]) -> dict[str, dict[str, int]]:
-        """Number of training rounds by run and client in which the client's update was accepted."""
-        of_round = and_(round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train")
-        query = select(assignment.c.run, assignment.c.client, func.count(distinct(assignment.c.round)))
-        query = query.join(update, update.c.assignment == assignment.c.id).join(round_, of_round)
-        query = query.where(assignment.c.run.in_(runs))
-        found: dict[str, dict[str, int]] = {}
-        with self._db.read() as c:
-            for run_id, name, count in c.execute(query.group_by(assignment.c.run, assignment.c.client)):
-                found.setdefault(run_id, {})[name] = count
-        return found
+        """Return, by run and client, the number of training rounds in which the client's update was accepted."""
+        of_training_round = and_(
+            round_.c.run == assignment.c.run, round_.c.n == assignment.c.round, round_.c.kind == "train"
+        )
+        query = (
+            select(assignment.c.run, assignment.c.client, func.count(distinct(assignment.c.round)))
+            .join(update, update.c.assignment == assignment.c.id)
+            .join(round_, of_training_round)
+            .where(assignment.c.run.in_(runs))
+            .group_by(assignment.c.run, assignment.c.client)
+        )
+        counts: dict[str, dict[str, int]] = {}
+        with self._db.read() as connection:
+            for run_id, name, count in connection.execute(query):
+                counts.setdefault(run_id, {})[name] = count
+        return counts
 
     def unreported(self) -> list[str]:
-        """Ended runs whose final epsilon has not been computed yet."""
+        """Return the ended runs whose final epsilon, that of the PLD accountant, has not been computed yet."""
         query = select(run.c.id, run.c.epsilon).where(run.c.state != "running", run.c.epsilon.is_not(None))
         query = query.where(run.c.tallied == false())
-        with self._db.read() as c:
-            return [name for name, shown in c.execute(query) if shown["accountant"] != "pld"]
+        with self._db.read() as connection:
+            return [run_id for run_id, epsilon in connection.execute(query) if epsilon["accountant"] != "pld"]
 
     def report(self, run_id: str, total: PrivacyView) -> None:
         """Store a run's final privacy cost."""
-        with self._db.write() as t:
-            _show(t, run_id, total)
+        with self._db.write() as transaction:
+            _store_total(transaction, run_id, total)
 
 
-def spend(t: Transaction, key: Key, spent: Spent) -> None:
-    t.execute(insert(privacy_event).values(**key._asdict(), event=spent.event.to_json(), at=t.now))
-    _show(t, key.run, spent.total, round=key.round, attempt=key.attempt)
+def spend(transaction: Transaction, key: Key, spent: Spent) -> None:
+    """Add an attempt's privacy event to the ledger, and store the run's new total."""
+    transaction.execute(insert(privacy_event).values(**key._asdict(), event=spent.event.to_json(), at=transaction.now))
+    _store_total(transaction, key.run, spent.total, round=key.round, attempt=key.attempt)
 
 
-def _show(t: Transaction, run_id: str, total: PrivacyView, **where: int) -> None:
-    t.execute(change(run).where(run.c.id == run_id).values(epsilon=total.model_dump(mode="json")))
-    told = total.model_dump(mode="json", include={"value", "delta", "unit", "accountant"})
-    t.append("privacy", run_id, **told, **where)
+def _store_total(transaction: Transaction, run_id: str, total: PrivacyView, **round_and_attempt: int) -> None:
+    """Store a run's total privacy cost in its row, and announce it in the event log."""
+    transaction.execute(change(run).where(run.c.id == run_id).values(epsilon=total.model_dump(mode="json")))
+    summary = total.model_dump(mode="json", include={"value", "delta", "unit", "accountant"})
+    transaction.append("privacy", run_id, **summary, **round_and_attempt)

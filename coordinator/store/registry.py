@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, RowMapping, Select, and_, func, insert, select
+from sqlalchemy import ColumnElement, Connection, RowMapping, Select, and_, func, insert, select
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import Conflict, NotFound
@@ -16,19 +16,36 @@ from .sql.database import Database, Transaction
 from .sql.times import utc
 from .tables import alias, assignment, evaluation, event, manifest, run, version
 
-_under = alias.alias("under")
-_moves = (
-    select(alias, version.c.sha256, _under.c.run.label("under_run"), _under.c.version.label("under_version"))
+_rollback_target = alias.alias("under")  # the move that a rollback would return to
+_MOVES = (  # each change of an alias, with its version's hash and the target of a rollback
+    select(
+        alias,
+        version.c.sha256,
+        _rollback_target.c.run.label("under_run"),
+        _rollback_target.c.version.label("under_version"),
+    )
     .join(version, and_(version.c.run == alias.c.run, version.c.n == alias.c.version))
     .outerjoin(
-        _under,
-        and_(_under.c.model == alias.c.model, _under.c.alias == alias.c.alias, _under.c.n == alias.c.before),
+        _rollback_target,
+        and_(
+            _rollback_target.c.model == alias.c.model,
+            _rollback_target.c.alias == alias.c.alias,
+            _rollback_target.c.n == alias.c.before,
+        ),
     )
 )
 
 
 class Origin(NamedTuple):
-    """Digests of a run's recipe and code and of a version's manifest, and where its first model came from."""
+    """Where a version came from.
+
+    Attributes:
+        recipe: The SHA-256 of its run's recipe.
+        code: The SHA-256 of the task's file; empty if unknown.
+        manifest: The SHA-256 of its round's manifest; empty if it has none.
+        version: The version of another run from which its run started, if any.
+        creator: The client that created the run's first model; empty if none did.
+    """
 
     recipe: str
     code: str
@@ -38,163 +55,248 @@ class Origin(NamedTuple):
 
 
 class Registry:
+    """Models and their aliases. A model is the set of runs with one name, and each change of an alias is a move."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def aliases(self, model: str | None = None) -> list[AliasView]:
-        """The current target of each alias, by model and alias; removed ones have none."""
-        last = select(alias.c.model, alias.c.alias, func.max(alias.c.n).label("n"))
-        last = last.group_by(alias.c.model, alias.c.alias).subquery()
-        same = and_(last.c.model == alias.c.model, last.c.alias == alias.c.alias, last.c.n == alias.c.n)
-        query = _moves.join(last, same).where(alias.c.action != "removed").order_by(alias.c.model, alias.c.alias)
-        return self._views(query if model is None else query.where(alias.c.model == model))
+        """Return the current target of each alias, ordered by model and alias. Removed aliases are left out."""
+        newest_moves = (
+            select(alias.c.model, alias.c.alias, func.max(alias.c.n).label("n"))
+            .group_by(alias.c.model, alias.c.alias)
+            .subquery()
+        )
+        is_newest = and_(
+            newest_moves.c.model == alias.c.model, newest_moves.c.alias == alias.c.alias, newest_moves.c.n == alias.c.n
+        )
+        query = _MOVES.join(newest_moves, is_newest).where(alias.c.action != "removed")
+        if model is not None:
+            query = query.where(alias.c.model == model)
+        return self._read_views(query.order_by(alias.c.model, alias.c.alias))
 
     def models(self, search: str, most: int) -> tuple[list[tuple[str, int, str]], int]:
-        """Names of models with the number of their runs and the newest run, preferably finished; and their number.
+        """List models, which are the names of runs: those with aliases first, then those with the newest runs.
 
-        search: text in the name. Models with aliases come first, then those with the newest runs.
+        Args:
+            search: If not empty, a text that the name must contain.
+            most: The maximum number of models.
+
+        Returns:
+            For each model its name, its number of runs and the id of its newest run, preferably a finished one. And
+            the number of all models that match.
         """
-        named = run.c.name.in_(select(alias.c.model))
-        newest = func.max(run.c.created_at)
-        query = select(run.c.name, func.count().label("runs"), newest.label("at")).group_by(run.c.name)
+        has_alias = run.c.name.in_(select(alias.c.model))
+        newest_start = func.max(run.c.created_at)
+        query = select(run.c.name, func.count().label("runs"), newest_start.label("at")).group_by(run.c.name)
         query = query.where(run.c.deleted_at.is_(None), run.c.id.not_in(select(evaluation.c.run)))
         if search:
             query = query.where(run.c.name.icontains(search, autoescape=True))
-        with self._db.read() as c:
-            total = c.scalar(select(func.count()).select_from(query.subquery())) or 0
-            rows = c.execute(query.order_by(named.desc(), newest.desc(), run.c.name).limit(most)).all()
-            first = select(run.c.id).where(run.c.deleted_at.is_(None)).order_by(run.c.created_at.desc()).limit(1)
-            of_name = {row.name: first.where(run.c.name == row.name) for row in rows}
-            last = {name: c.scalar(q.where(run.c.state == "finished")) or c.scalar(q) for name, q in of_name.items()}
-        return [(row.name, row.runs, last[row.name] or "") for row in rows], total
+
+        with self._db.read() as connection:
+            total = connection.scalar(select(func.count()).select_from(query.subquery())) or 0
+            query = query.order_by(has_alias.desc(), newest_start.desc(), run.c.name).limit(most)
+            rows = connection.execute(query).all()
+            return [(row.name, row.runs, _newest_run(connection, row.name)) for row in rows], total
 
     def history(self, model: str) -> list[AliasView]:
-        """Every change of a model's aliases, newest first; raises NotFound for an unknown model."""
-        found = self._views(_moves.where(alias.c.model == model).order_by(alias.c.at.desc(), alias.c.n.desc()))
-        if not found:
-            with self._db.read() as c:
-                if c.scalar(select(run.c.id).where(run.c.name == model).limit(1)) is None:
+        """Return every change of a model's aliases, newest first. Raises NotFound for an unknown model."""
+        query = _MOVES.where(alias.c.model == model).order_by(alias.c.at.desc(), alias.c.n.desc())
+        moves = self._read_views(query)
+        if not moves:
+            with self._db.read() as connection:
+                if connection.scalar(select(run.c.id).where(run.c.name == model).limit(1)) is None:
                     raise NotFound(Why.NO_MODEL(model=model))
-        return found
+        return moves
 
     def promote(self, run_id: str, n: int, name: str, *, by: str) -> None:
-        """Set an alias of the run's model to a version, unless it already points to it. Raises NotFound."""
+        """Point the alias `name` of the run's model to version n, unless it already points to it.
+
+        Raises:
+            NotFound: There is no such version.
+            Conflict: Its file was deleted.
+        """
         query = select(run.c.name).join(version, version.c.run == run.c.id)
-        with self._db.write() as t:
-            model = t.scalar(query.where(version.c.run == run_id, version.c.n == n))
+        with self._db.write() as transaction:
+            model = transaction.scalar(query.where(version.c.run == run_id, version.c.n == n))
             if model is None:
                 raise NotFound(Why.NO_VERSION(n=n, run=run_id))
-            now = _newest(t, model, name)
-            is_set = now is not None and now["action"] != "removed"
-            if not (now and is_set and (now["run"], now["version"]) == (run_id, n)):
-                to = VersionRef(run=run_id, n=n)
-                _move(t, model, name, now, to, before=now["n"] if now and is_set else 0, action="promoted", by=by)
+
+            newest = _newest_move(transaction, model, name)
+            rollback_move = 0  # a new or removed alias has nothing to roll back to
+            if newest is not None and newest["action"] != "removed":
+                if (newest["run"], newest["version"]) == (run_id, n):
+                    return
+                rollback_move = newest["n"]
+            target = VersionRef(run=run_id, n=n)
+            _append_move(transaction, model, name, newest, target, before=rollback_move, action="promoted", by=by)
 
     def rollback(self, model: str, name: str, *, by: str, seen: int | None = None) -> None:
         """Set an alias back to the target before its last promotion that was not undone.
 
-        seen: the newest change that the caller knows. Raises NotFound, and Conflict if there is no previous target or
-        the alias was changed meanwhile.
+        Args:
+            model: The model.
+            name: The alias.
+            by: The user, for the logs.
+            seen: The number of the newest change that the caller knows, if it is to be checked.
+
+        Raises:
+            NotFound: The model has no such alias.
+            Conflict: There is no previous target, its file was deleted, or the alias was changed since `seen`.
         """
-        with self._db.write() as t:
-            now = _standing(t, model, name, seen)
-            if not now["before"]:
-                raise Conflict(f"{name} has no version before {now['run']}@{now['version']}: promote one")
-            under = t.execute(select(alias).where(*_of(model, name), alias.c.n == now["before"])).mappings().one()
-            to = VersionRef(run=under["run"], n=under["version"])
-            _move(t, model, name, now, to, before=under["before"], action="rolled_back", by=by)
+        with self._db.write() as transaction:
+            newest = _current_move(transaction, model, name, seen)
+            if not newest["before"]:
+                raise Conflict(f"{name} has no version before {newest['run']}@{newest['version']}: promote one")
+
+            query = select(alias).where(*_is_alias(model, name), alias.c.n == newest["before"])
+            restored = transaction.execute(query).mappings().one()
+            target = VersionRef(run=restored["run"], n=restored["version"])
+            _append_move(
+                transaction, model, name, newest, target, before=restored["before"], action="rolled_back", by=by
+            )
 
     def remove(self, model: str, name: str, *, by: str, seen: int | None = None) -> None:
-        """Remove an alias; its history remains, and a later promotion starts a new one.
+        """Remove an alias. Its history remains, and a later promotion starts a new one.
 
-        Raises the same errors as `rollback`.
+        Raises:
+            NotFound: The model has no such alias.
+            Conflict: The alias has changed since the change with the number `seen`.
         """
-        with self._db.write() as t:
-            now = _standing(t, model, name, seen)
-            last = VersionRef(run=now["run"], n=now["version"])
-            _move(t, model, name, now, last, before=0, action="removed", by=by)
+        with self._db.write() as transaction:
+            newest = _current_move(transaction, model, name, seen)
+            last_target = VersionRef(run=newest["run"], n=newest["version"])
+            _append_move(transaction, model, name, newest, last_target, before=0, action="removed", by=by)
 
     def spent(self, run_id: str, n: int) -> dict[str, Any] | None:
-        """The epsilon recorded when version n was created, as fields of a PrivacyView."""
+        """Return the epsilon recorded when version n was created, as fields of a PrivacyView; None if there is none."""
         query = select(event.c.data).where(event.c.run == run_id, event.c.kind == "privacy")
-        with self._db.read() as c:
-            totals = [data for data in c.scalars(query.order_by(event.c.id)) if data.get("round", n + 1) <= n]
-        known = ("value", "delta", "unit", "accountant")
-        return {key: totals[-1][key] for key in known} | {"spent": len(totals)} if totals else None
+        with self._db.read() as connection:
+            events = connection.scalars(query.order_by(event.c.id))
+            # The event with a run's final total has no round, and so is left out.
+            totals = [total for total in events if total.get("round", n + 1) <= n]
+        if not totals:
+            return None
+        last_total = {field: totals[-1][field] for field in ("value", "delta", "unit", "accountant")}
+        return last_total | {"spent": len(totals)}
 
     def origin(self, run_id: str, n: int) -> Origin:
-        """The origin of a version; raises NotFound for an unknown run."""
-        first = select(version.c.sha256).where(version.c.run == run_id, version.c.n == 0).scalar_subquery()
-        trained = (version.c.sha256 == first, version.c.run != run_id, version.c.n > 0)
-        made = select(manifest.c.sha256).where(manifest.c.run == run_id, manifest.c.round == n)
-        created = (assignment.c.run == run_id, assignment.c.round == 0, assignment.c.state == "counted")
-        with self._db.read() as c:
-            row = c.execute(select(run.c.recipe, run.c.code).where(run.c.id == run_id)).first()
+        """Return the digests behind version n of a run, and where the run's first model came from.
+
+        Raises:
+            NotFound: There is no such run.
+        """
+        first_model = select(version.c.sha256).where(version.c.run == run_id, version.c.n == 0).scalar_subquery()
+        source_query = (  # the oldest trained version of another run that is the same file
+            select(version.c.run, version.c.n)
+            .where(version.c.sha256 == first_model, version.c.run != run_id, version.c.n > 0)
+            .order_by(version.c.created_at)
+            .limit(1)
+        )
+        manifest_query = select(manifest.c.sha256).where(manifest.c.run == run_id, manifest.c.round == n)
+        creator_query = select(assignment.c.client).where(  # in round 0, a client creates the first model
+            assignment.c.run == run_id, assignment.c.round == 0, assignment.c.state == "counted"
+        )
+
+        with self._db.read() as connection:
+            row = connection.execute(select(run.c.recipe, run.c.code).where(run.c.id == run_id)).first()
             if row is None:
                 raise NotFound(Why.NO_RUN(run=run_id))
-            source = c.execute(
-                select(version.c.run, version.c.n).where(*trained).order_by(version.c.created_at).limit(1)
-            ).first()
+            source = connection.execute(source_query).first()
             return Origin(
                 recipe=sha256_hex(canonical_json(row.recipe)),
                 code=row.code,
-                manifest=c.scalar(made) or "",
+                manifest=connection.scalar(manifest_query) or "",
                 version=VersionRef(run=source.run, n=source.n) if source else None,
-                creator=c.scalar(select(assignment.c.client).where(*created)) or "",
+                creator=connection.scalar(creator_query) or "",
             )
 
-    def _views(self, query: Select[Any]) -> list[AliasView]:
-        with self._db.read() as c:
-            return [_view(row) for row in c.execute(query).mappings()]
+    def _read_views(self, query: Select[Any]) -> list[AliasView]:
+        with self._db.read() as connection:
+            return [_alias_view(row) for row in connection.execute(query).mappings()]
 
 
-def _of(model: str, name: str) -> tuple[ColumnElement[bool], ColumnElement[bool]]:
+def _newest_run(connection: Connection, model: str) -> str:
+    """Return the id of a model's newest finished run, or else of its newest run; deleted ones don't count."""
+    query = select(run.c.id).where(run.c.deleted_at.is_(None), run.c.name == model)
+    query = query.order_by(run.c.created_at.desc()).limit(1)
+    return connection.scalar(query.where(run.c.state == "finished")) or connection.scalar(query) or ""
+
+
+def _is_alias(model: str, name: str) -> tuple[ColumnElement[bool], ColumnElement[bool]]:
     return alias.c.model == model, alias.c.alias == name
 
 
-def _newest(t: Transaction, model: str, name: str) -> RowMapping | None:
-    return t.execute(select(alias).where(*_of(model, name)).order_by(alias.c.n.desc()).limit(1)).mappings().first()
+def _newest_move(transaction: Transaction, model: str, name: str) -> RowMapping | None:
+    query = select(alias).where(*_is_alias(model, name)).order_by(alias.c.n.desc()).limit(1)
+    return transaction.execute(query).mappings().first()
 
 
-def _standing(t: Transaction, model: str, name: str, seen: int | None) -> RowMapping:
-    """The newest valid change of an alias; raises NotFound, and Conflict if it is not the one in `seen`."""
-    now = _newest(t, model, name)
-    if now is None or now["action"] == "removed":
-        raise NotFound(f"{model!r} has no alias {name!r}" + (f": {now['by']} removed it" if now else ""))
-    if seen is not None and seen != now["n"]:
-        raise Conflict(f"{now['by']} has moved {name} to {now['run']}@{now['version']}: reload and try again")
-    return now
+def _current_move(transaction: Transaction, model: str, name: str, seen: int | None) -> RowMapping:
+    """Return an existing alias's newest change. Raises NotFound, and Conflict if its number is not `seen`."""
+    newest = _newest_move(transaction, model, name)
+    if newest is None or newest["action"] == "removed":
+        remark = f": {newest['by']} removed it" if newest else ""
+        raise NotFound(f"{model!r} has no alias {name!r}" + remark)
+    if seen is not None and seen != newest["n"]:
+        raise Conflict(f"{newest['by']} has moved {name} to {newest['run']}@{newest['version']}: reload and try again")
+    return newest
 
 
-def _move(
-    t: Transaction,
+def _append_move(
+    transaction: Transaction,
     model: str,
     name: str,
-    now: RowMapping | None,
-    to: VersionRef,
+    newest: RowMapping | None,
+    target: VersionRef,
     *,
     before: int,
     action: Action,
     by: str,
 ) -> None:
-    deleted = select(version.c.deleted_at).where(version.c.run == to.run, version.c.n == to.n)
-    if action != "removed" and t.scalar(deleted) is not None:
-        raise Conflict(Why.FILE_DELETED(version=str(to)))
-    key = {"model": model, "alias": name, "n": now["n"] + 1 if now else 1}
-    t.execute(insert(alias).values(**key, run=to.run, version=to.n, before=before, action=action, at=t.now, by=by))
-    t.append("alias", to.run, state=action, model=model, alias=name, version=to.n, by=by)
-    note(t, f"alias {action.replace('_', ' ')}", f"{model}: {name}", by=by, version=f"{to.run}@{to.n}")
+    """Append a change to an alias's history, and log it.
+
+    Args:
+        transaction: The transaction.
+        model: The model.
+        name: The alias.
+        newest: The alias's newest change so far; None for a new alias.
+        target: The version that it points to from now on, or pointed to last if it is removed.
+        before: The number of the change that a rollback would return to; 0 for none.
+        action: The kind of change.
+        by: The user.
+
+    Raises:
+        Conflict: The alias would point to a version whose file was deleted.
+    """
+    deleted_at = select(version.c.deleted_at).where(version.c.run == target.run, version.c.n == target.n)
+    if action != "removed" and transaction.scalar(deleted_at) is not None:
+        raise Conflict(Why.FILE_DELETED(version=str(target)))
+
+    key = {"model": model, "alias": name, "n": newest["n"] + 1 if newest else 1}
+    values = {
+        "run": target.run,
+        "version": target.n,
+        "before": before,
+        "action": action,
+        "at": transaction.now,
+        "by": by,
+    }
+    transaction.execute(insert(alias).values(**key, **values))
+    transaction.append("alias", target.run, state=action, model=model, alias=name, version=target.n, by=by)
+    audit_action = f"alias {action.replace('_', ' ')}"
+    note(transaction, audit_action, f"{model}: {name}", by=by, version=f"{target.run}@{target.n}")
 
 
-def _view(r: RowMapping) -> AliasView:
+def _alias_view(row: RowMapping) -> AliasView:
     return AliasView(
-        model=r["model"],
-        alias=r["alias"],
-        n=r["n"],
-        action=r["action"],
-        version=VersionRef(run=r["run"], n=r["version"]),
-        sha256=r["sha256"],
-        before=VersionRef(run=r["under_run"], n=r["under_version"]) if r["before"] else None,
-        at=utc(r["at"]),
-        by=r["by"],
+        model=row["model"],
+        alias=row["alias"],
+        n=row["n"],
+        action=row["action"],
+        version=VersionRef(run=row["run"], n=row["version"]),
+        sha256=row["sha256"],
+        before=VersionRef(run=row["under_run"], n=row["under_version"]) if row["before"] else None,
+        at=utc(row["at"]),
+        by=row["by"],
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, func, insert, select, update
@@ -15,91 +15,136 @@ from .sql.database import Transaction
 from .tables import metric, result, run, version
 
 
-def add_version(t: Transaction, values: Mapping[str, Any]) -> None:
+def add_version(transaction: Transaction, values: Mapping[str, Any]) -> None:
     """Insert a version that was created now."""
-    newest = t.scalar(select(func.max(version.c.ordered_at)).where(version.c.run == values["run"]))
-    t.execute(insert(version).values(**values, created_at=t.now, ordered_at=max(t.now, newest or 0.0)))
+    newest_ordered_at = transaction.scalar(select(func.max(version.c.ordered_at)).where(version.c.run == values["run"]))
+    ordered_at = max(transaction.now, newest_ordered_at or 0.0)  # keeps the run's order even if the clock was set back
+    transaction.execute(insert(version).values(**values, created_at=transaction.now, ordered_at=ordered_at))
 
 
 def add_metrics(
-    t: Transaction,
+    transaction: Transaction,
     run_id: str,
     measured: Mapping[int, Mapping[str, tuple[float, float]]],
     clients: Collection[str] = (),
     *,
     counts: bool = True,
 ) -> None:
-    """Insert metrics: by version and name, their sum and their count, which is above 0.
+    """Insert a round's metrics, and update the run's newest and best value of each in the table `result`.
 
-    clients: of their round. counts: if False, the counts are stored as 0.
+    Args:
+        transaction: The transaction that commits the round.
+        run_id: The run.
+        measured: The sum and the count of each metric, by version and name. Counts are above 0.
+        clients: The clients of the round.
+        counts: Whether the counts may be published. If not, they are stored as 0.
     """
-    sites = [*listed_sites(clients)] or None
-    rows: list[dict[str, Any]] = [
-        {"run": run_id, "version": n, "name": name, "value": total / count, "count": count * counts, "sites": sites}
-        for n, sums in sorted(measured.items())
-        for name, (total, count) in sums.items()
-    ]
+    sites = list(listed_sites(clients)) or None  # None: unknown, or too many to list
+    rows: list[dict[str, Any]] = []
+    for n, sums in sorted(measured.items()):
+        for name, (total, count) in sums.items():
+            row = {"run": run_id, "version": n, "name": name, "value": total / count, "sites": sites}
+            rows.append(row | {"count": count if counts else 0.0})
     if not rows:
         return
-    known = {r["name"]: dict(r) for r in t.execute(select(result).where(result.c.run == run_id)).mappings()}
+
+    result_rows = transaction.execute(select(result).where(result.c.run == run_id)).mappings()
+    stored = {row["name"]: dict(row) for row in result_rows}
     # A run that got more rounds measures its last version again; the values of its final evaluation stay.
-    rows = [row for row in rows if row["name"] not in known or known[row["name"]]["version"] != row["version"]]
+    rows = [row for row in rows if row["name"] not in stored or stored[row["name"]]["version"] != row["version"]]
     if rows:
-        t.execute(insert(metric), rows)
-    recipe = t.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
-    changed: dict[str, dict[str, Any]] = {}
-    for row in rows:
-        before = changed.get(row["name"]) or known.get(row["name"])
-        lower = lower_is_better(row["name"], directions_of(recipe))
-        changed[row["name"]] = values = _with(before, row, lower=lower)
-        if values["sites"] and values["sites"] != sites:
-            values |= _best_at_usual_sites(t, row, recipe["cohort"]["size"], lower=lower)
-    selecting = selecting_metric(recipe.get("metrics", ()), recipe.get("stop", {}).get("metric", "loss"))
-    if selected := changed.get(selecting) or known.get(selecting):  # test data must not choose a version
-        at_best = select(metric).where(metric.c.run == run_id, metric.c.version == selected["best_version"])
-        for there in t.execute(at_best).all():
-            if there.name in changed and there.name not in OF_TRAINING:
-                changed[there.name] |= {"best_version": there.version, "best": there.value}
-    for name, values in changed.items():
-        if name in known:
-            t.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))
+        transaction.execute(insert(metric), rows)
+
+    for name, values in _changed_results(transaction, run_id, stored, rows).items():
+        if name in stored:
+            transaction.execute(update(result).where(result.c.run == run_id, result.c.name == name).values(**values))
         else:
-            t.execute(insert(result).values(run=run_id, name=name, **values))
+            transaction.execute(insert(result).values(run=run_id, name=name, **values))
 
 
-def counted_sites(c: Connection, task: str) -> dict[str, Sites]:
-    """For each run of a task, the sites of its first metrics; empty if their counts are hidden."""
-    first = select(func.min(metric.c.version)).where(metric.c.run == run.c.id).correlate(run).scalar_subquery()
-    query = select(run.c.id, metric.c.sites, metric.c.count).join(metric, metric.c.run == run.c.id)
-    rows = c.execute(query.where(run.c.task == task, metric.c.version == first).order_by(metric.c.count))
-    return {run_id: tuple(sites or ()) if count else () for run_id, sites, count in rows}
+def counted_sites(connection: Connection, task: str) -> dict[str, Sites]:
+    """Return, for each run of a task, the sites of its first metrics; an empty tuple if their counts are hidden."""
+    first_version = select(func.min(metric.c.version)).where(metric.c.run == run.c.id).correlate(run).scalar_subquery()
+    query = (
+        select(run.c.id, metric.c.sites, metric.c.count)
+        .join(metric, metric.c.run == run.c.id)
+        .where(run.c.task == task, metric.c.version == first_version)
+        .order_by(metric.c.count)  # of a run's rows, the last one wins: that with the highest count
+    )
+    return {run_id: tuple(sites or ()) if count else () for run_id, sites, count in connection.execute(query)}
 
 
 def directions_of(recipe: Mapping[str, Any]) -> Mapping[str, Direction]:
-    """`Recipe.directions` of a stored recipe, without the cost of validating it."""
+    """Return `Recipe.directions` of a stored recipe, without the cost of validating it."""
     return recipe.get("directions", {})
 
 
-def _best_at_usual_sites(t: Transaction, row: Mapping[str, Any], cohort_size: int, *, lower: bool) -> dict[str, Any]:
-    """The best value of this row's metric, among the versions that can be compared."""
+def _changed_results(
+    transaction: Transaction,
+    run_id: str,
+    stored: Mapping[str, Mapping[str, Any]],
+    new_metrics: Sequence[Mapping[str, Any]],
+) -> dict[str, dict[str, Any]]:
+    """Return the new columns of `result` for each metric that was just measured, by name.
+
+    Only versions that were measured at the same sites compete for the best value. If the run has a validation metric,
+    that one chooses the best version for all metrics except those of training, because test data must not choose.
+
+    Args:
+        transaction: The transaction.
+        run_id: The run.
+        stored: The run's rows of `result` so far, by name.
+        new_metrics: The rows that were just inserted into `metric`, ordered by version.
+    """
+    recipe = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
+    changed: dict[str, dict[str, Any]] = {}
+    for row in new_metrics:
+        name = row["name"]
+        lower = lower_is_better(name, directions_of(recipe))
+        values = _result_after(changed.get(name) or stored.get(name), row, lower=lower)
+        if values["sites"] and values["sites"] != row["sites"]:
+            values |= _best_at_usual_sites(transaction, row, recipe["cohort"]["size"], lower=lower)
+        changed[name] = values
+
+    stop_metric = recipe.get("stop", {}).get("metric", "loss")
+    validation_metric = selecting_metric(recipe.get("metrics", ()), stop_metric)
+    validation_result = changed.get(validation_metric) or stored.get(validation_metric)
+    if validation_result:
+        of_best_version = (metric.c.run == run_id, metric.c.version == validation_result["best_version"])
+        for point in transaction.execute(select(metric).where(*of_best_version)).all():
+            if point.name in changed and point.name not in OF_TRAINING:
+                changed[point.name] |= {"best_version": point.version, "best": point.value}
+    return changed
+
+
+def _best_at_usual_sites(
+    transaction: Transaction, row: Mapping[str, Any], cohort_size: int, *, lower: bool
+) -> dict[str, Any]:
+    """Return the best value of this row's metric among the versions measured at the run's usual group of sites."""
     query = select(metric).where(metric.c.run == row["run"], metric.c.name == row["name"]).order_by(metric.c.version)
-    rows = t.execute(query).all()
-    usual = [*usual_sites({r.version: tuple(r.sites or ()) for r in rows}, cohort_size)] or None
-    compared = [r for r in rows if usual in (None, r.sites)]
-    best = min(compared, key=lambda r: (math.isnan(r.value), r.value if lower else -r.value))
+    points = transaction.execute(query).all()
+
+    sites_by_version = {point.version: tuple(point.sites or ()) for point in points}
+    usual = list(usual_sites(sites_by_version, cohort_size)) or None  # None: all versions compete
+    comparable = [point for point in points if usual is None or point.sites == usual]
+    best = min(comparable, key=lambda point: (math.isnan(point.value), point.value if lower else -point.value))
     return {"best_version": best.version, "best": best.value, "sites": usual}
 
 
-def _with(before: Mapping[str, Any] | None, row: Mapping[str, Any], *, lower: bool) -> dict[str, Any]:
-    """A row of `result` after another version was measured."""
+def _result_after(before: Mapping[str, Any] | None, row: Mapping[str, Any], *, lower: bool) -> dict[str, Any]:
+    """Return a metric's newest and best value, as columns of `result`, after a new row of `metric`.
+
+    `before` is None for the metric's first value. `lower` says whether lower values are better.
+    """
     n = row["version"]
     value = row["value"]
     if before is None:
         return {"version": n, "value": value, "best_version": n, "best": value, "sites": row["sites"]}
-    kept = {key: before[key] for key in ("version", "value", "best_version", "best", "sites")}
+
+    after = {column: before[column] for column in ("version", "value", "best_version", "best", "sites")}
     if n >= before["version"]:
-        kept |= {"version": n, "value": value}
-    sign = -1 if lower else 1
-    if math.isnan(before["best"]) or sign * value > sign * before["best"]:
-        kept |= {"best_version": n, "best": value}
-    return kept
+        after |= {"version": n, "value": value}
+    is_better = value < before["best"] if lower else value > before["best"]
+    if math.isnan(before["best"]) or is_better:
+        after |= {"best_version": n, "best": value}
+    return after

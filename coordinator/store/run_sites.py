@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import NamedTuple
 
-from sqlalchemy import select, update
+from sqlalchemy import ColumnElement, Connection, select, update
 
 from murmur.protocol.messages import TASK_TERMS
 from murmur.protocol.reasons import Reason, Why
@@ -15,35 +16,93 @@ from .tables import client, run
 
 
 class RunSites:
+    """The sites that a run has to exclude or point out."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def review(self, run_id: str, recipe: Recipe, *, trains: bool = False, record: bool = True) -> dict[str, Reason]:
-        """Record the online sites whose code differs, and return those that can't join the next round, with why."""
-        code = client.c.info[("code", recipe.task)].as_string()
-        online = [client.c.state == "active", client.c.expected_at > self._db.clock()]
-        online += [client.c.id.in_(recipe.cohort.clients)] if recipe.cohort.clients else []
-        online += [client.c.id.not_in(recipe.cohort.hold_out)] if recipe.cohort.hold_out else []
-        with self._db.read() as c:
-            before, test_only = c.execute(select(run.c.task_code, run.c.test_only).where(run.c.id == run_id)).one()
-            usual = recipe.task_sha256 or (before["code"] if before else "")
-            codes = {name: of for name, of in c.execute(select(client.c.id, code).where(*online, code != usual))}
-            usual = usual or max((counts := Counter(sorted(codes.values()))), key=counts.__getitem__, default="")
-            unfit = {name: of for name, of in codes.items() if not of.startswith(recipe.task_sha256)}
-            if recipe.task_sha256 or recipe.task_options:
-                for name, info in c.execute(select(client.c.id, client.c.info).where(*online)):
-                    if recipe.task in info.get("tasks", ()) and TASK_TERMS not in info.get("knows", ()):
-                        unfit[name] = ""
-        others = {name: of for name, of in codes.items() if of != usual and not recipe.task_sha256} | unfit
-        now = {"code": usual, "other_code": (before["other_code"] if before else {}) | others}
-        if record and (usual or others) and now != before:
-            with self._db.write() as t:
-                t.execute(update(run).where(run.c.id == run_id).values(task_code=now))
-        reasons = {name: Why.TASK_DIFFERS() if of else Why.AGENT_TOO_OLD() for name, of in unfit.items()}
-        return dict.fromkeys((test_only or ()) if trains else (), Why.NO_TRAINING_DATA()) | reasons
+        """Compare the online sites' task code with the run's, and return the sites that can't join the next round.
+
+        If the recipe pins the task's hash, a site with other code is excluded. Otherwise it may take part, and is only
+        recorded in the run's `task_code`, for display.
+
+        Args:
+            run_id: The run.
+            recipe: Its recipe.
+            trains: Whether the next round trains, which excludes the sites without training data.
+            record: Whether to store the sites whose code differs.
+
+        Returns:
+            The reason for each excluded site.
+        """
+        candidates = _online_candidates(recipe, self._db.clock())
+        with self._db.read() as connection:
+            query = select(run.c.task_code, run.c.test_only).where(run.c.id == run_id)
+            recorded, test_only = connection.execute(query).one()
+            comparison = _compare_code(connection, recipe, candidates, recorded["code"] if recorded else "")
+
+        recorded_others = recorded["other_code"] if recorded else {}
+        task_code = {"code": comparison.run_code, "other_code": recorded_others | comparison.differing}
+        if record and (comparison.run_code or comparison.differing) and task_code != recorded:
+            with self._db.write() as transaction:
+                transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+
+        reasons: dict[str, Reason] = {}
+        if trains:
+            for name in test_only or ():
+                reasons[name] = Why.NO_TRAINING_DATA()
+        for name, code in comparison.unfit.items():
+            reasons[name] = Why.TASK_DIFFERS() if code else Why.AGENT_TOO_OLD()
+        return reasons
 
     def add_test_only(self, run_id: str, name: str) -> None:
         """Leave a site out of the run's next training rounds."""
-        with self._db.write() as t:
-            names = t.scalar(select(run.c.test_only).where(run.c.id == run_id).with_for_update()) or ()
-            t.execute(update(run).where(run.c.id == run_id).values(test_only=sorted({*names, name})))
+        with self._db.write() as transaction:
+            names = transaction.scalar(select(run.c.test_only).where(run.c.id == run_id).with_for_update()) or ()
+            transaction.execute(update(run).where(run.c.id == run_id).values(test_only=sorted({*names, name})))
+
+
+class _CodeComparison(NamedTuple):
+    """How the sites' task code compares with a run's. A site's hash is empty if its agent is too old."""
+
+    run_code: str  # the hash that counts as the run's
+    differing: dict[str, str]  # the hash of each site that has other code, including the unfit ones
+    unfit: dict[str, str]  # the hash of each site that can't take part
+
+
+def _online_candidates(recipe: Recipe, now: float) -> list[ColumnElement[bool]]:
+    """Return the conditions for approved, online clients that the recipe's cohort allows."""
+    conditions = [client.c.state == "active", client.c.expected_at > now]
+    if recipe.cohort.clients:
+        conditions.append(client.c.id.in_(recipe.cohort.clients))
+    if recipe.cohort.hold_out:
+        conditions.append(client.c.id.not_in(recipe.cohort.hold_out))
+    return conditions
+
+
+def _compare_code(
+    connection: Connection, recipe: Recipe, candidates: list[ColumnElement[bool]], recorded_code: str
+) -> _CodeComparison:
+    """Compare the hash of the task's code at each candidate site with the run's.
+
+    The run's hash is the one that its recipe pins, or else the one recorded earlier, or else the most common one. A
+    site is unfit if it does not match a pinned hash, or if its agent is too old to obey the recipe's hash or options.
+    """
+    pinned_code = recipe.task_sha256  # may be a prefix; empty if the recipe pins none
+    run_code = pinned_code or recorded_code
+    site_code = client.c.info[("code", recipe.task)].as_string()
+    query = select(client.c.id, site_code).where(*candidates, site_code != run_code)
+    codes = {name: code for name, code in connection.execute(query)}
+    if not run_code:
+        counts = Counter(sorted(codes.values()))  # sorted, so that a tie always has the same winner
+        run_code = max(counts, key=counts.__getitem__, default="")
+
+    unfit = {name: code for name, code in codes.items() if not code.startswith(pinned_code)}
+    if pinned_code or recipe.task_options:
+        for name, info in connection.execute(select(client.c.id, client.c.info).where(*candidates)):
+            if recipe.task in info.get("tasks", ()) and TASK_TERMS not in info.get("knows", ()):
+                unfit[name] = ""
+
+    tolerated = {} if pinned_code else {name: code for name, code in codes.items() if code != run_code}
+    return _CodeComparison(run_code=run_code, differing=tolerated | unfit, unfit=unfit)

@@ -27,7 +27,13 @@ AVAILABLE = Availability()
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Site:
-    """An approved client, with all that decides whether it can work. knows: its agent's features and algorithms."""
+    """An approved client, with everything that decides whether it can work.
+
+    Attributes:
+        knows: The features and algorithms of its agent.
+        suspended_by: The admin who keeps it out of all rounds, or None.
+        availability: What the site itself reports.
+    """
 
     name: str
     contact: str
@@ -39,14 +45,22 @@ class Site:
 
 
 class Sites:
+    """The availability of approved clients."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def all(self, *, reporting: bool = False) -> list[Site]:
-        """The approved clients by name. reporting: only those with a report, which are usually few."""
+        """Return the approved clients, ordered by name.
+
+        Args:
+            reporting: Return only those with a current report of their availability, which are usually few.
+        """
         query = _SITES.add_columns(reachable(self._db.clock()).label("online"))
-        with self._db.read() as c:
-            rows = c.execute(query.where(_REPORTS) if reporting else query).all()
+        if reporting:
+            query = query.where(_HAS_CURRENT_REPORT)
+        with self._db.read() as connection:
+            rows = connection.execute(query).all()
         return [
             Site(
                 name=row.id,
@@ -55,70 +69,93 @@ class Sites:
                 tasks=row.info.get("tasks", ()),
                 knows=row.info.get("knows", ()),
                 suspended_by=row.suspended_by,
-                availability=_availability(row),
+                availability=_availability_of(row),
             )
             for row in rows
         ]
 
-    def report(self, name: str, now: Availability) -> bool:
-        """Store what a client reports; returns whether it has changed."""
-        mine = _SITES.where(client.c.id == name)
-        with self._db.read() as c:  # most reports are repetitions, and need no write
-            row = c.execute(mine).first()
+    def report(self, name: str, availability: Availability) -> bool:
+        """Store the availability that a client reports, and return whether it has changed.
+
+        A change is logged. If the site has given up its current work, the open rounds stop waiting for it.
+        """
+        this_site = _SITES.where(client.c.id == name)
+        with self._db.read() as connection:  # most reports are repetitions, and need no write
+            row = connection.execute(this_site).first()
         if row is None:  # revoked meanwhile
             return False
-        if now == _availability(row) and (now == AVAILABLE or 0 <= self._db.clock() - row.reported_at < 2 * REPEAT_S):
-            return False
-        with self._db.write() as t:
-            if (row := t.execute(mine).first()) is None:
+        if availability == _availability_of(row):
+            # A repeated restriction is written again now and then, because it would otherwise become stale.
+            needs_no_refresh = availability == AVAILABLE or 0 <= self._db.clock() - row.reported_at < 2 * REPEAT_S
+            if needs_no_refresh:
                 return False
-            before = _availability(row)
-            values = None if now == AVAILABLE else now.model_dump(mode="json")
-            t.execute(update(client).where(client.c.id == name).values(availability=values, reported_at=t.now))
-            _log_changes(t, name, before, now)
-            for part in t.execute(_OPEN_PARTS.where(assignment.c.client == name)).all():
-                if before.why(part.run) and not now.why(part.run):  # its time without progress starts now
-                    t.execute(update(assignment).where(assignment.c.id == part.id).values(progress_at=t.now))
-            if now.site and now.absent:
-                _release(t, name, now.site.why)
-        return now != before
+
+        with self._db.write() as transaction:
+            row = transaction.execute(this_site).first()
+            if row is None:
+                return False
+            before = _availability_of(row)
+            values = None if availability == AVAILABLE else availability.model_dump(mode="json")
+            transaction.execute(
+                update(client).where(client.c.id == name).values(availability=values, reported_at=transaction.now)
+            )
+            _log_changes(transaction, name, before, availability)
+
+            for part in transaction.execute(_OPEN_PARTS.where(assignment.c.client == name)).all():
+                wait_has_ended = before.why(part.run) and not availability.why(part.run)
+                if wait_has_ended:  # its time without progress starts now
+                    transaction.execute(
+                        update(assignment).where(assignment.c.id == part.id).values(progress_at=transaction.now)
+                    )
+
+            if availability.site and availability.absent:
+                _drop_from_open_rounds(transaction, name, availability.site.why)
+        return availability != before
 
     def suspend(self, name: str, suspended: bool, *, by: str) -> None:
-        """Keep an approved client out of all rounds, or let it back in. Raises NotFound and Conflict."""
-        with self._db.write() as t:
-            row = t.execute(select(client.c.state, client.c.suspended_by).where(client.c.id == name)).first()
+        """Keep an approved client out of all rounds, including the open ones, or let it back in.
+
+        Raises:
+            NotFound: There is no such client.
+            Conflict: It is not approved.
+        """
+        with self._db.write() as transaction:
+            row = transaction.execute(select(client.c.state, client.c.suspended_by).where(client.c.id == name)).first()
             if row is None:
                 raise NotFound(Why.NO_CLIENT(client=name))
             if row.state != "active":
                 raise Conflict(f"{name!r} is {row.state}: only approved clients can be suspended or reinstated")
             if suspended == (row.suspended_by is not None):
                 return
-            t.execute(update(client).where(client.c.id == name).values(suspended_by=by if suspended else None))
+
+            transaction.execute(
+                update(client).where(client.c.id == name).values(suspended_by=by if suspended else None)
+            )
             action = "suspended" if suspended else "reinstated"
-            t.append("client", client=name, state=action, by=by)
-            note(t, f"client {action}", name, by=by)
+            transaction.append("client", client=name, state=action, by=by)
+            note(transaction, f"client {action}", name, by=by)
             if suspended:
-                _release(t, name, Why.SUSPENDED(by=by))
+                _drop_from_open_rounds(transaction, name, Why.SUSPENDED(by=by))
 
     def open_attempts(self) -> list[Key]:
-        """The current attempts of all real runs, including paused ones."""
+        """Return the current attempts of all real runs, including paused ones."""
         query = select(attempt.c.run, attempt.c.round, attempt.c.n).join(run, run.c.id == attempt.c.run)
-        with self._db.read() as c:
-            rows = c.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None)))
+        with self._db.read() as connection:
+            rows = connection.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None)))
             return sorted(Key(*row) for row in rows)
 
 
-_REPORTS = and_(
+_HAS_CURRENT_REPORT = and_(  # the client has reported a restriction, and that report is not stale
     client.c.availability.is_not(None), client.c.reported_at + STALE_S >= func.coalesce(client.c.seen_at, 0.0)
 )
 _SITES = (
     select(*client.c["id", "info", "suspended_by", "availability", "reported_at"], profile.c.contact)
-    .add_columns(_REPORTS.label("reports"))
+    .add_columns(_HAS_CURRENT_REPORT.label("reports"))
     .outerjoin(profile, profile.c.client == client.c.id)
     .where(client.c.state == "active")
     .order_by(client.c.id)
 )
-_OPEN_PARTS = (  # of which more is expected
+_OPEN_PARTS = (  # assignments from which more is expected; in a masked round, that is so even after the upload
     select(*assignment.c["id", "run", "round", "attempt"])
     .join(attempt, same_attempt())
     .where(assignment.c.state.in_(HELD), assignment.c.phase != "lost")
@@ -127,22 +164,25 @@ _OPEN_PARTS = (  # of which more is expected
 )
 
 
-def _availability(row: Any) -> Availability:
+def _availability_of(row: Any) -> Availability:
     return Availability.model_validate(row.availability) if row.reports else AVAILABLE
 
 
-def _release(t: Transaction, name: str, why: Reason) -> None:
+def _drop_from_open_rounds(transaction: Transaction, name: str, why: Reason) -> None:
     """Let the open rounds continue without a client."""
-    for part in t.execute(_OPEN_PARTS.where(assignment.c.client == name)).all():
-        drop_part(t, Key(part.run, part.round, part.attempt), name, why)
+    for part in transaction.execute(_OPEN_PARTS.where(assignment.c.client == name)).all():
+        drop_part(transaction, Key(part.run, part.round, part.attempt), name, why)
 
 
-def _log_changes(t: Transaction, name: str, before: Availability, now: Availability) -> None:
-    """Log each wait that begins or ends, once."""
-    old = before.causes()
-    new = now.causes()
-    changed = {scope for scope in {*old, *new} if old.get(scope) != new.get(scope)}
-    running = t.execute(select(run.c.id).where(run.c.id.in_(changed), run.c.state == "running")).scalars()
+def _log_changes(transaction: Transaction, name: str, before: Availability, after: Availability) -> None:
+    """Log each wait that begins, ends or gets another cause, once.
+
+    The scope of a wait is a run's id, or "" for the whole site. Waits for runs that are not running are not logged.
+    """
+    old_causes = before.causes()
+    new_causes = after.causes()
+    changed = {scope for scope in {*old_causes, *new_causes} if old_causes.get(scope) != new_causes.get(scope)}
+    running = transaction.execute(select(run.c.id).where(run.c.id.in_(changed), run.c.state == "running")).scalars()
     for scope in sorted(changed & {"", *running}):
-        facts = {"state": "waiting", **stored(new[scope])} if scope in new else {"state": "ready"}
-        t.append("client", scope or None, client=name, **facts)
+        facts = {"state": "waiting", **stored(new_causes[scope])} if scope in new_causes else {"state": "ready"}
+        transaction.append("client", scope or None, client=name, **facts)

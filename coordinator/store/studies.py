@@ -23,51 +23,64 @@ from .tables import attempt, round_, run, study, study_release, version
 
 
 class Studies:
+    """The published dictionaries of studies, and their releases, which fix the sites in each sum."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def publish(self, name: str, sha256: str, values: dict[str, Any], *, by: str) -> None:
         """Publish a dictionary; has no effect if it is already the current one."""
-        with self._db.write() as t:
+        with self._db.write() as transaction:
             newest = select(study.c.sha256).where(study.c.name == name).order_by(study.c.published_at.desc()).limit(1)
-            if t.scalar(newest) == sha256:
+            if transaction.scalar(newest) == sha256:
                 return
-            row = {"published_by": by, "published_at": t.now}
-            if not t.execute(update(study).where(study.c.sha256 == sha256).values(row)).rowcount:
-                t.execute(insert(study).values(sha256=sha256, name=name, dictionary=values, **row))
-            t.append("study", study=name, sha256=sha256, by=by)
-            note(t, "study published", name, by=by, dictionary=sha256)
+
+            row = {"published_by": by, "published_at": transaction.now}
+            republish = update(study).where(study.c.sha256 == sha256).values(row)
+            was_published_before = transaction.execute(republish).rowcount
+            if not was_published_before:
+                transaction.execute(insert(study).values(sha256=sha256, name=name, dictionary=values, **row))
+            transaction.append("study", study=name, sha256=sha256, by=by)
+            note(transaction, "study published", name, by=by, dictionary=sha256)
 
     def release(self, name: str, sites: Collection[str], *, by: str) -> None:
-        """Freeze the list of sites for further runs; has no effect if it is the current one and has no run yet.
+        """Freeze the list of sites for a study's further runs, as a new release.
 
-        Raises Conflict if results of this release and earlier ones could together reveal a site's sums.
+        Nothing happens if the current release has the same sites and no run yet.
+
+        Raises:
+            Conflict: There are too few sites, or results of this release and earlier ones could together reveal a
+                site's sums.
         """
         names = sorted({*sites})
-        with self._db.write() as t:
-            releases = t.execute(_releases(name)).all()
-            earlier = [row.sites for row in releases]
-            if earlier[-1:] == [names]:
-                since = select(run.c.id).where(run.c.task == name, run.c.created_at >= releases[-1].created_at)
-                if t.scalar(since.limit(1)) is None:
+        with self._db.write() as transaction:
+            releases = transaction.execute(_releases_query(name)).all()
+            earlier_sites = [row.sites for row in releases]
+            if releases and releases[-1].sites == names:
+                runs_since = select(run.c.id).where(run.c.task == name, run.c.created_at >= releases[-1].created_at)
+                if transaction.scalar(runs_since.limit(1)) is None:
                     return
+
             if len(names) < FEWEST_SITES:
                 raise Conflict(f"a release needs {FEWEST_SITES} sites: with fewer, a site could learn another's sums")
-            if few := exposed([*earlier, names]):
+            if exposed_sites := exposed([*earlier_sites, names]):
                 raise Conflict(
-                    f"subtracting the results of the releases would reveal the sums of {', '.join(few)}: sites can "
-                    f"only join or leave a study in groups of {FEWEST_SITES} or more"
+                    f"subtracting the results of the releases would reveal the sums of {', '.join(exposed_sites)}: "
+                    f"sites can only join or leave a study in groups of {FEWEST_SITES} or more"
                 )
-            n = len(earlier) + 1
-            t.execute(insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=t.now))
-            note(t, "study released", name, by=by, sites=", ".join(names))
+
+            n = len(releases) + 1
+            transaction.execute(
+                insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=transaction.now)
+            )
+            note(transaction, "study released", name, by=by, sites=", ".join(names))
 
     def unfinished(self) -> list[tuple[Key, State, Recipe, str]]:
-        """The open attempt of each analysis, with its state, the run's recipe and the blob of its newest version."""
+        """Return each analysis's open attempt with its state, the run's recipe and the blob of its newest version."""
         query = select(attempt, run.c.recipe, version.c.sha256).join_from(attempt, run, run.c.id == attempt.c.run)
         query = query.join(version, (version.c.run == run.c.id) & (version.c.n == attempt.c.round - 1))
-        with self._db.read() as c:
-            rows = c.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None))).all()
+        with self._db.read() as connection:
+            rows = connection.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None))).all()
         return [
             (Key(row.run, row.round, row.n), State(row.state), Recipe.model_validate(row.recipe), row.sha256)
             for row in rows
@@ -76,35 +89,36 @@ class Studies:
 
     def replan(self, key: Key, recipe: Recipe, plan: RoundPlan) -> None:
         """Replace a run's recipe and the plan of its open round."""
-        with self._db.write() as t:
-            t.execute(update(run).where(run.c.id == key.run).values(recipe=recipe.model_dump(mode="json")))
-            this = (round_.c.run == key.run, round_.c.n == key.round)
-            t.execute(update(round_).where(*this).values(plan=plan.model_dump(mode="json")))
-            note(t, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256)
+        with self._db.write() as transaction:
+            transaction.execute(update(run).where(run.c.id == key.run).values(recipe=recipe.model_dump(mode="json")))
+            this_round = (round_.c.run == key.run, round_.c.n == key.round)
+            transaction.execute(update(round_).where(*this_round).values(plan=plan.model_dump(mode="json")))
+            note(transaction, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256)
 
     def get(self, name: str) -> StudyView:
-        """The current version. Raises NotFound."""
-        with self._db.read() as c:
+        """Return the current version of a study. Raises NotFound."""
+        with self._db.read() as connection:
             query = select(study).where(study.c.name == name).order_by(study.c.published_at.desc()).limit(1)
-            if row := c.execute(query).mappings().first():
-                return _view(c, row)
-        there = ", ".join(one.name for one in self.all()) or "none"
-        raise NotFound(f"no study {name!r} is published here; there are: {there}")
+            if row := connection.execute(query).mappings().first():
+                return _study_view(connection, row)
+        published = ", ".join(view.name for view in self.all()) or "none"
+        raise NotFound(f"no study {name!r} is published here; there are: {published}")
 
     def all(self) -> list[StudyView]:
-        """The current versions, by name."""
-        last = select(study.c.name, func.max(study.c.published_at).label("at")).group_by(study.c.name).subquery()
-        same = (last.c.name == study.c.name) & (last.c.at == study.c.published_at)
-        with self._db.read() as c:
-            rows = c.execute(select(study).join(last, same).order_by(study.c.name)).mappings().all()
-            return [_view(c, row) for row in rows]
+        """Return the current version of each study, ordered by name."""
+        newest = select(study.c.name, func.max(study.c.published_at).label("at")).group_by(study.c.name).subquery()
+        is_newest = (newest.c.name == study.c.name) & (newest.c.at == study.c.published_at)
+        with self._db.read() as connection:
+            rows = connection.execute(select(study).join(newest, is_newest).order_by(study.c.name)).mappings().all()
+            return [_study_view(connection, row) for row in rows]
 
 
-def _releases(name: str) -> Select[Any]:
+def _releases_query(name: str) -> Select[Any]:
     return select(study_release).where(study_release.c.study == name).order_by(study_release.c.n)
 
 
-def _view(c: Connection, row: RowMapping) -> StudyView:
+def _study_view(connection: Connection, row: RowMapping) -> StudyView:
+    """Return a study's view from the row of its dictionary, with all its releases."""
     return StudyView(
         name=row["name"],
         sha256=row["sha256"],
@@ -112,7 +126,7 @@ def _view(c: Connection, row: RowMapping) -> StudyView:
         by=row["published_by"],
         published_at=utc(row["published_at"]),
         releases=tuple(
-            Release(n=one.n, sites=one.sites, by=one.created_by, created_at=utc(one.created_at))
-            for one in c.execute(_releases(row["name"]))
+            Release(n=release.n, sites=release.sites, by=release.created_by, created_at=utc(release.created_at))
+            for release in connection.execute(_releases_query(row["name"]))
         ),
     )

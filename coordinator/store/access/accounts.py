@@ -19,11 +19,27 @@ from ..sql.database import Database, Transaction
 from ..sql.times import utc
 from ..tables import account, client, credential, invitation, second_factor
 from .audit import note
-from .credentials import USABLE, Credentials, end, named, open_session, require_local, withdraw
+from .credentials import (
+    USABLE,
+    Credentials,
+    delete_credentials,
+    has_id,
+    open_session,
+    require_local,
+    revoke_credentials,
+)
 
 
 class Identity(NamedTuple):
-    """What a provider says about a person. role: None without a listed group. verified: with a second factor."""
+    """What an OpenID provider says about a person.
+
+    Attributes:
+        issuer: The provider.
+        subject: The person's id at the provider.
+        name: The preferred name for a new account.
+        role: None if the person is in none of the groups that grant a role.
+        verified: Whether the person signed in with a second factor.
+    """
 
     issuer: str
     subject: str
@@ -33,135 +49,165 @@ class Identity(NamedTuple):
 
 
 class Accounts:
+    """The accounts of users, local ones and those of an OpenID provider."""
+
     def __init__(self, db: Database, credentials: Credentials) -> None:
         self._db = db
         self._credentials = credentials
 
     def all(self) -> list[UserView]:
-        with self._db.read() as c:
-            rows = c.execute(select(account).order_by(account.c.name)).mappings().all()
-            with_factor = set(c.scalars(select(second_factor.c.account)))
+        """Return all accounts, ordered by name."""
+        with self._db.read() as connection:
+            rows = connection.execute(select(account).order_by(account.c.name)).mappings().all()
+            with_factor = set(connection.scalars(select(second_factor.c.account)))
         return [
             UserView(
-                name=r["name"],
-                role=r["role"],
-                password=bool(r["password"]),
-                created_at=utc(r["created_at"]),
-                second_factor=r["name"] in with_factor,
-                provider=r["issuer"] or "",
+                name=row["name"],
+                role=row["role"],
+                password=bool(row["password"]),
+                created_at=utc(row["created_at"]),
+                second_factor=row["name"] in with_factor,
+                provider=row["issuer"] or "",
             )
-            for r in rows
+            for row in rows
         ]
 
     def add(self, name: str, role: Role, password_phc: str | None, *, by: str) -> None:
         """Add an account. Raises Conflict if an account or a client has the name."""
-        with self._db.write() as t:
-            if t.scalar(select(account.c.name).where(account.c.name == name)) is not None:
+        with self._db.write() as transaction:
+            if transaction.scalar(select(account.c.name).where(account.c.name == name)) is not None:
                 raise Conflict(Why.USER_EXISTS(user=name))
-            if _is_clients(t, name.casefold()):
+            if _is_client_name(transaction, name.casefold()):
                 raise Conflict(Why.NAME_OF_CLIENT(client=name))
-            _insert(t, name, role, by, password=password_phc)
+            _insert_account(transaction, name, role, by, password=password_phc)
 
-    def sign_in(self, who: Identity, session_hash: str, *, lifetime_s: float) -> None:
-        """Open a session for a provider's user. Creates the account, or updates its role.
+    def sign_in(self, person: Identity, session_hash: str, *, lifetime_s: float) -> None:
+        """Open a session for a user of the OpenID provider. Create the account, or update its role, if necessary.
 
-        Without a role, revokes the account's sessions and tokens, and raises NotAuthenticated.
+        Raises:
+            NotAuthenticated: The provider grants the user no role. The account's sessions and tokens are revoked.
         """
         ended = list[str]()
-        identity = {"issuer": who.issuer, "subject": who.subject}
-        with self._db.write() as t:
-            known = t.execute(select(account).filter_by(**identity)).first()
-            name = known.name if known else _free_name(t, who.name)
-            if who.role is None:
-                ended = withdraw(t, "coordinator", credential.c.account == name, USABLE)
-                ended += end(t, credential.c.account == name)
-            elif known is None:
-                _insert(t, name, who.role, "coordinator", **identity)
-            elif known.role != who.role:
-                t.execute(update(account).filter_by(name=name).values(role=who.role))
-                note(t, "user changed", name, by="coordinator", role=who.role)
-            if who.role is not None:
-                open_session(t, name, session_hash, lifetime_s, how="provider", factor="provider" * who.verified)
+        identity = {"issuer": person.issuer, "subject": person.subject}
+        with self._db.write() as transaction:
+            existing = transaction.execute(select(account).filter_by(**identity)).first()
+            name = existing.name if existing else _free_name(transaction, person.name)
+
+            if person.role is None:
+                ended = revoke_credentials(transaction, "coordinator", credential.c.account == name, USABLE)
+                # Pending sign-ins and links end too, without an entry in the audit log.
+                ended += delete_credentials(transaction, credential.c.account == name)
+            else:
+                if existing is None:
+                    _insert_account(transaction, name, person.role, "coordinator", **identity)
+                elif existing.role != person.role:
+                    transaction.execute(update(account).filter_by(name=name).values(role=person.role))
+                    note(transaction, "user changed", name, by="coordinator", role=person.role)
+                factor = "provider" if person.verified else ""
+                open_session(transaction, name, session_hash, lifetime_s, how="provider", factor=factor)
+
         self._credentials.report_ended(ended)
-        if who.role is None:
-            raise NotAuthenticated(Why.NO_GROUP(user=who.name[:MOST_CHARS]))
+        if person.role is None:  # raised only now, so that the revocations are committed
+            raise NotAuthenticated(Why.NO_GROUP(user=person.name[:MOST_CHARS]))
 
     def set_role(self, name: str, role: Role, *, by: str) -> None:
         """Change an account's role, effective from its next request.
 
-        Raises NotFound; Conflict if no admin would be left.
+        Raises:
+            NotFound: There is no such account.
+            Conflict: No admin would be left, or the account belongs to the OpenID provider.
         """
-        with self._db.write() as t:
-            _change(t, name, role=role)
-            _keep_an_admin(t)
-            t.append("audit", action="account changed", account=name, role=role)
-            note(t, "user changed", name, by=by, role=role)
+        with self._db.write() as transaction:
+            _update_local_account(transaction, name, role=role)
+            _require_an_admin(transaction)
+            transaction.append("audit", action="account changed", account=name, role=role)
+            note(transaction, "user changed", name, by=by, role=role)
 
     def set_password(self, name: str, password_phc: str, *, by: str, session: str = "") -> None:
-        """Replace a password and end the account's sessions and one-time links. Raises NotFound.
+        """Replace a password, and end the account's sessions and one-time links. Its API tokens remain.
 
-        session: `CredentialView.id` of the session to keep. API tokens also remain.
+        Args:
+            name: The account.
+            password_phc: The new password's Argon2id hash, as a PHC string.
+            by: Who changes it, for the audit log.
+            session: The `CredentialView.id` of a session to keep.
+
+        Raises:
+            NotFound: There is no such account.
+            Conflict: The account belongs to the OpenID provider.
         """
-        with self._db.write() as t:
-            _change(t, name, password=password_phc)
-            ended = end(t, credential.c.account == name, credential.c.kind != "api", ~named(session))
-            note(t, "password changed", name, by=by)
+        with self._db.write() as transaction:
+            _update_local_account(transaction, name, password=password_phc)
+            other_sign_ins = (credential.c.account == name, credential.c.kind != "api", ~has_id(session))
+            ended = delete_credentials(transaction, *other_sign_ins)
+            note(transaction, "password changed", name, by=by)
         self._credentials.report_ended(ended)
 
     def remove(self, name: str, *, by: str) -> None:
         """Remove an account with all of its sessions and tokens. Raises NotFound; Conflict for the last admin."""
-        with self._db.write() as t:
-            ended = end(t, credential.c.account == name)
-            t.execute(delete(second_factor).where(second_factor.c.account == name))
-            if not t.execute(delete(account).where(account.c.name == name)).rowcount:
+        with self._db.write() as transaction:
+            ended = delete_credentials(transaction, credential.c.account == name)
+            transaction.execute(delete(second_factor).where(second_factor.c.account == name))
+            if not transaction.execute(delete(account).where(account.c.name == name)).rowcount:
                 raise NotFound(Why.NO_USER(user=name))
-            _keep_an_admin(t)
-            t.append("audit", action="account removed", account=name)
-            note(t, "user removed", name, by=by)
+            _require_an_admin(transaction)
+            transaction.append("audit", action="account removed", account=name)
+            note(transaction, "user removed", name, by=by)
         self._credentials.report_ended(ended)
 
     def password(self, name: str) -> str | None:
-        """The Argon2id PHC string to check a password against; None if there is no such account or password."""
-        with self._db.read() as c:
-            return c.scalar(select(account.c.password).where(account.c.name == name))
+        """Return the Argon2id PHC string to check a password against; None if there is no such account or password."""
+        with self._db.read() as connection:
+            return connection.scalar(select(account.c.password).where(account.c.name == name))
 
     def role(self, name: str) -> Role | None:
-        with self._db.read() as c:
-            return c.scalar(select(account.c.role).where(account.c.name == name))
+        with self._db.read() as connection:
+            return connection.scalar(select(account.c.role).where(account.c.name == name))
 
     def has_admin(self) -> bool:
-        with self._db.read() as c:
-            return c.scalar(select(account.c.name).where(account.c.role == "admin").limit(1)) is not None
+        with self._db.read() as connection:
+            return connection.scalar(select(account.c.name).where(account.c.role == "admin").limit(1)) is not None
 
 
-def _insert(t: Transaction, name: str, role: Role, by: str, password: str | None = None, **identity: str) -> None:
+def _insert_account(
+    transaction: Transaction, name: str, role: Role, by: str, password: str | None = None, **identity: str
+) -> None:
+    """Insert an account and log it. For a provider's user, `identity` has the issuer and the subject."""
     values = {"name": name, "id": secrets.token_hex(8), "role": role, "password": password, **identity}
-    t.execute(insert(account).values(**values, created_at=t.now))
-    t.append("audit", action="account added", account=name, role=role)
-    note(t, "user added", name, by=by, role=role, **({"identity": " ".join(identity.values())} if identity else {}))
+    transaction.execute(insert(account).values(**values, created_at=transaction.now))
+    transaction.append("audit", action="account added", account=name, role=role)
+    details = {"identity": " ".join(identity.values())} if identity else {}
+    note(transaction, "user added", name, by=by, role=role, **details)
 
 
-def _free_name(t: Transaction, wanted: str) -> str:
-    """A valid name like this one, with a number if an account, a client or Murmur itself has it."""
-    printable = "".join(filter(str.isprintable, normalized(wanted)))
-    stem = re.sub(r"[/\\]", "-", printable)[: MOST_CHARS - 8].strip(". ") or "user"
-    taken = RESERVED | {name.casefold() for name in t.execute(select(account.c.name)).scalars()}
-    names = (stem if n == 1 else f"{stem} ({n})" for n in count(1))
-    return next(name for name in names if name.casefold() not in taken and not _is_clients(t, name.casefold()))
+def _free_name(transaction: Transaction, preferred: str) -> str:
+    """Return a valid name like the preferred one, with a number if an account, a client or Murmur itself has it."""
+    printable = "".join(filter(str.isprintable, normalized(preferred)))
+    without_slashes = re.sub(r"[/\\]", "-", printable)
+    stem = without_slashes[: MOST_CHARS - 8].strip(". ") or "user"  # leaves space for the number
+
+    account_names = transaction.execute(select(account.c.name)).scalars()
+    taken = RESERVED | {name.casefold() for name in account_names}
+    candidates = (stem if n == 1 else f"{stem} ({n})" for n in count(1))
+    free_names = (name for name in candidates if name.casefold() not in taken)
+    return next(name for name in free_names if not _is_client_name(transaction, name.casefold()))
 
 
-def _change(t: Transaction, name: str, **values: str) -> None:
-    require_local(t, name)
-    if not t.execute(update(account).where(account.c.name == name).values(**values)).rowcount:
+def _update_local_account(transaction: Transaction, name: str, **values: str) -> None:
+    """Update columns of an account. Raises NotFound, and Conflict for an account of the OpenID provider."""
+    require_local(transaction, name)
+    if not transaction.execute(update(account).where(account.c.name == name).values(**values)).rowcount:
         raise NotFound(Why.NO_USER(user=name))
 
 
-def _is_clients(t: Transaction, name: str) -> bool:
-    """Whether a client has this name, or may enroll with it."""
-    invited = select(invitation.c.name).where(invitation.c.name == name, invitation.c.expires_at > t.now)
-    return bool(t.scalar(select(client.c.id).where(client.c.id == name)) or t.scalar(invited))
+def _is_client_name(transaction: Transaction, name: str) -> bool:
+    """Return whether a client has this name, or is invited to enroll with it."""
+    invited = select(invitation.c.name).where(invitation.c.name == name, invitation.c.expires_at > transaction.now)
+    enrolled = select(client.c.id).where(client.c.id == name)
+    return bool(transaction.scalar(enrolled) or transaction.scalar(invited))
 
 
-def _keep_an_admin(t: Transaction) -> None:
-    if t.scalar(select(func.count()).select_from(account).where(account.c.role == "admin")) == 0:
+def _require_an_admin(transaction: Transaction) -> None:
+    """Raise Conflict, which rolls the transaction back, if it has left no admin."""
+    if transaction.scalar(select(func.count()).select_from(account).where(account.c.role == "admin")) == 0:
         raise Conflict(Why.LAST_ADMIN())

@@ -16,51 +16,76 @@ from ..tables import audit
 BATCH = 500  # entries read at a time
 
 
-def note(t: Transaction, action: str, subject: str, *, by: str, **details: str) -> None:
-    """Append an entry to the chain, if and only if the transaction commits."""
-    last = t.execute(select(audit.c.n, audit.c.sha256).order_by(audit.c.n.desc()).limit(1)).first()
-    n, before = (last.n + 1, last.sha256) if last else (1, "")
-    row = {"n": n, "at": t.now, "by": by, "action": action, "subject": subject, "details": details, "before": before}
-    t.execute(insert(audit).values(**row, sha256=_view({**row, "sha256": ""}).digest))
+def note(transaction: Transaction, action: str, subject: str, *, by: str, **details: str) -> None:
+    """Append an entry to the audit log, if and only if the transaction commits.
+
+    Each entry includes the hash of the previous one, so that a later change breaks the chain.
+    """
+    last = transaction.execute(select(audit.c.n, audit.c.sha256).order_by(audit.c.n.desc()).limit(1)).first()
+    n = last.n + 1 if last else 1
+    before = last.sha256 if last else ""
+
+    row = {
+        "n": n,
+        "at": transaction.now,
+        "by": by,
+        "action": action,
+        "subject": subject,
+        "details": details,
+        "before": before,
+    }
+    sha256 = _entry_view({**row, "sha256": ""}).digest
+    transaction.execute(insert(audit).values(**row, sha256=sha256))
 
 
 class Audit:
+    """Reads the audit log, and records the failed sign-ins, which have no transaction of their own."""
+
     def __init__(self, db: Database) -> None:
         self._db = db
 
     def failed_sign_ins(self, address: str, tries: int, accounts: Sequence[str]) -> None:
-        """Record failed sign-ins. accounts: the existing accounts that were tried; at most ten are named."""
-        with self._db.write() as t:
-            note(t, "sign-in failed", address, by="nobody", tries=f"{tries}", accounts=", ".join(accounts[:10]))
+        """Record failed sign-ins from an address, naming at most ten of the existing `accounts` that were tried."""
+        with self._db.write() as transaction:
+            account_names = ", ".join(accounts[:10])
+            note(transaction, "sign-in failed", address, by="nobody", tries=f"{tries}", accounts=account_names)
 
     def newest(self, *, by: str = "", what: str = "", skip: int = 0, limit: int = 50) -> tuple[list[AuditView], int]:
-        """Entries, newest first, and the number of matches. what: part of the action or of its subject."""
-        with self._db.read() as c:
-            total = c.scalar(_fitting(select(func.count()).select_from(audit), by, what)) or 0
-            query = _fitting(select(audit), by, what).order_by(audit.c.n.desc()).offset(skip).limit(limit)
-            return [_view(row) for row in c.execute(query).mappings()], total
+        """Return a page of entries, newest first, and the number of all matches.
+
+        Args:
+            by: If not empty, only this account's or client's entries match.
+            what: If not empty, only entries with this text in their action or subject match.
+            skip: The number of matches before the page.
+            limit: The size of the page.
+        """
+        with self._db.read() as connection:
+            total = connection.scalar(_apply_filters(select(func.count()).select_from(audit), by, what)) or 0
+            query = _apply_filters(select(audit), by, what).order_by(audit.c.n.desc()).offset(skip).limit(limit)
+            return [_entry_view(row) for row in connection.execute(query).mappings()], total
 
     def entries(self, *, by: str = "", what: str = "", after: int = 0) -> Iterator[AuditView]:
-        """Entries from the oldest on, read a few hundred at a time."""
+        """Yield the entries with a number above `after`, oldest first, in batches. The filters are as in `newest`."""
         while True:
-            query = _fitting(select(audit), by, what).where(audit.c.n > after).order_by(audit.c.n).limit(BATCH)
-            with self._db.read() as c:
-                rows = c.execute(query).mappings().all()
-            yield from map(_view, rows)
+            query = _apply_filters(select(audit), by, what).where(audit.c.n > after).order_by(audit.c.n).limit(BATCH)
+            with self._db.read() as connection:
+                rows = connection.execute(query).mappings().all()
+            yield from map(_entry_view, rows)
             if len(rows) < BATCH:
                 return
             after = rows[-1]["n"]
 
 
-def _fitting(query: Select[Any], by: str, what: str) -> Select[Any]:
+def _apply_filters(query: Select[Any], by: str, search: str) -> Select[Any]:
+    """Limit a query to one actor's entries and to those with a text in action or subject. Empty filters match all."""
     if by:
         query = query.where(audit.c.by == by)
-    if what:
-        query = query.where(
-            or_(audit.c.action.icontains(what, autoescape=True), audit.c.subject.icontains(what, autoescape=True))
-        )
+    if search:
+        in_action = audit.c.action.icontains(search, autoescape=True)
+        in_subject = audit.c.subject.icontains(search, autoescape=True)
+        query = query.where(or_(in_action, in_subject))
     return query
 
 
-def _view(row: Mapping[Any, Any]) -> AuditView:
+def _entry_view(row: Mapping[Any, Any]) -> AuditView:
     return AuditView.model_validate({**row, "at": utc(row["at"])})

@@ -1,4 +1,4 @@
-"""Encrypts the secrets that the coordinator must read again, with keys that are not in the database."""
+"""Encryption of the secrets that the coordinator must read again, with keys that are not in the database."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ from cryptography.fernet import Fernet, InvalidToken
 from murmur.protocol.errors import Unavailable
 from murmur.protocol.reasons import Why
 
-MARK = "fernet:"
+ENCRYPTED_PREFIX = "fernet:"  # the prefix of encrypted secrets
 
 
 class Vault:
     """The first key encrypts, and any of them decrypts. Without a key, secrets are stored as they are."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
-        self._keys = [Fernet(base64.urlsafe_b64encode(hmac.digest(key, b"murmur secrets", "sha256"))) for key in keys]
+        self._keys = [_derive_fernet(key) for key in keys]
 
     def encrypt(self, secret: str) -> str:
-        return MARK + self._keys[0].encrypt(secret.encode()).decode() if self._keys else secret
+        if not self._keys:
+            return secret
+        return ENCRYPTED_PREFIX + self._keys[0].encrypt(secret.encode()).decode()
 
     def decrypt(self, stored: str) -> str:
-        """Raises Unavailable if it was encrypted with another key."""
-        if not stored.startswith(MARK):
+        """Return a stored secret as plain text. Raises Unavailable if it was encrypted with another key."""
+        if not stored.startswith(ENCRYPTED_PREFIX):
             return stored
         for key in self._keys:
             with suppress(InvalidToken):
-                return key.decrypt(stored.removeprefix(MARK)).decode()
+                return key.decrypt(stored.removeprefix(ENCRYPTED_PREFIX)).decode()
         raise Unavailable(Why.OTHER_SECRET_KEY())
 
     def can_decrypt(self, stored: str) -> bool:
@@ -38,3 +40,9 @@ class Vault:
             self.decrypt(stored)
             return True
         return False
+
+
+def _derive_fernet(key: bytes) -> Fernet:
+    """Return a cipher whose key is derived from `key` with HMAC-SHA256, for this purpose alone."""
+    derived_key = hmac.digest(key, b"murmur secrets", "sha256")
+    return Fernet(base64.urlsafe_b64encode(derived_key))

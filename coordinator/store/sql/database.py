@@ -27,7 +27,7 @@ from .. import tables
 from .engine import open_engine
 from .group_commit import GroupCommit
 
-PASSING = ("locked", "busy", "full", "disk I/O", "unable to open", "readonly")  # errors that may be temporary
+TEMPORARY_ERRORS = ("locked", "busy", "full", "disk I/O", "unable to open", "readonly")  # in SQLite's messages
 WRITE_LOCK = 0x6D75726D7572  # "murmur"; an arbitrary number that no other lock uses
 
 
@@ -39,26 +39,39 @@ class _Together(threading.local):
 
 
 class Database:
-    """Transactions. `on_commit` is called with the newest event id after each commit that appended events."""
+    """The source of read and write transactions.
+
+    Attributes:
+        clock: Returns the current time in seconds since 1970.
+        on_commit: Called with the newest event id after each commit that appended events.
+        shared: Whether other coordinators may write to the database, which is so for PostgreSQL.
+    """
 
     def __init__(self, url: str, *, clock: Callable[[], float]) -> None:
+        """Prepare one engine for each kind of access: writes, consistent reads, single statements and urgent ones.
+
+        The options `murmur_write` and `murmur_single` decide how a SQLite transaction begins: with the write lock, or
+        not at all. PostgreSQL uses isolation levels instead.
+        """
         self.clock = clock
         self.on_commit: Callable[[int], None] = lambda newest: None
         self.failpoint: Callable[[str], None] = lambda name: None  # crash tests end the process here
+
         self.engine = open_engine(url)
         self.shared = self.engine.dialect.name == "postgresql"  # other coordinators may write to it, too
         self._writer = self.engine.execution_options(murmur_write=True)
         self._reader = self.engine  # SQLite's transactions always have a consistent view
-        self._single = self._urgent = self.engine.execution_options(murmur_single=True)
+        self._single_statement = self._urgent = self.engine.execution_options(murmur_single=True)
         if self.shared:
             self._reader = self.engine.execution_options(isolation_level="REPEATABLE READ")
-            self._single = self.engine.execution_options(isolation_level="AUTOCOMMIT")
-            self._urgent = open_engine(url).execution_options(isolation_level="AUTOCOMMIT")
+            self._single_statement = self.engine.execution_options(isolation_level="AUTOCOMMIT")
+            self._urgent = open_engine(url).execution_options(isolation_level="AUTOCOMMIT")  # has its own pool
+
         self._together = _Together()
-        self._group = None if self.shared else GroupCommit(self._writer)
+        self._group_commit = None if self.shared else GroupCommit(self._writer)
 
     def now(self) -> float:
-        """The database server's time, the same for coordinators on several machines; with SQLite, this machine's."""
+        """Return the database server's time, which all coordinators share; with SQLite, this machine's time."""
         if not self.shared:
             return time.time()
         with self.read() as connection:
@@ -66,33 +79,41 @@ class Database:
 
     @contextmanager
     def read(self) -> Generator[Connection]:
-        """A consistent, read-only view. Raises Unavailable if the database can't be reached."""
-        with _in_words(), self._reader.connect() as connection:
+        """Open a consistent, read-only view. Raises Unavailable if the database can't be reached."""
+        with _translate_errors(), self._reader.connect() as connection:
             yield connection
 
     def ask(self, query: Executable, values: Mapping[str, Any]) -> Sequence[Row[Any]]:
-        """The rows of a single query; cheaper than `read`."""
-        reader = self._together.reader
-        with _in_words(), self._single.connect() if reader is None else nullcontext(reader) as connection:
-            return connection.execute(query, values).all()
+        """Return the rows of a single query. This is cheaper than `read`, because it opens no transaction."""
+        open_reader = self._together.reader
+        with _translate_errors():
+            reader = self._single_statement.connect() if open_reader is None else nullcontext(open_reader)
+            with reader as connection:
+                return connection.execute(query, values).all()
 
     def at_once(self, statement: Executable) -> Any:
-        """The first value from a statement that queues neither for the write lock nor for the requests' connections."""
-        with _in_words(), self._urgent.connect() as connection:
+        """Execute a statement and return its first value, without queuing for the write lock or the requests' pool."""
+        with _translate_errors(), self._urgent.connect() as connection:
             return connection.scalar(statement)
 
     @contextmanager
     def write(self, *, durable: bool = True) -> Generator[Transaction]:
-        """A transaction. It is rolled back if the block raises, and on disk when the block returns.
+        """Open a write transaction. It is rolled back if the block raises, and on disk when the block returns.
 
-        durable: False for data that may be lost in a power loss; does not wait for the disk. On PostgreSQL, such
-        transactions run in parallel with others, so they must not make decisions based on what they read.
+        Args:
+            durable: False for data that may be lost in a power loss; the commit then does not wait for the disk. On
+                PostgreSQL, such transactions run in parallel with others, so they must not make decisions based on
+                what they read.
+
+        Raises:
+            Unavailable: The database is unreachable, locked, read-only or busy.
         """
-        with _in_words(), self._connected(durable) as connection:
-            transaction = Transaction(connection, self.clock(), alone=durable or not self.shared)
+        with _translate_errors(), self._begin_write(durable) as connection:
+            transaction = Transaction(connection, self.clock(), exclusive=durable or not self.shared)
             yield transaction
             self.failpoint("before commit")
         self.failpoint("after commit")
+
         if transaction.newest_event:
             self.after_commit(partial(self.on_commit, transaction.newest_event))
 
@@ -100,16 +121,19 @@ class Database:
     def together(self, asked_at: float) -> Generator[None]:
         """Let this thread's writes to SQLite share a commit: they are on disk only when this block has ended.
 
-        Until then, reads may not see them, and their results must not leave the process.
-        asked_at: the monotonic time since which they wait.
+        Until then, reads may not see them, and their results must not leave the process. Within the block, `ask`
+        reuses one connection, and the callbacks of `after_commit` are postponed to its end.
+
+        Args:
+            asked_at: The monotonic time since which these writes have been waiting.
         """
-        assert self._group is not None, "only SQLite has a group commit"
+        assert self._group_commit is not None, "only SQLite has a group commit"
         callbacks = list[Callable[[], None]]()
-        with _in_words(), self._single.connect() as reader:
+        with _translate_errors(), self._single_statement.connect() as reader:
             self._together.reader = reader
             self._together.callbacks = callbacks
             try:
-                with self._group.together(asked_at):
+                with self._group_commit.together(asked_at):
                     yield
             finally:
                 self._together.reader = self._together.callbacks = None
@@ -124,59 +148,68 @@ class Database:
             self._together.callbacks.append(wake)
 
     @contextmanager
-    def _connected(self, durable: bool) -> Generator[Connection]:
-        if self._group is not None:
-            with self._group.join(durable=durable) as connection:
+    def _begin_write(self, durable: bool) -> Generator[Connection]:
+        """Yield a connection in a write transaction: through SQLite's group commit, or directly on PostgreSQL."""
+        if self._group_commit is not None:
+            with self._group_commit.join(durable=durable) as connection:
                 yield connection
             return
+
         with self._writer.begin() as connection:
             if durable:
-                _lock(connection)
+                _take_write_lock(connection)
             else:
                 connection.exec_driver_sql("SET LOCAL synchronous_commit TO off")
             yield connection
 
     def close(self) -> None:
-        if self._group is not None:
-            self._group.close()
+        if self._group_commit is not None:
+            self._group_commit.close()
         self.engine.dispose()
         self._urgent.dispose()
 
 
 @contextmanager
-def _in_words() -> Generator[None]:
+def _translate_errors() -> Generator[None]:
     """Convert errors of an unreachable, locked, read-only or busy database to Unavailable."""
     try:
         yield
     except PoolTimeout:
         raise Unavailable("all connections to the database are in use; try again") from None
     except DBAPIError as error:
-        if not _passes(error):
+        if not _is_temporary(error):
             raise
-        raise Unavailable(f"the database is unavailable: {_cause(error)}") from error
+        raise Unavailable(f"the database is unavailable: {_public_reason(error)}") from error
 
 
-def _cause(error: DBAPIError) -> str:
-    """The driver's reason without hosts, users and advice, because anyone who sends a request gets it."""
-    reason = str(error.orig).partition("\n")[0].rpartition("failed: ")[2]
-    return re.sub(r""" (["']).*?\1""", "", reason)
+def _public_reason(error: DBAPIError) -> str:
+    """Return the driver's reason without hosts, users and advice, because anyone who sends a request gets it."""
+    first_line = str(error.orig).partition("\n")[0]
+    reason = first_line.rpartition("failed: ")[2]
+    return re.sub(r""" (["']).*?\1""", "", reason)  # hosts and users are in quotes
 
 
-def _passes(error: DBAPIError) -> bool:
+def _is_temporary(error: DBAPIError) -> bool:
+    """Return whether an error comes from the database's condition, so that a later try may succeed."""
     if isinstance(error.orig, sqlite3.Error):
-        return isinstance(error, OperationalError) and any(word in str(error.orig) for word in PASSING)
+        return isinstance(error, OperationalError) and any(word in str(error.orig) for word in TEMPORARY_ERRORS)
     return isinstance(error, OperationalError | InterfaceError) or error.connection_invalidated
 
 
 class Transaction:
-    """A write transaction, its constant time `now`, and its new events."""
+    """A write transaction.
 
-    def __init__(self, connection: Connection, now: float, *, alone: bool) -> None:
+    Attributes:
+        now: The time at which it began, which all of its rows and events get.
+        newest_event: The id of the last event that it appended, or 0.
+    """
+
+    def __init__(self, connection: Connection, now: float, *, exclusive: bool) -> None:
         self.execute = connection.execute
         self.scalar = connection.scalar
         self.now = now
         self.newest_event = 0
-        self._alone = alone
+        self._exclusive = exclusive  # no other transaction that may append events runs at the same time
 
     def append(self, kind: str, run: str | None = None, **data: Any) -> None:
         """Append to the event log, if and only if the transaction commits.
@@ -184,20 +217,21 @@ class Transaction:
         Ids come from a sequence before the commit. Only one transaction appends at a time, so readers never see an
         event before an earlier one, which they would then miss.
         """
-        assert self._alone, "only durable transactions append to the event log"
+        assert self._exclusive, "only durable transactions append to the event log"
         row = {"at": self.now, "run": run, "kind": kind, "data": data}
-        self.newest_event = int(self.scalar(_APPENDED, row) or 0)
+        self.newest_event = int(self.scalar(_INSERT_EVENT, row) or 0)
 
     def append_each(self, kind: str, entries: Sequence[Mapping[str, Any]]) -> None:
-        """Like `append` for each entry, with two statements for all."""
-        if earlier := [{"at": self.now, "run": None, "kind": kind, "data": data} for data in entries[:-1]]:
-            self.execute(insert(tables.event), earlier)
+        """Append an event without a run for each entry, using two statements for all. There must be at least one."""
+        all_but_last = [{"at": self.now, "run": None, "kind": kind, "data": entry} for entry in entries[:-1]]
+        if all_but_last:
+            self.execute(insert(tables.event), all_but_last)
         self.append(kind, **entries[-1])
 
 
-def _lock(connection: Connection) -> None:
+def _take_write_lock(connection: Connection) -> None:
     """Wait until no other durable transaction is open in this PostgreSQL database."""
     connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": WRITE_LOCK})
 
 
-_APPENDED = insert(tables.event).returning(tables.event.c.id)
+_INSERT_EVENT = insert(tables.event).returning(tables.event.c.id)

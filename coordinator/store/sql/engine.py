@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 from murmur.protocol.errors import OperatorError
 
 BUSY_S = 5  # timeout for the write lock of another process, such as a backup
-SQLITE = (3, 37)
+MIN_SQLITE_VERSION = (3, 37)
 START_S = 30  # for a server that starts at the same time as this process
 POOL_S = 10  # timeout for a free connection
 # libpq's settings, unless the URL has others: the system's defaults would take hours to detect a lost server.
@@ -31,23 +31,31 @@ READ_ONLY = "25006"  # PostgreSQL's error for writing to a standby
 
 
 def open_engine(url: str) -> Engine:
-    """Raises OperatorError for an unsupported database or an SQLite version that is too old."""
+    """Return an engine for the URL. Raises OperatorError for an unsupported database or a SQLite that is too old."""
     parsed = make_url(url)
     if parsed.get_backend_name() == "postgresql":
-        return _postgres(parsed.set(drivername="postgresql+psycopg"))
+        return _postgres_engine(parsed.set(drivername="postgresql+psycopg"))
     if parsed.get_backend_name() != "sqlite":
         raise OperatorError(f"{parsed.get_backend_name()} is not supported: use a sqlite:/// or postgresql:// URL")
-    if why := old_sqlite():
-        raise OperatorError(why)
-    return _sqlite(parsed)
+    if problem := old_sqlite():
+        raise OperatorError(problem)
+    return _sqlite_engine(parsed)
 
 
 def wait_for_server(engine: Engine) -> None:
-    """Return when PostgreSQL accepts a connection; raises OperatorError with its reason if it does not in time."""
+    """Wait until PostgreSQL accepts a connection. For SQLite, return immediately.
+
+    Raises:
+        OperatorError: Authentication failed, or the server accepted no connection within `START_S` seconds.
+    """
     deadline = time.monotonic() + START_S
-    while engine.dialect.name == "postgresql":
+    if engine.dialect.name != "postgresql":
+        return
+
+    while True:
         try:
-            return engine.connect().close()
+            engine.connect().close()
+            return
         except OperationalError as error:
             reason = str(error.orig).splitlines()[0]
             if "authentication failed" in reason or time.monotonic() >= deadline:
@@ -58,44 +66,51 @@ def wait_for_server(engine: Engine) -> None:
 
 
 def old_sqlite() -> str:
-    """Why this Python's SQLite can't be used, with advice; empty if it can."""
-    if sqlite3.sqlite_version_info >= SQLITE:
+    """Return why this Python's SQLite can't be used, with advice; an empty string if it can."""
+    if sqlite3.sqlite_version_info >= MIN_SQLITE_VERSION:
         return ""
+    major, minor = MIN_SQLITE_VERSION
     return (
-        f"this Python has SQLite {sqlite3.sqlite_version}, {SQLITE[0]}.{SQLITE[1]} or newer is needed: use a Python "
+        f"this Python has SQLite {sqlite3.sqlite_version}, {major}.{minor} or newer is needed: use a Python "
         "that brings its own, as those of uv and conda do, or PostgreSQL (--database)"
     )
 
 
-def _postgres(url: URL) -> Engine:
+def _postgres_engine(url: URL) -> Engine:
+    """Return a PostgreSQL engine that detects a lost server quickly and reconnects after a failover."""
     timeouts = {name: value for name, value in TIMEOUTS.items() if name not in url.query}
     engine = create_engine(
         url, pool_size=20, max_overflow=20, pool_timeout=POOL_S, pool_pre_ping=True, connect_args=timeouts
     )
 
     @event.listens_for(engine, "connect")
-    def _settings(connection: Any, _record: Any) -> None:
+    def _configure_connection(connection: Any, _record: Any) -> None:
         connection.autocommit = True  # a rollback would undo them
         connection.execute(SESSION)
         connection.autocommit = False
 
     @event.listens_for(engine, "handle_error")
-    def _standby(context: ExceptionContext) -> None:
+    def _disconnect_from_standby(context: ExceptionContext) -> None:
         if getattr(context.original_exception, "sqlstate", None) == READ_ONLY:
             context.is_disconnect = True  # reconnect, because there may be a new primary
 
-    _ = (_settings, _standby)
+    _ = (_configure_connection, _disconnect_from_standby)  # otherwise the type checker reports the listeners as unused
     return engine
 
 
-def _sqlite(url: URL) -> Engine:
+def _sqlite_engine(url: URL) -> Engine:
+    """Return an engine for a SQLite file in WAL mode, and create the file's folder.
+
+    Execution options decide how a transaction begins: `murmur_write` takes the write lock immediately, and
+    `murmur_single` begins none, for a single statement.
+    """
     if url.database:
         Path(url.database).parent.mkdir(parents=True, exist_ok=True)
     options = {"timeout": BUSY_S, "check_same_thread": False}
     engine = create_engine(url, pool_size=20, max_overflow=40, pool_timeout=POOL_S, connect_args=options)
 
     @event.listens_for(engine, "connect")
-    def _settings(connection: Any, _record: Any) -> None:
+    def _configure_connection(connection: Any, _record: Any) -> None:
         connection.isolation_level = None  # SQLAlchemy's "begin" below starts transactions, not the driver
         for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={BUSY_S * 1000}", "foreign_keys=ON"):
             connection.execute(f"PRAGMA {pragma}")
@@ -106,5 +121,5 @@ def _sqlite(url: URL) -> Engine:
         if not options.get("murmur_single"):  # one statement has a consistent view by itself
             connection.exec_driver_sql("BEGIN IMMEDIATE" if options.get("murmur_write") else "BEGIN")
 
-    _ = (_settings, _begin)
+    _ = (_configure_connection, _begin)  # otherwise the type checker reports the listeners as unused
     return engine

@@ -1,4 +1,4 @@
-"""Upgrades a database to this release's schema with the steps in `coordinator/migrations`."""
+"""Schema upgrades, with the steps in `coordinator/migrations`."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ from sqlalchemy import Engine, text
 from murmur.protocol.errors import OperatorError
 
 SCRIPTS = Path(__file__).parents[2] / "migrations"
-MIGRATIONS_LOCK = 0x6D75726D7573
+MIGRATIONS_LOCK = 0x6D75726D7573  # key of a PostgreSQL advisory lock; an arbitrary number that no other lock uses
 
 
 @cache
 def revisions() -> tuple[str, frozenset[str]]:
-    """This release's schema revision, and all revisions that it can upgrade."""
+    """Return this release's schema revision, and all revisions that it can upgrade."""
     scripts = ScriptDirectory.from_config(_config())
-    return scripts.get_current_head() or "", frozenset(script.revision for script in scripts.walk_revisions())
+    newest = scripts.get_current_head() or ""
+    return newest, frozenset(script.revision for script in scripts.walk_revisions())
 
 
 def current(engine: Engine) -> str:
-    """A database's schema revision; empty for one without tables."""
+    """Return a database's schema revision; an empty string if it has no tables."""
     with engine.connect() as connection:
         return MigrationContext.configure(connection).get_current_revision() or ""
 
@@ -37,9 +38,10 @@ def _config() -> Config:
 
 
 def migrate(engine: Engine, to: str = "head") -> None:
-    """Upgrade to the newest schema, or to another one.
+    """Upgrade a database to the newest schema, or to the revision `to`, in one transaction.
 
-    Raises OperatorError, without changes, for a database of a newer release.
+    Raises:
+        OperatorError: The database, or `to`, belongs to a newer release. Nothing is changed.
     """
     newest, known = revisions()
     config = _config()
@@ -48,13 +50,18 @@ def migrate(engine: Engine, to: str = "head") -> None:
         if connection.dialect.name == "postgresql":
             connection.execute(text("SET LOCAL lock_timeout = 0"))  # migrations may take minutes
             connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": MIGRATIONS_LOCK})
-        found = MigrationContext.configure(connection).get_current_revision()
-        if found == newest:
+
+        revision = MigrationContext.configure(connection).get_current_revision()
+        if revision == newest:
             return
-        if newer := {found, to} - {None, "", "head", *known}:  # `to` is another database's schema when rows are copied
+
+        # `to` is checked too, because it is another database's schema when rows are copied.
+        unknown_revisions = {revision, to} - {None, "", "head", *known}
+        if unknown_revisions:
             raise OperatorError(
-                f"the database has schema {newer.pop()!r} of a newer release: install that release (for containers, "
-                "its image) again, or restore a backup with `murmur coordinator restore`"
+                f"the database has schema {unknown_revisions.pop()!r} of a newer release: install that release "
+                "(for containers, its image) again, or restore a backup with `murmur coordinator restore`"
             )
+
         config.attributes["connection"] = connection
         command.upgrade(config, to)

@@ -1,4 +1,4 @@
-"""Converts seconds since 1970, as in the tables, to timezone-aware UTC times for views."""
+"""Conversion of the tables' times, which are seconds since 1970, to timezone-aware UTC times for views."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import OrderedDict
 from dataclasses import dataclass, field
@@ -13,16 +14,23 @@ from murmur.protocol.views import MetricPoint
 
 from ..tables import metric
 
-PIECES = 100  # maximum for each metric; each has two points, and a chart cannot show more
-_NEW = select(metric).where(
+MAX_PIECES = 100  # maximum for each metric; each has two points, and a chart cannot show more
+CACHED_RUNS = 32  # most recently read, kept in memory
+
+_METRICS_BETWEEN = select(metric).where(
     metric.c.run == bindparam("run"), metric.c.version.between(bindparam("first"), bindparam("last"))
 )
-RUNS = 32  # most recently read, kept in memory
 
 
 @dataclass(slots=True)
 class _Outline:
-    """upto: the first version that is not included. extremes: lowest and highest by metric and piece of `size`."""
+    """The extremes of a run's metrics in pieces of consecutive versions.
+
+    Attributes:
+        upto: The first version that is not included.
+        size: The number of versions in a piece.
+        extremes: The lowest and the highest point, by metric and number of the piece.
+    """
 
     upto: int = 0
     size: int = 1
@@ -31,13 +39,14 @@ class _Outline:
     )
 
     def add(self, low: MetricPoint, high: MetricPoint) -> None:
+        """Include a lowest and a highest point, which are in the same piece, in that piece's extremes."""
         piece = (low.name, low.version // self.size)
-        before = self.extremes.get(piece, (low, high))
-        self.extremes[piece] = min(before[0], low, key=_value), max(before[1], high, key=_value)
+        old_low, old_high = self.extremes.get(piece, (low, high))
+        self.extremes[piece] = min(old_low, low, key=_comparable_value), max(old_high, high, key=_comparable_value)
 
     def widen(self) -> None:
-        """Merge neighbouring pieces until there are at most PIECES."""
-        while self.upto > self.size * PIECES:
+        """Merge neighbouring pieces until there are at most `MAX_PIECES`."""
+        while self.upto > self.size * MAX_PIECES:
             self.size *= 2
             before = self.extremes
             self.extremes = {}
@@ -46,32 +55,40 @@ class _Outline:
 
 
 class Outlines:
-    """Reads each version's metrics once: they do not change after two later rounds are committed."""
+    """A cache that reads each version's metrics once: they do not change after two later rounds are committed."""
 
     def __init__(self) -> None:
-        self._of: OrderedDict[str, _Outline] = OrderedDict()
+        self._by_run: OrderedDict[str, _Outline] = OrderedDict()
         self._lock = threading.Lock()
 
-    def points(self, c: Connection, run_id: str, upto: int) -> list[MetricPoint]:
-        """Lowest and highest values in equal pieces of the versions below `upto`, ordered by version."""
+    def points(self, connection: Connection, run_id: str, upto: int) -> list[MetricPoint]:
+        """Return the lowest and highest values in equal pieces of the versions below `upto`, ordered by version.
+
+        The run's outline is cached, so only the versions that it does not include yet are read.
+        """
         with self._lock:
-            outline = self._of.setdefault(run_id, _Outline())
-            self._of.move_to_end(run_id)
-            if len(self._of) > RUNS:
-                self._of.popitem(last=False)
+            outline = self._by_run.setdefault(run_id, _Outline())
+            self._by_run.move_to_end(run_id)
+            if len(self._by_run) > CACHED_RUNS:
+                self._by_run.popitem(last=False)  # the least recently read
+
             if upto > outline.upto:
-                for row in c.execute(_NEW, {"run": run_id, "first": outline.upto, "last": upto - 1}):
+                new_versions = {"run": run_id, "first": outline.upto, "last": upto - 1}
+                for row in connection.execute(_METRICS_BETWEEN, new_versions):
                     point = point_of(row)
                     outline.add(point, point)
                 outline.upto = upto
                 outline.widen()
-            found = {(p.version, p.name): p for both in outline.extremes.values() for p in both}
-        return [found[key] for key in sorted(found) if key[0] < upto]
+
+            # A piece's lowest and highest point may be the same one.
+            points = {(point.version, point.name): point for pair in outline.extremes.values() for point in pair}
+        return [points[version, name] for version, name in sorted(points) if version < upto]
 
 
 def point_of(row: Any) -> MetricPoint:
     return MetricPoint(version=row.version, name=row.name, value=row.value, count=row.count, sites=row.sites or ())
 
 
-def _value(point: MetricPoint) -> float:
-    return point.value if point.value == point.value else float("-inf")
+def _comparable_value(point: MetricPoint) -> float:
+    """Return a point's value for comparisons, in which NaN is the lowest."""
+    return -math.inf if math.isnan(point.value) else point.value

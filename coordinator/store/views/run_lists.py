@@ -32,89 +32,116 @@ from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
 from ..tables import metric as points
 
-_HELD = run.c.held_by.is_not(None)
+_IS_PAUSED = run.c.held_by.is_not(None)
 _STATES: dict[str, tuple[ColumnElement[bool], ...]] = {
     "": (),
-    "running": (run.c.state == "running", ~_HELD),
-    "paused": (run.c.state == "running", _HELD, run.c.simulation.is_(None)),
-    "interrupted": (run.c.state == "running", _HELD, run.c.simulation.is_not(None)),
+    "running": (run.c.state == "running", ~_IS_PAUSED),
+    "paused": (run.c.state == "running", _IS_PAUSED, run.c.simulation.is_(None)),
+    "interrupted": (run.c.state == "running", _IS_PAUSED, run.c.simulation.is_not(None)),
     "going": (run.c.state == "running",),
     "over": (run.c.state.in_(OVER),),
     **{state: (run.c.state == state,) for state in OVER},
 }
-_FAR = 1e300  # runs without the metric that a list is sorted by come last
+_BEYOND_ANY_METRIC = 1e300  # beyond every metric, so that runs without the metric that a list is sorted by come last
 
 
-def page(c: Connection, query: RunQuery, *, deleted: bool = False) -> RunPage:
-    """The runs that a query finds, from its cursor on. deleted: with deleted ones."""
-    key, falling, joined = _order(query.sort)
-    fits = _fits(query) + ([] if deleted else [run.c.deleted_at.is_(None)])
-    total = c.scalar(select(func.count()).select_from(run).where(*fits)) or 0
-    back = bool(query.before)
-    down = falling != back
-    found = select(run.c.id, key.label("key")).select_from(joined).where(*fits)
-    if at := query.before or query.after:
-        there = tuple_(*map(literal, place(at, key.type.python_type)))
-        here = tuple_(key, run.c.id)
-        found = found.where(here < there if down else here > there)
-    order = (key.desc(), run.c.id.desc()) if down else (key, run.c.id)
-    rows = c.execute(found.order_by(*order).limit(query.limit + 1)).all()
-    more = len(rows) > query.limit
+def page(connection: Connection, query: RunQuery, *, deleted: bool = False) -> RunPage:
+    """Return one page of the runs that match a query, with their total and the cursors of the neighbouring pages.
+
+    A cursor holds a run's sort key and id. The page follows `query.after` or precedes `query.before`; without either,
+    it is the first. `deleted` includes the deleted runs.
+    """
+    sort_key, descending, tables = _parse_sort(query.sort)
+    conditions = _filter_conditions(query)
+    if not deleted:
+        conditions.append(run.c.deleted_at.is_(None))
+    total = connection.scalar(select(func.count()).select_from(run).where(*conditions)) or 0
+
+    # The page before a cursor is read in the opposite order, away from the cursor, and then reversed.
+    backwards = bool(query.before)
+    reads_descending = descending != backwards
+    statement = select(run.c.id, sort_key.label("key")).select_from(tables).where(*conditions)
+    if start_cursor := query.before or query.after:
+        start = tuple_(*map(literal, place(start_cursor, sort_key.type.python_type)))
+        position = tuple_(sort_key, run.c.id)
+        statement = statement.where(position < start if reads_descending else position > start)
+    order = (sort_key.desc(), run.c.id.desc()) if reads_descending else (sort_key, run.c.id)
+
+    rows = connection.execute(statement.order_by(*order).limit(query.limit + 1)).all()
+    has_more = len(rows) > query.limit
     rows = rows[: query.limit]
-    if back:
+    if backwards:
         rows = rows[::-1]
-    first, last = (cursor(rows[i].key, rows[i].id) if rows else "" for i in (0, -1))
+
+    first_cursor = cursor(rows[0].key, rows[0].id) if rows else ""
+    last_cursor = cursor(rows[-1].key, rows[-1].id) if rows else ""
+    has_next_page = has_more or backwards
+    has_previous_page = bool(query.after) or (backwards and has_more)
     return RunPage(
-        runs=tuple(views(c, [row.id for row in rows], deleted=deleted)),
+        runs=tuple(read_views(connection, [row.id for row in rows], deleted=deleted)),
         total=total,
-        after=last if more or back else "",
-        before=first if query.after or (back and more) else "",
+        after=last_cursor if has_next_page else "",
+        before=first_cursor if has_previous_page else "",
     )
 
 
-def every(c: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[RunView]:
-    """All runs that a query finds, read piece by piece."""
+def iter_runs(connection: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[RunView]:
+    """Yield all runs that match a query, reading them page by page."""
     query = query.model_copy(update={"limit": MOST})
     while True:
-        found = page(c, query, deleted=deleted)
-        yield from found.runs
-        if not found.after:
+        current_page = page(connection, query, deleted=deleted)
+        yield from current_page.runs
+        if not current_page.after:
             return
-        query = query.model_copy(update={"after": found.after})
+        query = query.model_copy(update={"after": current_page.after})
 
 
-def best_of(c: Connection, newest: RunView) -> BestVersion | None:
-    """The best version of a run's model, by the metric of its newest run that has measured something.
+def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
+    """Return the best version of a run's model, by the metric of its newest run that has measured something.
 
-    Runs that gave the metric the opposite direction are left out: their best version is their worst. So are runs that
-    measured at other sites than the largest group that includes those of the newest run.
+    A model is the set of runs with one name, of which `newest` is the newest. Runs that gave the metric the opposite
+    direction are left out: their best version is their worst. So are runs that measured at other sites than the largest
+    group that includes those of the newest run.
     """
-    measured = select(result, run.c.recipe).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
-    if not newest.metric and (earlier := c.scalar(measured.order_by(run.c.created_at.desc()).limit(1))):
-        newest = views(c, [earlier])[0]
+    results = select(result, run.c.recipe).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
+    if not newest.metric:
+        newest_measured_id = connection.scalar(results.order_by(run.c.created_at.desc()).limit(1))
+        if newest_measured_id:
+            newest = read_views(connection, [newest_measured_id])[0]
     metric = newest.metric
     lower = lower_is_better(metric, newest.recipe.directions)
-    ranked = measured.order_by(result.c.best if lower else result.c.best.desc(), run.c.created_at)
-    sites = {*newest.best[metric].sites} if metric else set[str]()
-    groups = measured.with_only_columns(result.c.sites).where(result.c.name == metric, result.c.sites.is_not(None))
-    larger = [group for group in c.scalars(groups.order_by(run.c.created_at.desc())) if sites and sites <= {*group}]
-    usual = max(larger, key=len, default=None)
-    with c.execute(ranked.where(result.c.name == metric, result.c.best < _FAR)) as rows:  # without NaN
-        alike = (r for r in rows if not usual or r.sites in (None, usual))
-        row = next((r for r in alike if lower_is_better(metric, directions_of(r.recipe)) == lower), None)
-    if row is None:
+
+    newest_sites = set(newest.best[metric].sites) if metric else set[str]()
+    groups = results.with_only_columns(result.c.sites).where(result.c.name == metric, result.c.sites.is_not(None))
+    site_groups = connection.scalars(groups.order_by(run.c.created_at.desc()))
+    including_groups = [group for group in site_groups if newest_sites and newest_sites <= set(group)]
+    usual_sites = max(including_groups, key=len, default=None)
+
+    ranked = results.where(result.c.name == metric, result.c.best < _BEYOND_ANY_METRIC)  # without NaN
+    ranked = ranked.order_by(result.c.best if lower else result.c.best.desc(), run.c.created_at)
+    with connection.execute(ranked) as rows:
+        at_usual_sites = (row for row in rows if not usual_sites or row.sites in (None, usual_sites))
+        comparable = (row for row in at_usual_sites if lower_is_better(metric, directions_of(row.recipe)) == lower)
+        best = next(comparable, None)
+    if best is None:
         return None
-    point = (points.c.run == row.run, points.c.version == row.best_version, points.c.name == metric)
-    basis: dict[str, Any] = {"sites": row.sites or (), "examples": c.scalar(select(points.c.count).where(*point)) or 0}
-    return BestVersion(run=row.run, n=row.best_version, metric=metric, value=row.best, **basis)
+
+    best_point = (points.c.run == best.run, points.c.version == best.best_version, points.c.name == metric)
+    examples = connection.scalar(select(points.c.count).where(*best_point)) or 0
+    basis: dict[str, Any] = {"sites": best.sites or (), "examples": examples}
+    return BestVersion(run=best.run, n=best.best_version, metric=metric, value=best.best, **basis)
 
 
-def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[RunView]:
-    """The runs with these ids, in this order; unknown ones are left out."""
+def read_views(connection: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[RunView]:
+    """Return the runs with these ids, in this order, with their newest and best metrics and the cause of a failure.
+
+    Unknown runs are left out, and so are deleted ones unless `deleted` is set.
+    """
     if not ids:
         return []
-    newest = select(func.max(version.c.n)).where(version.c.run == run.c.id).correlate(run).scalar_subquery()
-    done = (
+
+    newest_version = select(func.max(version.c.n)).where(version.c.run == run.c.id).correlate(run).scalar_subquery()
+    trained_rounds = (
         select(func.count())
         .select_from(attempt)
         .join(round_, and_(round_.c.run == attempt.c.run, round_.c.n == attempt.c.round))
@@ -122,85 +149,109 @@ def views(c: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[R
         .correlate(run)
         .scalar_subquery()
     )
-    query = select(run, newest.label("version"), done.label("done")).where(run.c.id.in_(ids))
-    rows = {r["id"]: r for r in c.execute(query).mappings() if deleted or r["deleted_at"] is None}
-    latest: dict[str, dict[str, float]] = {}
+    query = select(run, newest_version.label("version"), trained_rounds.label("done")).where(run.c.id.in_(ids))
+    rows = {row["id"]: row for row in connection.execute(query).mappings() if deleted or row["deleted_at"] is None}
+
+    latest: dict[str, dict[str, float]] = {}  # by run and metric
     best: dict[str, dict[str, Best]] = {}
-    for m in c.execute(select(result).where(result.c.run.in_(ids)).order_by(result.c.run, result.c.name)):
-        latest.setdefault(m.run, {})[m.name] = m.value
-        best.setdefault(m.run, {})[m.name] = Best(version=m.best_version, value=m.best, sites=m.sites or ())
-    failed = [id for id, r in rows.items() if r["state"] == "failed"]
-    causes = {id: cause for id in failed if (cause := _cause(c, id))}
+    for row in connection.execute(select(result).where(result.c.run.in_(ids)).order_by(result.c.run, result.c.name)):
+        latest.setdefault(row.run, {})[row.name] = row.value
+        best.setdefault(row.run, {})[row.name] = Best(version=row.best_version, value=row.best, sites=row.sites or ())
+
+    causes = {id: _failure_cause(connection, id) for id, row in rows.items() if row["state"] == "failed"}
     return [
-        _view(rows[id], latest=latest.get(id, {}), best=best.get(id, {}), cause=causes.get(id))
+        _run_view(rows[id], latest=latest.get(id, {}), best=best.get(id, {}), cause=causes.get(id))
         for id in ids
         if id in rows
     ]
 
 
-def _order(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
-    """What a list is sorted by, whether it falls, and the tables that this needs."""
-    falling = sort.startswith("-")
+def _parse_sort(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
+    """Return the sort key of a list, whether it is descending, and the tables that the key needs.
+
+    `sort` names a column, or a metric after the prefix for its newest or its best value. A leading "-" reverses it.
+    """
+    descending = sort.startswith("-")
     name = sort.removeprefix("-")
     for prefix, column in ((METRIC, result.c.value), (BEST, result.c.best)):
         if name.startswith(prefix):
             metric = name.removeprefix(prefix)
-            joined = run.outerjoin(result, and_(result.c.run == run.c.id, result.c.name == metric))
-            return func.coalesce(column, -_FAR if falling else _FAR, type_=Float), falling, joined
-    state = case((_HELD & (run.c.state == "running"), "paused"), else_=run.c.state)
-    return {"created": run.c.created_at, "name": run.c.name, "task": run.c.task, "state": state}[name], falling, run
+            with_result = run.outerjoin(result, and_(result.c.run == run.c.id, result.c.name == metric))
+            if_unmeasured = -_BEYOND_ANY_METRIC if descending else _BEYOND_ANY_METRIC  # such runs come last
+            return func.coalesce(column, if_unmeasured, type_=Float), descending, with_result
+
+    state = case((_IS_PAUSED & (run.c.state == "running"), "paused"), else_=run.c.state)
+    sort_keys = {"created": run.c.created_at, "name": run.c.name, "task": run.c.task, "state": state}
+    return sort_keys[name], descending, run
 
 
-def _fits(query: RunQuery) -> list[ColumnElement[bool]]:
-    found = list(_STATES[query.state])
+def _filter_conditions(query: RunQuery) -> list[ColumnElement[bool]]:
+    """Return the conditions for a query's filters."""
+    conditions = list(_STATES[query.state])
     if text := query.search.strip():
-        found.append(or_(*(c.icontains(text, autoescape=True) for c in run.c["name", "id", "description", "tags"])))
+        searched_columns = run.c["name", "id", "description", "tags"]
+        conditions.append(or_(*(column.icontains(text, autoescape=True) for column in searched_columns)))
     if query.name:
-        found.append(run.c.name == query.name)
+        conditions.append(run.c.name == query.name)
     if query.dp:
-        found.append(run.c.dp == true())
+        conditions.append(run.c.dp == true())
     if query.task:
-        found.append(run.c.task == query.task)
-    return found
+        conditions.append(run.c.task == query.task)
+    return conditions
 
 
-def _cause(c: Connection, run_id: str) -> Missing | None:
-    """The first client that the last round of a failed run lost, and why."""
-    last = select(func.max(round_.c.n)).where(round_.c.run == run_id).scalar_subquery()
-    lost = (assignment.c.state.in_(("failed", "dropped")), AT_FAULT, assignment.c.reason != "")
-    query = select(*assignment.c["client", "reason", "reason_data"]).where(assignment.c.run == run_id, *lost)
-    query = query.join(attempt, same_attempt()).where(~attempt.c.excused)
-    when = func.coalesce(assignment.c.lost_at, assignment.c.progress_at)  # of a drop, or of a reported failure
-    row = c.execute(query.where(assignment.c.round == last).order_by(assignment.c.attempt, when).limit(1)).first()
+def _failure_cause(connection: Connection, run_id: str) -> Missing | None:
+    """Return the first client that the last round of a failed run lost through its own fault, and why."""
+    last_round = select(func.max(round_.c.n)).where(round_.c.run == run_id).scalar_subquery()
+    lost_by_own_fault = (assignment.c.state.in_(("failed", "dropped")), AT_FAULT, assignment.c.reason != "")
+    lost_at = func.coalesce(assignment.c.lost_at, assignment.c.progress_at)  # of a drop, or of a reported failure
+    query = (
+        select(assignment.c.client, assignment.c.reason, assignment.c.reason_data)
+        .join(attempt, same_attempt())
+        .where(assignment.c.run == run_id, *lost_by_own_fault)
+        .where(~attempt.c.excused, assignment.c.round == last_round)
+        .order_by(assignment.c.attempt, lost_at)
+        .limit(1)
+    )
+    row = connection.execute(query).first()
     return Missing(client=row.client, reason=row.reason, reason_data=row.reason_data) if row else None
 
 
-def _view(r: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cause: Missing | None) -> RunView:
-    recipe = Recipe.model_validate(r["recipe"])
-    paused = r["held_by"] is not None and r["state"] == "running"
+def _run_view(row: RowMapping, *, latest: dict[str, float], best: dict[str, Best], cause: Missing | None) -> RunView:
+    """Return a run's view.
+
+    Args:
+        row: The run's row, with its newest `version` and its number of committed training rounds (`done`). A paused
+            run is stored as running, with `held_by` set.
+        latest: The newest value of each metric.
+        best: The best value of each metric.
+        cause: The client that made the run fail, if any.
+    """
+    recipe = Recipe.model_validate(row["recipe"])
+    paused = row["held_by"] is not None and row["state"] == "running"
     return RunView(
-        id=r["id"],
-        name=r["name"],
-        state="paused" if paused else r["state"],
-        reason=r["reason"] or (r["held_why"] if paused else ""),
-        reason_data=r["reason_data"],
-        paused_by=r["held_by"] if paused else None,
-        simulation=SimulationView(**r["simulation"]) if r["simulation"] else None,
+        id=row["id"],
+        name=row["name"],
+        state="paused" if paused else row["state"],
+        reason=row["reason"] or (row["held_why"] if paused else ""),
+        reason_data=row["reason_data"],
+        paused_by=row["held_by"] if paused else None,
+        simulation=SimulationView(**row["simulation"]) if row["simulation"] else None,
         recipe=recipe,
-        round=r["done"] or 0,
+        round=row["done"] or 0,
         rounds=recipe.rounds,
-        version=r["version"] or 0,
-        has_model=r["version"] is not None,
-        created_at=utc(r["created_at"]),
-        finished_at=utc(r["finished_at"]),
-        created_by=r["created_by"],
-        owner=r["owner"] or "",
-        description=r["description"],
-        tags=r["tags"].split(),
+        version=row["version"] or 0,
+        has_model=row["version"] is not None,
+        created_at=utc(row["created_at"]),
+        finished_at=utc(row["finished_at"]),
+        created_by=row["created_by"],
+        owner=row["owner"] or "",
+        description=row["description"],
+        tags=row["tags"].split(),
         latest=latest,
         best=best,
         cause=cause,
-        **(r["task_code"] or {}),
-        test_only=r["test_only"] or (),
-        privacy=PrivacyView(**r["epsilon"]) if r["epsilon"] else None,
+        **(row["task_code"] or {}),
+        test_only=row["test_only"] or (),
+        privacy=PrivacyView(**row["epsilon"]) if row["epsilon"] else None,
     )

@@ -22,31 +22,41 @@ REASONS: dict[str, str] = {
 PHASES = ("downloading", "training", "uploading", "sent")
 
 
-def lived(saved: Mapping[str, Any]) -> WorldRound:
-    """Simulated time and bytes of a round."""
-    return WorldRound(**{name: value for name, value in saved.items() if name != "clients"})
+def world_round(world: Mapping[str, Any]) -> WorldRound:
+    """Return the simulated time and bytes of a round, from its stored record."""
+    return WorldRound(**{name: value for name, value in world.items() if name != "clients"})
 
 
-def parts(saved: Mapping[str, Any], opened_at: datetime) -> tuple[AssignmentView, ...]:
-    """The activities of each selected client, with times as if the simulated round had started at `opened_at`."""
-    begins_s = saved["begins_s"]
-    return tuple(
-        _part(client, record, [opened_at + timedelta(seconds=s - begins_s) for s in record[2:]])
-        for client, record in sorted(saved["clients"].items())
-    )
+def assignment_views(world: Mapping[str, Any], opened_at: datetime) -> tuple[AssignmentView, ...]:
+    """Return the activities of each selected client, as if the simulated round had started at `opened_at`."""
+    begins_s = world["begins_s"]
+    views: list[AssignmentView] = []
+    for client, record in sorted(world["clients"].items()):
+        fate, sent_bytes, *simulated_times_s = record
+        times = [opened_at + timedelta(seconds=time_s - begins_s) for time_s in simulated_times_s]
+        views.append(_assignment_view(client, fate, sent_bytes, times))
+    return tuple(views)
 
 
-def _part(client: str, record: Sequence[Any], times: Sequence[datetime]) -> AssignmentView:
-    """times: start of each phase and end of the last one; empty if they were not stored."""
-    delivered = record[0] == "heard"
-    late = record[0] == "late"
-    begun = zip(PHASES, times if delivered else times[:-1], strict=False)
+def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[datetime]) -> AssignmentView:
+    """Return a simulated client's part in a round, as if it were a real client's.
+
+    Args:
+        client: Its name.
+        fate: "heard" if it delivered its update, and otherwise why it did not.
+        sent_bytes: The bytes that it sent.
+        times: The start of each phase that it began, then the end of the last one; empty if they were not stored.
+    """
+    delivered = fate == "heard"
+    late = fate == "late"
+    phase_starts = times if delivered else times[:-1]  # the end of a complete upload starts the phase "sent"
+    begun = zip(PHASES, phase_starts, strict=False)
     ended = times[-1] if times else None
     return AssignmentView(
         client=client,
         state="counted" if delivered else "dropped",
-        **stored(REASONS.get(record[0], "")),
-        bytes=record[1],
+        **stored(REASONS.get(fate, "")),
+        bytes=sent_bytes,
         started_at=times[0] if times else None,
         phases=tuple(Phase(name=name, at=at) for name, at in begun),
         heard_at=ended,
