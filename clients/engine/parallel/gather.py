@@ -1,4 +1,4 @@
-"""Gathers values of all ranks, without pickle."""
+"""Gathers values from all ranks without pickle."""
 
 from __future__ import annotations
 
@@ -16,51 +16,74 @@ from ..data.loader_state import packed, unpacked
 from ..state import NAMES, TYPES
 from .ranks import Ranks
 
+LENGTH_BYTES = 8  # size of the field that holds the header's length
+
 
 def gather(values: Sequence[Any], ranks: Ranks, *, on_first: bool = False) -> list[list[Any]]:
-    """The values of every rank, in order; all ranks call it. Tensors have no gradients.
+    """Return the values of every rank, in the order of the ranks. All ranks must call this together.
 
-    on_first: only rank 0 gets them, others an empty list; tensors must then be on the CPU.
-    Raises OperatorError for a value that is neither plain nor a tensor.
+    Args:
+        values: This rank's plain Python values and tensors. Tensors from an exchange have no gradients.
+        ranks: The ranks that take part.
+        on_first: Only rank 0 gets the values, and the others get an empty list. Tensors must then be on the CPU.
+
+    Raises:
+        OperatorError: A value is neither plain nor a tensor.
     """
     if ranks.world == 1:
         return [[*values]]
+
     device = torch.device("cpu") if on_first else ranks.device
-    own = _to_bytes(values, device)
+    message = _to_bytes(values, device)
+
+    # Collectives need tensors of equal size, so every message is padded to the longest.
     sizes = [torch.zeros(1, dtype=torch.int64) for _ in range(ranks.world)]
-    dist.all_gather(sizes, torch.tensor([len(own)]))
-    largest = max(int(size) for size in sizes)
-    padded = torch.cat([own, own.new_zeros(largest - len(own))])
+    dist.all_gather(sizes, torch.tensor([len(message)]))
+    largest_size = max(int(size) for size in sizes)
+    padded = torch.cat([message, message.new_zeros(largest_size - len(message))])
+
     if on_first:
-        found = [torch.empty_like(padded) for _ in sizes] if ranks.rank == 0 else None
-        dist.gather(padded, found, dst=0)
+        received = [torch.empty_like(padded) for _ in sizes] if ranks.rank == 0 else None
+        dist.gather(padded, received, dst=0)
     else:
-        found = [torch.empty_like(padded) for _ in sizes]
-        dist.all_gather(found, padded)
-    return [_from_bytes(data[: int(size)]) for data, size in zip(found or (), sizes, strict=bool(found))]
+        received = [torch.empty_like(padded) for _ in sizes]
+        dist.all_gather(received, padded)
+
+    if received is None:
+        return []
+    return [_from_bytes(rank_bytes[: int(size)]) for rank_bytes, size in zip(received, sizes, strict=True)]
 
 
 def _to_bytes(values: Sequence[Any], device: torch.device) -> Tensor:
-    """8 bytes with the length of a JSON header, the header, and the bytes of the described tensors."""
+    """Encode values as one uint8 tensor: the length of a JSON header, the header, and the bytes of each tensor.
+
+    The header holds everything but the tensors, and the name, dtype and shape of each tensor.
+    """
     try:
-        plain, tensors = packed([*values], "t")
+        structure, tensors = packed([*values], "t")
     except TypeError as error:
         raise OperatorError(f"processes cannot exchange this output or target: {error}") from None
-    specs = [[name, NAMES[t.dtype], *t.shape] for name, t in tensors.items()]
-    header = json.dumps([plain, specs]).encode()
-    parts = [t.detach().to(device).contiguous().reshape(-1).view(torch.uint8) for t in tensors.values()]
-    head = torch.frombuffer(bytearray(len(header).to_bytes(8, "little") + header), dtype=torch.uint8)
-    return torch.cat([head.to(device), *parts])
+
+    specs = [[name, NAMES[tensor.dtype], *tensor.shape] for name, tensor in tensors.items()]
+    header = json.dumps([structure, specs]).encode()
+    bodies = [tensor.detach().to(device).contiguous().reshape(-1).view(torch.uint8) for tensor in tensors.values()]
+
+    header_length = len(header).to_bytes(LENGTH_BYTES, "little")
+    head = torch.frombuffer(bytearray(header_length + header), dtype=torch.uint8)
+    return torch.cat([head.to(device), *bodies])
 
 
-def _from_bytes(data: Tensor) -> list[Any]:
-    size = int.from_bytes(data[:8].cpu().numpy().tobytes(), "little")
-    plain, specs = json.loads(data[8 : 8 + size].cpu().numpy().tobytes())
+def _from_bytes(message: Tensor) -> list[Any]:
+    """Decode the values that `_to_bytes` encoded."""
+    header_length = int.from_bytes(message[:LENGTH_BYTES].cpu().numpy().tobytes(), "little")
+    header_end = LENGTH_BYTES + header_length
+    structure, specs = json.loads(message[LENGTH_BYTES:header_end].cpu().numpy().tobytes())
+
     tensors: dict[str, Tensor] = {}
-    at = 8 + size
-    for name, kind, *shape in specs:
-        dtype = TYPES[kind]
+    offset = header_end
+    for name, dtype_name, *shape in specs:
+        dtype = TYPES[dtype_name]
         length = torch.Size(shape).numel() * dtype.itemsize
-        tensors[name] = data[at : at + length].clone().view(dtype).view(shape)  # the copy is aligned
-        at += length
-    return unpacked(plain, tensors)
+        tensors[name] = message[offset : offset + length].clone().view(dtype).view(shape)  # the copy is aligned
+        offset += length
+    return unpacked(structure, tensors)

@@ -1,14 +1,14 @@
 """How the replicas of a client stay synchronized: what they exchange, and how often.
 
-Three of the methods use DDP, which sums gradients in the backward pass, unchanged or in half precision (`hook`). The
-others are classes here. All take the same steps with the same examples; world is the number of ranks.
+Three of the methods use DistributedDataParallel (DDP), which sums gradients in the backward pass, unchanged or in half
+precision (`hook`). The others are classes here. All methods take the same steps with the same examples.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -21,25 +21,34 @@ from ..randomness import derive_seed
 from ..training.optimizer_step import resolve_precision
 from .ranks import Ranks
 
-RANK = 4  # of PowerSGD's matrices: in the paper, 2 was sufficient for images and 4 for text (tables 3, 4 and 7)
-NARROW = {"bf16": torch.bfloat16, "fp16": torch.float16}
+# The rank of PowerSGD's matrices. In the paper, 2 was sufficient for images and 4 for text (tables 3, 4 and 7).
+POWERSGD_RANK = 4
+HALF_PRECISION_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
-Hook = Callable[[Any], "torch.futures.Future[Tensor]"]  # of a dist.GradBucket
+Hook = Callable[[Any], "torch.futures.Future[Tensor]"]  # its argument is a dist.GradBucket
 
 
 def exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exchange:
-    """The job's method; raises OperatorError if it can't be combined with other settings.
+    """Return the exchange that the job's `parallel.reduce` names.
 
-    parameters: the trained ones.
+    Args:
+        job: The job, whose seed, round and client also seed the random methods.
+        ranks: The ranks that train together.
+        parameters: The trained parameters.
+
+    Raises:
+        OperatorError: The method can't be combined with the job's other settings.
     """
     reduce = job.parallel.reduce
     if ranks.world == 1 or reduce == "allreduce":
         return Exchange(ranks)
+
     if job.dp.mode == "local":
         raise OperatorError(
             f'parallel.reduce = "{reduce}" with dp.mode = "local": DP-SGD needs an exact sum of the clipped '
             'gradients: set parallel.reduce = "allreduce"'
         )
+
     match reduce:
         case "powersgd":
             if resolve_precision(job.train.precision, ranks.device) == "fp16":
@@ -60,25 +69,31 @@ def exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exch
 
 
 def hook(reduce: str) -> Hook | None:
-    """DDP's function for a bucket of gradients, which replaces the all-reduce; None for the default.
+    """Return the function that DDP calls for a bucket of gradients instead of its all-reduce, or None for the default.
 
-    torch has such hooks, too, but its bf16 one requires NCCL.
+    torch has such hooks, too, but its hook for bf16 requires NCCL.
     """
-    return partial(_narrowed, NARROW[reduce]) if reduce in NARROW else None
+    if reduce not in HALF_PRECISION_DTYPES:
+        return None
+    return partial(_average_in_half_precision, HALF_PRECISION_DTYPES[reduce])
 
 
-def _narrowed(dtype: torch.dtype, bucket: Any) -> torch.futures.Future[Tensor]:
-    whole = bucket.buffer()
-    narrow = whole.to(dtype).div_(dist.get_world_size())
-    future: Any = dist.all_reduce(narrow, async_op=True)
-    return future.get_future().then(lambda done: whole.copy_(done.value()[0]))
+def _average_in_half_precision(dtype: torch.dtype, bucket: Any) -> torch.futures.Future[Tensor]:
+    """Start averaging a DDP bucket over the ranks in `dtype`. The future copies the mean back into the bucket."""
+    gradients = bucket.buffer()
+    share = gradients.to(dtype).div_(dist.get_world_size())
+    work: Any = dist.all_reduce(share, async_op=True)
+    return work.get_future().then(lambda done: gradients.copy_(done.value()[0]))
 
 
 class Exchange:
-    """Only DDP's exchange in the backward pass. All ranks call the methods as collectives."""
+    """The default exchange, which leaves everything to DDP, and the base class of the others.
 
-    by_ddp = True  # the backward pass exchanges gradients
-    apart = False  # ranks have different weights between two steps
+    The methods are collectives: all ranks call them in the same order.
+    """
+
+    uses_ddp = True  # whether DDP exchanges gradients in the backward pass
+    weights_diverge = False  # whether the ranks' weights differ between two steps
 
     def __init__(self, ranks: Ranks) -> None:
         self.ranks = ranks
@@ -94,6 +109,13 @@ class Exchange:
         """Make all ranks' weights bit-identical after the last step."""
 
 
+class _Compression(NamedTuple):
+    """PowerSGD's state for one parameter, whose gradient is viewed as a matrix of shape (n, m)."""
+
+    q: Tensor  # the right factor of the last step, (m, r)
+    error: Tensor  # what the approximations have left out so far, (n, m)
+
+
 class PowerSgd(Exchange):
     """Sends gradients as products of two thin matrices; the error of one step is added to the next.
 
@@ -104,48 +126,71 @@ class PowerSgd(Exchange):
     gloo.
     """
 
-    by_ddp = False
+    uses_ddp = False
 
     def __init__(self, ranks: Ranks, parameters: Sequence[nn.Parameter], seed: int) -> None:
+        """Set up Q and the error for each parameter that compression makes smaller. `seed` is the same on all ranks."""
         super().__init__(ranks)
         self.parameters = parameters
-        self.thin: dict[int, tuple[Tensor, Tensor]] = {}  # by parameter: Q, and the error of the last step
-        generator = torch.Generator().manual_seed(seed)
-        for index, p in enumerate(parameters):
-            n, m = (len(p), p[0].numel()) if p.ndim > 1 and p.numel() else (0, 0)
-            r = min(RANK, n, m)
-            if (n + m) * r < n * m:
-                q = torch.randn(m, r, generator=generator).to(p.device)
-                self.thin[index] = q, torch.zeros(n, m, device=p.device)
-                self.state |= {f"powersgd.{index}.q": q, f"powersgd.{index}.error": self.thin[index][1]}
+        self._compressed: dict[int, _Compression] = {}  # by the index of the parameter
+
+        generator = torch.Generator().manual_seed(seed)  # every rank must start from the same Q
+        for index, parameter in enumerate(parameters):
+            if parameter.ndim < 2 or not parameter.numel():
+                continue
+            rows = len(parameter)
+            columns = parameter[0].numel()
+            matrix_rank = min(POWERSGD_RANK, rows, columns)
+            factors_are_smaller = (rows + columns) * matrix_rank < rows * columns
+            if factors_are_smaller:
+                q = torch.randn(columns, matrix_rank, generator=generator).to(parameter.device)
+                error = torch.zeros(rows, columns, device=parameter.device)
+                self._compressed[index] = _Compression(q, error)
+                self.state |= {f"powersgd.{index}.q": q, f"powersgd.{index}.error": error}
 
     @torch.no_grad()
     def gradients(self) -> None:
-        used = [torch.full((1,), float(p.grad is not None), device=p.device) for p in self.parameters]
-        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.parameters]
-        for index, (_, error) in self.thin.items():
-            error += grads[index].reshape(error.shape)  # from here on M
-        exact = [g.float() for index, g in enumerate(grads) if index not in self.thin]
-        *means, users = self._mean([*(error @ q for q, error in self.thin.values()), *exact, torch.cat(used)])
-        lefts = [torch.linalg.qr(p).Q for p in means[: len(self.thin)]]
-        rest = iter(means[len(self.thin) :])
-        rights = iter(self._mean([error.T @ p for p, (_, error) in zip(lefts, self.thin.values(), strict=True)]))
-        for (q, error), p in zip(self.thin.values(), lefts, strict=True):
-            q.copy_(next(rights))
-            error -= p @ q.T
-        products = iter([p @ q.T for p, (q, _) in zip(lefts, self.thin.values(), strict=True)])
-        for index, (p, user) in enumerate(zip(self.parameters, users.tolist(), strict=True)):
-            mean = next(products if index in self.thin else rest)
-            p.grad = mean.view_as(p).to(p.dtype) if user else None  # unused by all ranks, so it must not change
+        """Replace each gradient by its mean over the ranks: approximated as P Q^T if compressed, otherwise exact."""
+        compressed = list(self._compressed.values())
+        used_here = [
+            torch.full((1,), float(parameter.grad is not None), device=parameter.device)
+            for parameter in self.parameters
+        ]
+        grads = [
+            torch.zeros_like(parameter) if parameter.grad is None else parameter.grad for parameter in self.parameters
+        ]
+
+        # From here until the approximation is subtracted, `error` holds M: the gradient plus the earlier error.
+        for index, (_, error) in self._compressed.items():
+            error += grads[index].reshape(error.shape)
+
+        # The first exchange averages each P = M Q, the uncompressed gradients, and which parameters were used.
+        uncompressed = [grad.float() for index, grad in enumerate(grads) if index not in self._compressed]
+        *means, used_shares = self._mean([*(error @ q for q, error in compressed), *uncompressed, torch.cat(used_here)])
+        left_factors = [torch.linalg.qr(left).Q for left in means[: len(compressed)]]  # orthonormal columns
+        exact_means = iter(means[len(compressed) :])
+
+        # The second exchange averages each Q = M^T P. What P Q^T misses of M is the next step's error.
+        factored = list(zip(left_factors, compressed, strict=True))
+        right_factors = self._mean([error.T @ left for left, (_, error) in factored])
+        for (left, (q, error)), right in zip(factored, right_factors, strict=True):
+            q.copy_(right)
+            error -= left @ q.T
+
+        approximations = iter([left @ q.T for left, (q, _) in factored])
+        for index, (parameter, used_share) in enumerate(zip(self.parameters, used_shares.tolist(), strict=True)):
+            mean = next(approximations if index in self._compressed else exact_means)
+            # A parameter that no rank used must not change, so it gets no gradient.
+            parameter.grad = mean.view_as(parameter).to(parameter.dtype) if used_share else None
 
     def _mean(self, tensors: list[Tensor]) -> list[Tensor]:
-        """Their means over the ranks, by one exchange."""
+        """Return each tensor's mean over the ranks, using a single all-reduce."""
         if not tensors:
             return []
-        flat = torch.cat([t.reshape(-1) for t in tensors])
+        flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
         dist.all_reduce(flat)
-        parts = flat.div_(self.ranks.world).split([t.numel() for t in tensors])
-        return [part.view(t.shape) for part, t in zip(parts, tensors, strict=True)]
+        parts = flat.div_(self.ranks.world).split([tensor.numel() for tensor in tensors])
+        return [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
 
 
 class LocalSgd(Exchange):
@@ -155,32 +200,37 @@ class LocalSgd(Exchange):
     Source: Stich 2019, "Local SGD Converges Fast and Communicates Little", arXiv:1805.09767.
     """
 
-    by_ddp = False
-    apart = True
+    uses_ddp = False
+    weights_diverge = True
 
     def __init__(self, ranks: Ranks, parameters: Sequence[nn.Parameter], every: int) -> None:
         super().__init__(ranks)
         self.every = every
-        self.groups = [[p for p in parameters if p.dtype == dtype] for dtype in {p.dtype: None for p in parameters}]
+        by_dtype: dict[torch.dtype, list[nn.Parameter]] = {}
+        for parameter in parameters:
+            by_dtype.setdefault(parameter.dtype, []).append(parameter)
+        self._dtype_groups = list(by_dtype.values())
 
     def weights(self, step: int) -> None:
         if step % self.every == 0:
-            self._each(self._mix, step)
+            self._mix_weights(self._mix, step)
 
     def finish(self, step: int) -> None:
         if step % self.every:
-            self._each(self._average, step)
+            self._mix_weights(self._average, step)
 
     @torch.no_grad()
-    def _each(self, mix: Callable[[Tensor, int], None], step: int) -> None:
-        """Apply `mix` in place to the weights as one vector per dtype."""
-        for group in self.groups:
-            flat = torch.cat([p.reshape(-1) for p in group])
+    def _mix_weights(self, mix: Callable[[Tensor, int], None], step: int) -> None:
+        """Flatten the weights into one vector per dtype, let `mix` change it in place, and copy it back."""
+        for group in self._dtype_groups:
+            flat = torch.cat([parameter.reshape(-1) for parameter in group])
             mix(flat, step)
-            for p, part in zip(group, flat.split([p.numel() for p in group]), strict=True):
-                p.copy_(part.view_as(p))
+            sizes = [parameter.numel() for parameter in group]
+            for parameter, part in zip(group, flat.split(sizes), strict=True):
+                parameter.copy_(part.view_as(parameter))
 
     def _mix(self, flat: Tensor, step: int) -> None:
+        """Synchronize the flattened weights during training. `Gossip` overrides this."""
         self._average(flat, step)
 
     def _average(self, flat: Tensor, step: int) -> None:
@@ -200,35 +250,42 @@ class Gossip(LocalSgd):
     def __init__(
         self, ranks: Ranks, parameters: Sequence[nn.Parameter], every: int, *, pairs: int | None = None
     ) -> None:
-        """pairs: the seed for random pairs; None for a ring."""
+        """Gossip in random pairs drawn with the seed `pairs`, or in a ring if it is None."""
         super().__init__(ranks, parameters, every)
-        self.pairs = pairs
+        self._pairing_seed = pairs
         self._connected = pairs is None
 
     def finish(self, step: int) -> None:
-        self._each(self._average, step)
+        self._mix_weights(self._average, step)
 
     def neighbours(self, step: int) -> list[int]:
-        """The ranks that this one averages with after a step, in ascending order."""
+        """Return the ranks that this one averages with after a step, in ascending order."""
         rank = self.ranks.rank
         world = self.ranks.world
-        if self.pairs is None:
+        if self._pairing_seed is None:
             return sorted({(rank - 1) % world, (rank + 1) % world} - {rank})
-        order = torch.randperm(world, generator=torch.Generator().manual_seed(derive_seed(self.pairs, step))).tolist()
-        place = order.index(rank) ^ 1
-        return [order[place]] if place < world else []
+
+        # Every rank draws the same order, in which positions 0 and 1 are a pair, 2 and 3, and so on.
+        generator = torch.Generator().manual_seed(derive_seed(self._pairing_seed, step))
+        order = torch.randperm(world, generator=generator).tolist()
+        partner_position = order.index(rank) ^ 1
+        return [order[partner_position]] if partner_position < world else []
 
     def _mix(self, flat: Tensor, step: int) -> None:
+        """Replace the flattened weights by their mean with those of this step's neighbours, in place."""
         if not self._connected:  # all ranks must take part in NCCL's first call, but one may have no partner
             dist.all_reduce(flat.new_zeros(1))
             self._connected = True
-        others = {peer: torch.empty_like(flat) for peer in self.neighbours(step)}
-        if not others:
+
+        peer_weights = {peer: torch.empty_like(flat) for peer in self.neighbours(step)}
+        if not peer_weights:
             return
-        sends = [dist.P2POp(dist.isend, flat, peer) for peer in others]
-        receives = [dist.P2POp(dist.irecv, other, peer) for peer, other in others.items()]
+
+        sends = [dist.P2POp(dist.isend, flat, peer) for peer in peer_weights]
+        receives = [dist.P2POp(dist.irecv, weights, peer) for peer, weights in peer_weights.items()]
         for work in dist.batch_isend_irecv(sends + receives):
             work.wait()
-        for other in others.values():
-            flat += other
-        flat /= 1 + len(others)
+
+        for weights in peer_weights.values():
+            flat += weights
+        flat /= 1 + len(peer_weights)

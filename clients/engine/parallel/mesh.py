@@ -23,10 +23,13 @@ AXES = ("pipeline", "data", "shard", "tensor")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Mesh:
-    """A rank's position. sizes, place: by axis, in the order of AXES.
+    """The ranks arranged in a grid, and this rank's position in it.
 
-    replica, replicas: index of this rank's part of the data, and number of parts. Ranks of one replica use the same
-    examples.
+    A replica is a set of ranks that compute on the same examples.
+
+    Attributes:
+        ranks: This rank and the number of ranks.
+        sizes: The length of each axis, in the order of AXES.
     """
 
     ranks: Ranks
@@ -34,19 +37,27 @@ class Mesh:
 
     @staticmethod
     def of(plan: Parallel, ranks: Ranks) -> Mesh:
-        """The plan for these ranks; a single process always has the whole model."""
-        split = (plan.pipeline, 1, plan.shard, plan.tensor) if ranks.world > 1 else (1, 1, 1, 1)
-        pipeline, _, shard, tensor = split
-        return Mesh(ranks=ranks, sizes=(pipeline, ranks.world // (pipeline * shard * tensor), shard, tensor))
+        """Arrange the ranks as the plan says, using the rest for `data`. A single process has the whole model."""
+        if ranks.world > 1:
+            pipeline = plan.pipeline
+            shard = plan.shard
+            tensor = plan.tensor
+        else:
+            pipeline = shard = tensor = 1
+        data = ranks.world // (pipeline * shard * tensor)
+        return Mesh(ranks=ranks, sizes=(pipeline, data, shard, tensor))
 
     def rank_at(self, pipeline: int, data: int, shard: int, tensor: int) -> int:
-        _, datas, shards, tensors = self.sizes
-        return ((pipeline * datas + data) * shards + shard) * tensors + tensor
+        """Return the rank at the given position on each axis."""
+        _, data_size, shard_size, tensor_size = self.sizes
+        return ((pipeline * data_size + data) * shard_size + shard) * tensor_size + tensor
 
     def size(self, axis: str) -> int:
+        """Return the length of an axis."""
         return self.sizes[AXES.index(axis)]
 
     def at(self, axis: str) -> int:
+        """Return this rank's position on an axis."""
         rank = self.ranks.rank
         for name, size in zip(reversed(AXES), reversed(self.sizes), strict=True):
             if name == axis:
@@ -56,10 +67,12 @@ class Mesh:
 
     @property
     def replicas(self) -> int:
+        """The number of parts into which the examples are divided."""
         return self.size("data") * self.size("shard")
 
     @property
     def replica(self) -> int:
+        """The index of this rank's part of the examples."""
         return self.at("data") * self.size("shard") + self.at("shard")
 
     @property
@@ -79,7 +92,7 @@ class Mesh:
 
     @property
     def seat(self) -> int:
-        """Seed for random choices in the model: the same for ranks that compute the same layers for the same data."""
+        """The index that seeds the model's random choices, equal on ranks with the same layers and examples."""
         return self.at("pipeline") * self.replicas + self.replica
 
     @property
@@ -88,7 +101,7 @@ class Mesh:
         return _device_mesh(self.ranks.device.type, self.sizes)
 
     def along(self, axis: str) -> dist.ProcessGroup:
-        """The ranks that differ from this one only on this axis."""
+        """Return the group of ranks whose positions differ from this one's only on the given axis."""
         return self.devices[axis].get_group()
 
     def total(self, tensor: Tensor, axis: str) -> Tensor:
@@ -99,12 +112,16 @@ class Mesh:
 
     def average(self, tensors: Sequence[Tensor]) -> None:
         """Replace floating-point tensors by their mean over the replicas, in place."""
-        for tensor in tensors if self.replicas > 1 else ():
-            self.total(self.total(tensor, "data"), "shard").div_(self.replicas)
+        if self.replicas <= 1:
+            return
+        for tensor in tensors:
+            self.total(tensor, "data")
+            self.total(tensor, "shard")
+            tensor.div_(self.replicas)
 
 
 @functools.cache
-def _device_mesh(kind: str, sizes: tuple[int, ...]) -> DeviceMesh:
-    """Cached, because its process groups live as long as the process."""
-    mesh: Any = init_device_mesh(kind, sizes, mesh_dim_names=AXES)
+def _device_mesh(device_type: str, sizes: tuple[int, ...]) -> DeviceMesh:
+    """Return torch's mesh. It is cached because its process groups live as long as the process."""
+    mesh: Any = init_device_mesh(device_type, sizes, mesh_dim_names=AXES)
     return mesh

@@ -37,28 +37,34 @@ SCHEDULES: dict[str, Any] = {
     "interleaved": ScheduleInterleaved1F1B,
     "zero-bubble": ScheduleInterleavedZeroBubble,
 }
-TWO_STAGES = ("interleaved", "zero-bubble")  # on each process
-KEPT = 8  # number of cached schedules for different shapes; each has communication buffers
+TWO_STAGE_SCHEDULES = ("interleaved", "zero-bubble")  # these run two stages on each process
+MAX_CACHED_SCHEDULES = 8  # each shape needs its own schedule, which holds communication buffers
 
 
 class Stage(nn.Module):
-    """Some layers, in the current precision. feed: a step's inputs for the first stage; caught: outputs."""
+    """Consecutive layers of a model, run in the current precision.
+
+    Attributes:
+        step_inputs: For the first stage, the inputs of each micro-batch. It is then called with a micro-batch's number.
+        recorded_outputs: A list that collects the outputs, or None if they are not needed.
+    """
 
     def __init__(self, layers: nn.Module) -> None:
         super().__init__()
         self.layers = layers
-        self.feed: Sequence[Any] | None = None
-        self.caught: list[Any] | None = None
+        self.step_inputs: Sequence[Any] | None = None
+        self.recorded_outputs: list[Any] | None = None
         self.precision: Precision = "fp32"
         self.device = torch.device("cpu")
 
-    def forward(self, *given: Any) -> Any:
-        if self.feed is not None:
-            given = (move(self.feed[int(given[0][0])], self.device),)
+    def forward(self, *inputs: Any) -> Any:
+        if self.step_inputs is not None:
+            micro_batch_number = int(inputs[0][0])
+            inputs = (move(self.step_inputs[micro_batch_number], self.device),)
         with autocast(self.precision, self.device):
-            output = self.layers(*given)
-        if self.caught is not None:
-            self.caught.append(output)
+            output = self.layers(*inputs)
+        if self.recorded_outputs is not None:
+            self.recorded_outputs.append(output)
         return output
 
 
@@ -83,28 +89,37 @@ class TimedStage(PipelineStage):
 class Pipeline:
     """This rank's pipeline stages, which run together with those of other ranks on the mesh's axis `pipeline`.
 
-    stages: by number, of `count` in total. Every rank gets the same inputs and targets, and uses what it needs. Within
-    a step, all micro-batches have the same shape; a new shape needs an additional exchange.
-    cuts: borders of the stages in a chain of layers, for `layer_costs`; empty if they are fixed.
+    Every rank gets the same inputs and targets, and uses what it needs. Within a step, all micro-batches have the same
+    shape; a new shape needs an additional exchange.
     """
 
     def __init__(
         self, stages: Mapping[int, Stage], count: int, schedule: str, mesh: Mesh, cuts: Sequence[int] = ()
     ) -> None:
+        """Set up the stages, and time each of their layers if the cuts can move.
+
+        Args:
+            stages: This rank's stages by number.
+            count: The number of stages over all ranks.
+            schedule: A key of SCHEDULES.
+            mesh: The ranks that run the pipeline.
+            cuts: The index of each stage's first layer, followed by the number of layers. Empty if stages are fixed.
+        """
         self._stages = stages
-        self._count = count
+        self._stage_count = count
         self._mesh = mesh
-        self._schedule = schedule
+        self._schedule_name = schedule
         self.is_first = 0 in stages
         self.is_last = count - 1 in stages
-        self._made: dict[Any, Any] = {}
+        self._cached_schedules: dict[Any, Any] = {}
         self._rehearsed = weakref.WeakSet[Any]()
         self._loss: Callable[[Any, int], Tensor] = lambda output, number: output
         self._cuts = cuts
-        self._watch = Stopwatch(mesh.ranks.device)
-        for number, stage in stages.items() if cuts else ():
-            for layer, module in enumerate(stage.layers.children(), cuts[number]):
-                self._watch.watch(("layer", layer), module)
+        self._stopwatch = Stopwatch(mesh.ranks.device)
+        if cuts:
+            for number, stage in stages.items():
+                for layer_index, layer in enumerate(stage.layers.children(), cuts[number]):
+                    self._stopwatch.watch(("layer", layer_index), layer)
 
     def train(
         self,
@@ -114,117 +129,157 @@ class Pipeline:
         loss: Callable[[Any, Any], Tensor],
         scaled: Callable[[Tensor, float], Tensor],
     ) -> Tensor:
-        """Run a step's micro-batches forward and backward; returns the sum of their losses on all stages.
+        """Run a step's micro-batches forward and backward, and return the sum of their losses on every stage's rank.
 
-        scaled: computes the value to differentiate from the loss and its scale.
+        Args:
+            batch: The step's micro-batches.
+            precision: The precision of the forward passes and the loss.
+            loss: Computes a micro-batch's loss from output and target.
+            scaled: Computes the value to differentiate from a loss and its micro-batch's scale.
         """
         inputs = [piece.inputs for piece in batch]
-        found: dict[int, Tensor] = {}
+        losses: dict[int, Tensor] = {}  # by micro-batch; only the last stage has any
 
-        def one(output: Any, number: int) -> Tensor:
+        def micro_batch_loss(output: Any, number: int) -> Tensor:
+            """Record a micro-batch's loss without its padding, and return the value to differentiate."""
             with autocast(precision, self._mesh.ranks.device):
                 piece = batch[number]
                 target = move(piece.target, self._mesh.ranks.device)
-                if 0 < piece.counted < piece.examples:
+                is_partly_padding = 0 < piece.counted < piece.examples
+                if is_partly_padding:
                     output = rows(output, 0, piece.counted)
                     target = rows(target, 0, piece.counted)
-                value = loss(output, target)
-            found[number] = value.detach() if piece.counted else torch.zeros_like(value)
-            return scaled(value, piece.scale)
+                piece_loss = loss(output, target)
+            losses[number] = piece_loss.detach() if piece.counted else torch.zeros_like(piece_loss)
+            return scaled(piece_loss, piece.scale)
 
-        self._loss = one
-        schedule = self._ready(inputs, precision, train=True)
+        self._loss = micro_batch_loss
+        schedule = self._prepare_schedule(inputs, precision, train=True)
+
+        # The schedule gets the micro-batches' numbers as input and target; the stages look up the real ones.
         numbers = torch.arange(len(inputs))
+        stage_inputs = [numbers] if self.is_first else []
+        stage_target = numbers if self.is_last else None
 
-        def run() -> None:
-            schedule.step(*[numbers] * self.is_first, target=numbers if self.is_last else None, return_outputs=False)
+        def run_step() -> None:
+            schedule.step(*stage_inputs, target=stage_target, return_outputs=False)
 
         if schedule not in self._rehearsed:
-            self._rehearse(run)
+            self._rehearse(run_step)
             self._rehearsed.add(schedule)
-        run()
+        run_step()
+
         total = torch.zeros((), dtype=torch.float64, device=self._mesh.ranks.device)
-        for value in found.values():
-            total += value
+        for piece_loss in losses.values():
+            total += piece_loss
         return self._mesh.total(total, "pipeline")
 
     def better_cuts(self) -> list[int] | None:
-        """Better borders for the stages according to measured times since the last call, if it is worth changing them.
+        """Return better cuts according to the times measured since the last call, or None if no change is worthwhile.
 
-        All ranks call it and get the same result.
+        All ranks call this and get the same result.
         """
         if not self._cuts:
             return None
-        alike = self._mesh.ranks.world // self._mesh.size("pipeline")
-        mine = layer_costs(self._watch.medians(), self._cuts)
-        self._watch.forget()
-        return better(self._mesh.ranks.sum([cost / alike for cost in mine]), self._cuts)
 
-    def _rehearse(self, run: Callable[[], None]) -> None:
-        """Preserve buffers during a schedule's first step, which runs the stages to determine their shapes."""
+        ranks_per_stage = self._mesh.ranks.world // self._mesh.size("pipeline")
+        costs_here = layer_costs(self._stopwatch.medians(), self._cuts)  # 0 for the layers of other ranks
+        self._stopwatch.forget()
+        mean_costs = self._mesh.ranks.sum([cost / ranks_per_stage for cost in costs_here])
+        return better(mean_costs, self._cuts)
+
+    def _rehearse(self, run_step: Callable[[], None]) -> None:
+        """Run a new schedule once and undo the effects, if any stage of the pipeline has buffers.
+
+        A schedule's first step runs the stages an extra time to determine their shapes, which could change buffers.
+        """
         saved = [(buffer, buffer.clone()) for stage in self._stages.values() for buffer in stage.buffers()]
-        if not self._mesh.total(torch.tensor(float(bool(saved)), device=self._mesh.ranks.device), "pipeline"):
+        has_buffers = torch.tensor(float(bool(saved)), device=self._mesh.ranks.device)
+        ranks_with_buffers = self._mesh.total(has_buffers, "pipeline")
+        if not ranks_with_buffers:
             return
-        with seeded(0, self._mesh.ranks.device):
-            run()
+
+        with seeded(0, self._mesh.ranks.device):  # restores the generators afterwards
+            run_step()
+
         with torch.no_grad():
-            for buffer, value in saved:
-                buffer.copy_(value)
+            for buffer, original in saved:
+                buffer.copy_(original)
         for stage in self._stages.values():
             stage.zero_grad()
 
     @torch.no_grad()
     def outputs(self, inputs: Sequence[Any], precision: Precision) -> list[Any] | None:
-        """The model's output for each micro-batch, on the last stage's rank; None on others."""
-        schedule = self._ready(inputs, precision, train=False)
-        last = self._stages.get(self._count - 1)
-        if last is not None:
-            last.caught = []
-        schedule.step(*[torch.arange(len(inputs))] * self.is_first, return_outputs=False)
-        if last is None:
-            return None
-        caught = last.caught or []
-        last.caught = None
-        return caught[-len(inputs) :]  # the exchange of shapes creates an additional output
+        """Return the model's output for each micro-batch on the last stage's rank, and None on the others."""
+        schedule = self._prepare_schedule(inputs, precision, train=False)
+        last_stage = self._stages.get(self._stage_count - 1)
+        if last_stage is not None:
+            last_stage.recorded_outputs = []
 
-    def _ready(self, inputs: Sequence[Any], precision: Precision, *, train: bool) -> Any:
-        shapes = [_shapes(value) for value in inputs]
+        # The first stage gets the micro-batches' numbers and looks up the real inputs.
+        stage_inputs = [torch.arange(len(inputs))] if self.is_first else []
+        schedule.step(*stage_inputs, return_outputs=False)
+
+        if last_stage is None:
+            return None
+        outputs = last_stage.recorded_outputs or []
+        last_stage.recorded_outputs = None
+        return outputs[-len(inputs) :]  # the exchange of shapes creates an additional output
+
+    def _prepare_schedule(self, inputs: Sequence[Any], precision: Precision, *, train: bool) -> Any:
+        """Give the stages a step's inputs and precision, and return a schedule for these shapes, cached if possible.
+
+        Raises:
+            OperatorError: The micro-batches differ in shape.
+        """
+        shapes = [_shapes(micro_batch) for micro_batch in inputs]
         if any(shape != shapes[0] for shape in shapes):
             raise OperatorError(
                 "the micro-batches of a step differ in shape, which parallel.pipeline does not support: let the "
                 "task's collate(items) pad every batch to one shape, or use parallel.shard"
             )
+
         for number, stage in self._stages.items():
             stage.precision = precision
             stage.device = self._mesh.ranks.device
-            stage.feed = inputs if number == 0 else None
-        key = (train, len(inputs), precision, shapes[0])
-        new = key not in self._made
-        if self._mesh.replicas > 1:  # other replicas must take part in determining the shapes
-            new = not self._mesh.ranks.least(float(not new))
-        if new:
-            if len(self._made) >= KEPT:
-                self._made.clear()
-            self._made[key] = self._make(len(inputs), train)
-        return self._made[key]
+            stage.step_inputs = inputs if number == 0 else None
 
-    def _make(self, pieces: int, train: bool) -> Any:
+        key = (train, len(inputs), precision, shapes[0])
+        is_cached = key in self._cached_schedules
+        if self._mesh.replicas > 1:
+            # All replicas must take part in determining the shapes, so all build a schedule if one has to.
+            is_cached = bool(self._mesh.ranks.least(float(is_cached)))
+        if not is_cached:
+            if len(self._cached_schedules) >= MAX_CACHED_SCHEDULES:
+                self._cached_schedules.clear()
+            self._cached_schedules[key] = self._build_schedule(len(inputs), train)
+        return self._cached_schedules[key]
+
+    def _build_schedule(self, micro_batches: int, train: bool) -> Any:
+        """Wrap this rank's stages for torch, and return a schedule for training or for forward passes only."""
         group = self._mesh.along("pipeline")
+        stage_class = TimedStage if train else PipelineStage
         stages = [
-            (TimedStage if train else PipelineStage)(stage, number, self._count, self._mesh.ranks.device, group=group)
+            stage_class(stage, number, self._stage_count, self._mesh.ranks.device, group=group)
             for number, stage in self._stages.items()
         ]
         for stage in stages:
             if isinstance(stage, TimedStage):
-                stage.watch = self._watch
-        kind = SCHEDULES[self._schedule]
+                stage.watch = self._stopwatch
+
+        two_stages = self._schedule_name in TWO_STAGE_SCHEDULES
+        schedule_class = SCHEDULES[self._schedule_name]
         if not train:
-            kind = ScheduleInterleaved1F1B if self._schedule in TWO_STAGES else ScheduleGPipe
-        loss: Any = (lambda output, number: self._loss(output, int(number[0]))) if train else None
-        where: Any = stages if self._schedule in TWO_STAGES else stages[0]
-        return kind(where, pieces, loss_fn=loss, scale_grads=False)
+            schedule_class = ScheduleInterleaved1F1B if two_stages else ScheduleGPipe
+
+        def current_loss(output: Any, number: Tensor) -> Tensor:
+            return self._loss(output, int(number[0]))  # `train` replaces `_loss` at each step
+
+        scheduled: Any = stages if two_stages else stages[0]
+        return schedule_class(scheduled, micro_batches, loss_fn=current_loss if train else None, scale_grads=False)
 
 
-def _shapes(value: Any) -> Any:
-    leaves, kind = _pytree.tree_flatten(value)
-    return str(kind), tuple((leaf.shape, leaf.dtype) if isinstance(leaf, Tensor) else None for leaf in leaves)
+def _shapes(micro_batch: Any) -> Any:
+    """Return a hashable description of a micro-batch: its structure, and the shape and dtype of each tensor."""
+    leaves, structure = _pytree.tree_flatten(micro_batch)
+    return str(structure), tuple((leaf.shape, leaf.dtype) if isinstance(leaf, Tensor) else None for leaf in leaves)

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -37,10 +37,12 @@ from .splitting import blocks, keep_inputs_only, normalizes_batch, shared_parame
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TensorPart:
-    """Which ranks have which part of a tensor that is sent.
+    """Which ranks have which part of one of the model's tensors.
 
-    stage: position on the axis `pipeline`. cut: the dimension divided along `tensor`, if any. sharded: whether the
-    first dimension of the rest is also divided along `shard`.
+    Attributes:
+        stage: The position on the axis `pipeline`.
+        cut: The dimension that is divided along the axis `tensor`, if any.
+        sharded: Whether each part's first dimension is also divided along the axis `shard`.
     """
 
     stage: int
@@ -48,88 +50,103 @@ class TensorPart:
     sharded: bool
 
 
-class Placement:
-    """This rank's part of a task's model; all ranks of the mesh create, load and gather it together.
+class _Slot(NamedTuple):
+    """A place where a module holds a parameter or buffer. A tied tensor has several."""
 
-    modules: this rank's modules by stage number; without a pipeline, a single one.
-    parameters: its parts of the trained parameters, as plain tensors that share the modules' memory.
-    stages: number over all ranks. inputs: returns inputs of a few examples, for measuring layers. cuts: borders of the
-    stages in a chain of layers; empty if the task defines its stages.
-    Raises OperatorError if the model can't be divided according to the plan.
+    module: nn.Module
+    attribute: str
+    name: str | None  # the tensor's first name in the model's state; None if it is not part of the state
+
+
+class _TrainedParameter(NamedTuple):
+    """A trained parameter in its two forms, which are the same object if the parameter is not divided."""
+
+    name: str
+    placed: nn.Parameter  # what the module uses; a DTensor if it is divided
+    local: nn.Parameter  # what the optimizer uses: this rank's part as a plain tensor with the same memory
+
+
+class Placement:
+    """This rank's part of a task's model. All ranks of the mesh create, load and gather it together.
+
+    Attributes:
+        modules: This rank's modules by stage number. Without a pipeline, there is a single one.
+        parameters: This rank's parts of the trained parameters, as plain tensors that share the modules' memory.
+        trained: The same parts by name.
+        parts: How each tensor of the whole model is divided, by name.
+        size: The number of elements in the whole model's parameters.
+        still: The modules with frozen buffers, which must stay in evaluation mode.
+        stages: The number of stages over all ranks.
+        cuts: For a chain of layers, the index of each stage's first layer, followed by the number of layers. Empty
+            without a pipeline, or if the task defines its stages.
     """
 
     def __init__(
         self, task: Task, plan: Parallel, mesh: Mesh, inputs: Callable[[], Any], cuts: Sequence[int] = ()
     ) -> None:
+        """Divide the task's model and allocate this rank's part. Only frozen tensors have values until `load`.
+
+        Args:
+            task: The task whose model is divided.
+            plan: The recipe's `parallel` settings.
+            mesh: The ranks, arranged according to the plan.
+            inputs: A function that returns the inputs of a few examples, for measuring layers.
+            cuts: Where to cut a chain of layers. If empty, the cuts are estimated.
+
+        Raises:
+            OperatorError: The model can't be divided according to the plan.
+        """
         return_large_blocks()
         self.mesh = mesh
         self._plan = plan
-        model = unfilled(task)
-        self._check(model, task)
-        self.size = sum(p.numel() for p in model.parameters())
-        frozen = any(not p.requires_grad for p in model.parameters())
-        whole = built(task) if frozen else model  # frozen tensors are only available from the task
-        found = parts_of(whole)
-        values = named_tensors(whole)
-        values = {name: values[name] for name in found.frozen}
+        model = unfilled(task)  # its parameters are on the meta device and take no memory
+        self._check_supported(model, task)
+        self.size = sum(parameter.numel() for parameter in model.parameters())
+
+        # Frozen tensors are not in a version's file, so their values must come from the task's real model.
+        has_frozen = any(not parameter.requires_grad for parameter in model.parameters())
+        source_model = built(task) if has_frozen else model
+        roles = parts_of(source_model)
+        frozen_values = named_tensors(source_model)
+        frozen_values = {name: frozen_values[name] for name in roles.frozen}
+
         self._model = model
-        self._layout = layout_of(model, found)
-        self.still = still(model, found)
+        self._layout = layout_of(model, roles)
+        self.still = still(model, roles)
         self._specs = {tensor.name: tensor for tensor in self._layout.tensors}
+
+        # Record each tensor's name and places first, because dividing the model replaces the tensors.
         state = model.state_dict(keep_vars=True)
-        names = {id(state[name]): name for name in named_tensors(model)}
-        slots = {
-            (path, key): (module, key, names.get(id(tensor)))
-            for path, module in model.named_modules()
-            for held in (module._parameters, module._buffers)  # pyright: ignore[reportPrivateUsage]: both places of a tied one
-            for key, tensor in held.items()
-            if tensor is not None
-        }
-        parts = self._stages(task, inputs, cuts)
-        self.stages = len(parts)
-        chain = mesh.size("pipeline") > 1 and optional(task, "stages") is None
-        lengths = [len(part) for part in parts if isinstance(part, nn.Sequential)] if chain else []
-        self.cuts = [*itertools.accumulate(lengths, initial=0)] if chain else []
-        stage_of = self._stage_of(parts, names)
-        units = [b for b in blocks(task, model) if not shared_parameters(b, model)]
+        name_by_id = {id(state[name]): name for name in named_tensors(model)}
+        slots = _find_slots(model, name_by_id)
+
+        # Divide the model into pipeline stages, and its layers along `tensor`.
+        all_stages = self._split_into_stages(task, inputs, cuts)
+        self.stages = len(all_stages)
+        self.cuts = self._chain_cuts(task, all_stages)
+        positions = self._pipeline_positions(all_stages, name_by_id)
+        untied_blocks = [block for block in blocks(task, model) if not shared_parameters(block, model)]
         if mesh.size("tensor") > 1:
             self._cut_layers(task)
-        sharded = mesh.size("shard") > 1
-        buffers = {name for name, _ in model.named_buffers(remove_duplicate=False)}
-        self.parts = {
-            name: TensorPart(stage=stage_of[name], cut=_cut(getattr(m, key)), sharded=sharded and name not in buffers)
-            for m, key, name in slots.values()
-            if name is not None
-        }
-        first = mesh.at("pipeline")
-        step = mesh.size("pipeline")
-        own = {number: parts[number] for number in range(first, len(parts), step)}
-        inside = {module for part in own.values() for module in part.modules()}
-        self.modules = {number: self._settle(part, units) for number, part in own.items()}
-        self._buffers: dict[str, tuple[nn.Module, str]] = {}
-        self._placed: dict[str, nn.Parameter] = {}
-        for (path, key), (module, _, name) in reversed(slots.items()):  # the first name of a tied parameter is used
-            if module in inside and key in module._buffers:  # pyright: ignore[reportPrivateUsage]: as above
-                self._buffers[name or f"{path}.{key}"] = module, key
-            elif module in inside and name is not None:
-                self._placed[name] = getattr(module, key)
-        self._placed = {name: self._placed[name] for name in self.parts if name in self._placed}
-        self._own = {n: b.clone() for n, b in self.named_buffers() if n not in self.parts}
-        self._local = {name: _local(p) for name, p in self._placed.items()}
-        self._pairs = [
-            (name, p, p if _local(p) is p else nn.Parameter(self._local[name]))
-            for name, p in self._placed.items()
-            if p.requires_grad
-        ]
-        self.trained = {name: local for name, _, local in self._pairs}
+        self.parts = self._describe_parts(slots, positions)
+
+        # Allocate and shard this rank's stages. Stages are assigned to the pipeline's positions in turn.
+        position = mesh.at("pipeline")
+        stages_here = {number: all_stages[number] for number in range(position, len(all_stages), mesh.size("pipeline"))}
+        modules_here = {module for stage in stages_here.values() for module in stage.modules()}
+        self.modules = {number: self._allocate_stage(stage, untied_blocks) for number, stage in stages_here.items()}
+
+        self._index_tensors(slots, modules_here)
+        self.trained = {parameter.name: parameter.local for parameter in self._trained_parameters}
         self.parameters = [*self.trained.values()]
-        if not self.parameters and any(p.requires_grad for p in model.parameters()):
-            raise OperatorError(f"stage {first} of the pipeline has nothing to train: lower parallel.pipeline")
-        self._fill(values)
+        if not self.parameters and any(parameter.requires_grad for parameter in model.parameters()):
+            raise OperatorError(f"stage {position} of the pipeline has nothing to train: lower parallel.pipeline")
+        self._fill(frozen_values)
 
     # Construction
 
-    def _check(self, model: nn.Module, task: Task) -> None:
+    def _check_supported(self, model: nn.Module, task: Task) -> None:
+        """Raise OperatorError for a task or model that can't be divided along the mesh's axes."""
         if local_of(task):
             raise OperatorError(
                 "parallel.shard, tensor and pipeline don't support tasks with `local` tensors: use only parallel.data"
@@ -139,85 +156,152 @@ class Placement:
                 "parallel.pipeline pads the last batch of an epoch, and BatchNorm would count the padding: use "
                 "GroupNorm or LayerNorm, or parallel.shard"
             )
-        scalar = next((n for n, p in model.named_parameters() if not p.ndim), None)
+        scalar = next((name for name, parameter in model.named_parameters() if not parameter.ndim), None)
         if self.mesh.replicas > 1 and scalar is not None:
             raise OperatorError(
                 f"the parameter {scalar!r} is a single number, which cannot be sharded: give it shape (1,)"
             )
 
-    def _stages(self, task: Task, inputs: Callable[[], Any], cuts: Sequence[int]) -> list[nn.Module]:
+    def _split_into_stages(self, task: Task, inputs: Callable[[], Any], cuts: Sequence[int]) -> list[nn.Module]:
+        """Return the stages of all ranks. Without a pipeline, the whole model is the only stage."""
         count = self.mesh.size("pipeline")
         if count == 1:
             return [self._model]
-        twice = self._plan.schedule in ("interleaved", "zero-bubble")
-        return stages(task, self._model, 2 * count if twice else count, inputs, cuts)
+        two_per_rank = self._plan.schedule in ("interleaved", "zero-bubble")
+        return stages(task, self._model, 2 * count if two_per_rank else count, inputs, cuts)
 
-    def _stage_of(self, parts: list[nn.Module], names: Mapping[int, str]) -> dict[str, int]:
-        found: dict[str, int] = {}
-        for number, part in enumerate(parts):
-            place = number % self.mesh.size("pipeline")
-            for tensor in (*part.parameters(), *part.buffers()):
-                name = names.get(id(tensor))
-                if name is not None and found.setdefault(name, place) != place:
+    def _chain_cuts(self, task: Task, all_stages: list[nn.Module]) -> list[int]:
+        """Return where a chain of layers was cut; empty without a pipeline, or if the task defines its stages."""
+        is_chain = self.mesh.size("pipeline") > 1 and optional(task, "stages") is None
+        if not is_chain:
+            return []
+        lengths = [len(stage) for stage in all_stages if isinstance(stage, nn.Sequential)]
+        return [*itertools.accumulate(lengths, initial=0)]
+
+    def _pipeline_positions(self, all_stages: list[nn.Module], name_by_id: Mapping[int, str]) -> dict[str, int]:
+        """Return the position on the axis `pipeline` that holds each tensor, by name.
+
+        Raises:
+            OperatorError: A tensor is needed at two positions, or is in no stage.
+        """
+        positions: dict[str, int] = {}
+        for number, stage in enumerate(all_stages):
+            position = number % self.mesh.size("pipeline")
+            for tensor in (*stage.parameters(), *stage.buffers()):
+                name = name_by_id.get(id(tensor))
+                if name is None:
+                    continue
+                first_position = positions.setdefault(name, position)
+                if first_position != position:
                     raise OperatorError(
                         f"{name!r} of the model is needed in two stages of the pipeline, which run in different "
                         "processes: do not tie these weights, or use parallel.shard"
                     )
-        if missing := [name for name in names.values() if name not in found]:
+
+        if missing := [name for name in name_by_id.values() if name not in positions]:
             raise OperatorError(f"the task's stages(model, n) leave out {', '.join(missing)}")
-        return found
+        return positions
 
     def _cut_layers(self, task: Task) -> None:
-        # the fast path reads weights directly, without the layers' hooks
+        """Divide the model's layers along the axis `tensor`, in place."""
+        # Attention's fast path reads weights directly, without the layers' hooks.
         torch.backends.mha.set_fastpath_enabled(False)
         devices = self.mesh.devices["tensor"]
         for layer, style in tensor_plan(task, self._model, self.mesh.size("tensor")).items():
             parallelize_module(layer, devices, style, src_data_rank=None)
 
-    def _settle(self, part: nn.Module, units: list[nn.Module]) -> nn.Module:
-        """Allocate a part's memory block by block, so that at most one block exceeds what stays on this rank."""
-        own = set(part.modules())
-        root = Stage(part) if self.mesh.size("pipeline") > 1 else part
-        for block in units:
-            if block in own and block is not root:
-                self._place(block)
+    def _describe_parts(
+        self, slots: Mapping[tuple[str, str], _Slot], positions: Mapping[str, int]
+    ) -> dict[str, TensorPart]:
+        """Return how each tensor of the model's state is divided. Buffers are never sharded."""
+        sharded = self.mesh.size("shard") > 1
+        buffer_names = {name for name, _ in self._model.named_buffers(remove_duplicate=False)}
+        return {
+            name: TensorPart(
+                stage=positions[name],
+                cut=_cut_dimension(getattr(module, attribute)),
+                sharded=sharded and name not in buffer_names,
+            )
+            for module, attribute, name in slots.values()
+            if name is not None
+        }
+
+    def _allocate_stage(self, stage: nn.Module, untied_blocks: list[nn.Module]) -> nn.Module:
+        """Allocate a stage's memory block by block, so that at most one block exceeds what stays on this rank."""
+        stage_modules = set(stage.modules())
+        root = Stage(stage) if self.mesh.size("pipeline") > 1 else stage
+        for block in untied_blocks:
+            if block in stage_modules and block is not root:
+                self._allocate_and_shard(block)
                 if self._plan.activation_checkpoint:
                     keep_inputs_only(block)
-        self._place(root)
+        self._allocate_and_shard(root)
         return root
 
-    def _place(self, module: nn.Module) -> None:
+    def _allocate_and_shard(self, module: nn.Module) -> None:
         _materialize(module, self.mesh.ranks.device)
         if self.mesh.replicas > 1:
             axes = ("data", "shard") if self.mesh.size("data") > 1 else "shard"
             policy = CPUOffloadPolicy() if self._plan.offload else OffloadPolicy()
             fully_shard(module, mesh=self.mesh.devices[axes], reshard_after_forward=True, offload_policy=policy)
 
+    def _index_tensors(self, slots: dict[tuple[str, str], _Slot], modules_here: set[nn.Module]) -> None:
+        """Index this rank's buffers and parameters by name, once its modules have their final tensors."""
+        # Buffers are looked up on each use, because a module may replace them.
+        self._buffers: dict[str, tuple[nn.Module, str]] = {}
+        placed: dict[str, nn.Parameter] = {}
+        for (path, _), (module, attribute, name) in reversed(slots.items()):  # so a tied tensor's first slot wins
+            if module not in modules_here:
+                continue
+            if attribute in module._buffers:  # pyright: ignore[reportPrivateUsage]: both places of a tied one
+                self._buffers[name or f"{path}.{attribute}"] = module, attribute
+            elif name is not None:
+                placed[name] = getattr(module, attribute)
+        self._placed = {name: placed[name] for name in self.parts if name in placed}  # in the model's order
+
+        # No file restores the buffers outside the model's state, so `load` resets them to these values.
+        self._initial_buffers = {
+            name: buffer.clone() for name, buffer in self.named_buffers() if name not in self.parts
+        }
+
+        self._local = {name: _local_part(parameter) for name, parameter in self._placed.items()}
+        self._trained_parameters: list[_TrainedParameter] = []
+        for name, parameter in self._placed.items():
+            if parameter.requires_grad:
+                is_divided = self._local[name] is not parameter
+                local = nn.Parameter(self._local[name]) if is_divided else parameter
+                self._trained_parameters.append(_TrainedParameter(name, parameter, local))
+
     # Loading and gathering
 
     def load(self, path: Path) -> None:
-        """Copy this rank's parts of a file's tensors, reading only these; raises like `read_model`."""
+        """Copy this rank's parts of a version's tensors, reading only these, and reset buffers outside the state.
+
+        Raises the same errors as `read_model` if the file does not match the model.
+        """
         check_model(self._layout, path)
-        for module in self._sharded():
+        for module in self._sharded_modules():
             module.reshard()
         self._fill(map_tensors(path, self._layout))
+
         with torch.no_grad():
             for name, buffer in self.named_buffers():
-                if name in self._own and buffer.shape == self._own[name].shape:
-                    buffer.copy_(self._own[name])
+                if name in self._initial_buffers and buffer.shape == self._initial_buffers[name].shape:
+                    buffer.copy_(self._initial_buffers[name])
 
     @torch.no_grad()
     def _fill(self, tensors: Mapping[str, Tensor]) -> None:
-        """Copy this rank's parts of whole tensors."""
-        place = self.mesh.at("shard"), self.mesh.at("tensor")
-        for name, buffer in (*self._local.items(), *self.named_buffers()):
+        """Copy this rank's parts of whole tensors into its parameters and buffers."""
+        shard_index = self.mesh.at("shard")
+        tensor_index = self.mesh.at("tensor")
+        for name, destination in (*self._local.items(), *self.named_buffers()):
             if name in tensors:
-                buffer.copy_(self._piece(name, tensors[name], *place))
+                destination.copy_(self._piece(name, tensors[name], shard_index, tensor_index))
 
     def gathered(self, order: Layout) -> Mapping[str, Tensor]:
-        """The whole model by name, on rank 0; read each tensor once, in this order, because it is gathered on access.
+        """Return the whole model by name on rank 0. The other ranks send their parts and get an empty mapping.
 
-        The other ranks send their parts and get nothing.
+        Each tensor is gathered on access, so rank 0 must read each exactly once, in the given order.
         """
         if self.mesh.ranks.rank == 0:
             return _Gathered(self)
@@ -226,40 +310,47 @@ class Placement:
         return {}
 
     def bring(self, name: str) -> Tensor:
-        """A tensor on the CPU of rank 0, assembled from its parts; empty on other ranks."""
+        """Assemble a tensor from its parts on the CPU of rank 0, and return it.
+
+        All ranks call this together. The others get a placeholder without meaningful content.
+        """
         part = self.parts[name]
         spec = self._specs[name]
-        me = self.mesh.ranks.rank
-        whole = torch.empty(spec.shape if me == 0 else (), dtype=TYPES[spec.dtype])
-        shards = self.mesh.size("shard") if part.sharded else 1
-        tensors = self.mesh.size("tensor") if part.cut is not None else 1
-        for shard, tensor in itertools.product(range(shards), range(tensors)):
-            holder = self.mesh.rank_at(part.stage, 0, shard, tensor)
-            if me == holder:
-                piece = self._held(name).detach().cpu().contiguous()
-                if me == 0:
-                    self._piece(name, whole, shard, tensor).copy_(piece)
-                elif piece.numel():
-                    dist.send(piece, dst=0)
-            elif me == 0 and (view := self._piece(name, whole, shard, tensor)).numel():
-                received = torch.empty(view.shape, dtype=view.dtype)
-                dist.recv(received, src=holder)
-                view.copy_(received)
+        rank = self.mesh.ranks.rank
+        whole = torch.empty(spec.shape if rank == 0 else (), dtype=TYPES[spec.dtype])
+
+        shard_count = self.mesh.size("shard") if part.sharded else 1
+        tensor_count = self.mesh.size("tensor") if part.cut is not None else 1
+        for shard_index, tensor_index in itertools.product(range(shard_count), range(tensor_count)):
+            # Ranks along `data` have equal parts, so the first one sends. Empty parts are not sent.
+            holder = self.mesh.rank_at(part.stage, 0, shard_index, tensor_index)
+            if rank == holder:
+                local_piece = self._local_tensor(name).detach().cpu().contiguous()
+                if rank == 0:
+                    self._piece(name, whole, shard_index, tensor_index).copy_(local_piece)
+                elif local_piece.numel():
+                    dist.send(local_piece, dst=0)
+            elif rank == 0:
+                destination = self._piece(name, whole, shard_index, tensor_index)
+                if destination.numel():
+                    received = torch.empty(destination.shape, dtype=destination.dtype)
+                    dist.recv(received, src=holder)
+                    destination.copy_(received)
         return whole
 
-    def _piece(self, name: str, whole: Tensor, shard: int, tensor: int) -> Tensor:
+    def _piece(self, name: str, whole: Tensor, shard_index: int, tensor_index: int) -> Tensor:
+        """Return the view of a whole tensor that belongs to a position on the axes `shard` and `tensor`."""
         part = self.parts[name]
-        return piece(
-            whole,
-            None if part.cut is None else (part.cut, tensor, self.mesh.size("tensor")),
-            (shard, self.mesh.size("shard")) if part.sharded else None,
-        )
+        cut = None if part.cut is None else (part.cut, tensor_index, self.mesh.size("tensor"))
+        shard = (shard_index, self.mesh.size("shard")) if part.sharded else None
+        return piece(whole, cut, shard)
 
-    def _held(self, name: str) -> Tensor:
+    def _local_tensor(self, name: str) -> Tensor:
+        """Return this rank's part of a parameter or buffer."""
         if name in self._local:
             return self._local[name]
-        module, key = self._buffers[name]
-        return getattr(module, key)
+        module, attribute = self._buffers[name]
+        return getattr(module, attribute)
 
     # Training
 
@@ -270,8 +361,8 @@ class Placement:
                 module.set_requires_gradient_sync(now)
 
     def collect(self) -> None:
-        """Copy a step's gradients to `parameters`; no collective."""
-        for _, placed, local in self._pairs:
+        """Move a step's gradients from the modules to `parameters`."""
+        for _, placed, local in self._trained_parameters:
             if placed is not local:
                 grad = placed.grad
                 placed.grad = None
@@ -281,25 +372,41 @@ class Placement:
 
     def spread_overflow(self) -> None:
         """Make an infinite gradient of one rank infinite on all, so that all skip the step."""
-        finite = [p.grad.isfinite().all() for p in self.parameters if p.grad is not None]
-        if not self.mesh.ranks.least(float(not finite or bool(torch.stack(finite).all()))):
+        finite = [parameter.grad.isfinite().all() for parameter in self.parameters if parameter.grad is not None]
+        finite_here = not finite or bool(torch.stack(finite).all())
+        finite_everywhere = self.mesh.ranks.least(float(finite_here))
+        if not finite_everywhere:
             for parameter in self.parameters:
                 if parameter.grad is not None:
                     parameter.grad.fill_(math.inf)
 
     def clip(self, limit: float) -> None:
         """Scale the gradients to a norm of at most `limit`, over all parts of all parameters, each counted once."""
-        found = [(p.grad, self._copies(name)) for name, _, p in self._pairs if p.grad is not None]
-        squares = [torch.linalg.vector_norm(g, dtype=torch.float64).square() / copies for g, copies in found]
-        (total,) = self.mesh.ranks.sum([float(torch.stack(squares).sum()) if squares else 0.0])
-        for grad, _ in found:
-            grad.mul_(min(1.0, limit / (math.sqrt(total) + 1e-6)))
+        grads_and_copies = [
+            (local.grad, self._count_copies(name))
+            for name, _, local in self._trained_parameters
+            if local.grad is not None
+        ]
+        # A part that several ranks hold is summed that many times, so its square is divided by their number.
+        squares = [
+            torch.linalg.vector_norm(grad, dtype=torch.float64).square() / copies for grad, copies in grads_and_copies
+        ]
+        squares_here = float(torch.stack(squares).sum()) if squares else 0.0
+        (squared_norm,) = self.mesh.ranks.sum([squares_here])
 
-    def _copies(self, name: str) -> int:
-        """Number of ranks with the same part."""
+        factor = min(1.0, limit / (math.sqrt(squared_norm) + 1e-6))
+        for grad, _ in grads_and_copies:
+            grad.mul_(factor)
+
+    def _count_copies(self, name: str) -> int:
+        """Return the number of ranks that hold the same part of a tensor."""
         part = self.parts[name]
-        (_, data, shard, tensor) = self.mesh.sizes
-        return data * (1 if part.sharded else shard) * (1 if part.cut is not None else tensor)
+        copies = self.mesh.size("data")
+        if not part.sharded:
+            copies *= self.mesh.size("shard")
+        if part.cut is None:
+            copies *= self.mesh.size("tensor")
+        return copies
 
     def zero_grad(self) -> None:
         for module in self.modules.values():
@@ -313,17 +420,21 @@ class Placement:
         return ((name, local) for name, local in self._local.items() if name in self._specs)
 
     def named_buffers(self) -> Iterator[tuple[str, Tensor]]:
-        return ((name, getattr(module, key)) for name, (module, key) in self._buffers.items())
+        return ((name, getattr(module, attribute)) for name, (module, attribute) in self._buffers.items())
 
     @property
     def statistics(self) -> list[Tensor]:
-        return [b for n, b in self.named_buffers() if n in self._specs and b.is_floating_point()]
+        """The floating-point buffers that are sent, such as BatchNorm's running means."""
+        return [buffer for name, buffer in self.named_buffers() if name in self._specs and buffer.is_floating_point()]
 
-    def _sharded(self) -> Iterator[FSDPModule]:
-        return (m for root in self.modules.values() for m in root.modules() if isinstance(m, FSDPModule))
+    def _sharded_modules(self) -> Iterator[FSDPModule]:
+        for root in self.modules.values():
+            yield from (module for module in root.modules() if isinstance(module, FSDPModule))
 
 
 class _Gathered(Mapping[str, Tensor]):
+    """The whole model on rank 0, as a mapping that receives each tensor from the other ranks when it is read."""
+
     def __init__(self, placement: Placement) -> None:
         self._placement = placement
 
@@ -338,10 +449,14 @@ class _Gathered(Mapping[str, Tensor]):
 
 
 def piece(whole: Tensor, cut: tuple[int, int, int] | None, shard: tuple[int, int] | None) -> Tensor:
-    """The view of a tensor that belongs to one position; it may be empty.
+    """Return the view of a tensor that belongs to one position in the mesh. It may be empty.
 
-    cut: dimension, index and number of the parts along `tensor`. shard: index and number of their parts in the first
-    dimension. Parts have the same sizes as from torch.chunk, which torch uses for dividing.
+    Parts have the same sizes as those of torch.chunk, which torch uses for dividing.
+
+    Args:
+        whole: The undivided tensor.
+        cut: The dimension that is divided along the axis `tensor`, the part's index, and the number of parts.
+        shard: The index and the number of shards, which further divide the first dimension.
     """
     if cut is not None:
         whole = _chunk(whole, *cut)
@@ -349,31 +464,49 @@ def piece(whole: Tensor, cut: tuple[int, int, int] | None, shard: tuple[int, int
 
 
 def _chunk(whole: Tensor, dim: int, index: int, count: int) -> Tensor:
-    size = -(-whole.shape[dim] // count)
-    first = min(index * size, whole.shape[dim])
-    return whole.narrow(dim, first, min(size, whole.shape[dim] - first))
+    """Return chunk `index` of `count` along a dimension. The last chunks may be smaller or empty."""
+    length = whole.shape[dim]
+    chunk_size = -(-length // count)  # rounded up
+    start = min(index * chunk_size, length)
+    return whole.narrow(dim, start, min(chunk_size, length - start))
 
 
-def _cut(tensor: Tensor) -> int | None:
+def _find_slots(model: nn.Module, name_by_id: Mapping[int, str]) -> dict[tuple[str, str], _Slot]:
+    """Return every place that holds a parameter or buffer, by the module's path and the attribute's name."""
+    slots: dict[tuple[str, str], _Slot] = {}
+    for path, module in model.named_modules():
+        for registry in (module._parameters, module._buffers):  # pyright: ignore[reportPrivateUsage]: both places of a tied one
+            for attribute, tensor in registry.items():
+                if tensor is not None:
+                    slots[path, attribute] = _Slot(module, attribute, name_by_id.get(id(tensor)))
+    return slots
+
+
+def _cut_dimension(tensor: Tensor) -> int | None:
+    """Return the dimension that tensor parallelism divides, or None if the tensor is whole."""
     if not isinstance(tensor, DTensor):
         return None
     (placement,) = tensor.placements
     return placement.dim if isinstance(placement, Shard) else None
 
 
-def _local(parameter: nn.Parameter) -> Tensor:
+def _local_part(parameter: nn.Parameter) -> Tensor:
+    """Return this rank's part of a DTensor without copying, or the parameter itself if it is not divided."""
     detached = parameter.detach()
     return detached.to_local() if isinstance(detached, DTensor) else parameter
 
 
 def _materialize(module: nn.Module, device: torch.device) -> None:
-    made: dict[int, nn.Parameter] = {}
-    for part in module.modules():
-        for key, p in part._parameters.items():  # pyright: ignore[reportPrivateUsage]: both places of a tied one
-            if p is not None and p.is_meta:
-                if id(p) not in made:
-                    made[id(p)] = nn.Parameter(torch.empty_like(p, device=device), requires_grad=p.requires_grad)
-                part._parameters[key] = made[id(p)]  # pyright: ignore[reportPrivateUsage]: as above
-        for key, buffer in part._buffers.items():  # pyright: ignore[reportPrivateUsage]: as above
+    """Give the module's meta parameters uninitialized memory on a device, keeping ties, and move its buffers there."""
+    allocated: dict[int, nn.Parameter] = {}
+    for submodule in module.modules():
+        for attribute, parameter in submodule._parameters.items():  # pyright: ignore[reportPrivateUsage]: both places of a tied one
+            if parameter is not None and parameter.is_meta:
+                if id(parameter) not in allocated:
+                    allocated[id(parameter)] = nn.Parameter(
+                        torch.empty_like(parameter, device=device), requires_grad=parameter.requires_grad
+                    )
+                submodule._parameters[attribute] = allocated[id(parameter)]  # pyright: ignore[reportPrivateUsage]: as above
+        for attribute, buffer in submodule._buffers.items():  # pyright: ignore[reportPrivateUsage]: as above
             if buffer is not None:
-                part._buffers[key] = buffer.to(device)  # pyright: ignore[reportPrivateUsage]: as above
+                submodule._buffers[attribute] = buffer.to(device)  # pyright: ignore[reportPrivateUsage]: as above

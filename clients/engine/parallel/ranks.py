@@ -24,9 +24,15 @@ AGREE_EVERY_S = 0.25  # how soon a stop takes effect; each check costs one small
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Ranks:
-    """Rank `rank` of `world`. Methods are collectives: every rank calls them in the same order.
+    """The processes that train together, as seen from one of them.
 
-    local: its number among the ranks on its machine.
+    The methods are collectives: every rank calls them in the same order.
+
+    Attributes:
+        rank: This process's number, from 0.
+        world: The number of processes.
+        device: Where this process computes.
+        local: This process's number among those on its machine.
     """
 
     rank: int
@@ -36,51 +42,58 @@ class Ranks:
 
     @staticmethod
     def alone(device: str | None = None) -> Ranks:
-        """A single process, on a GPU if there is one, without torch.distributed."""
+        """Return a single process without torch.distributed, by default on a GPU if there is one."""
         exact_convolutions()
-        found = device or ("cuda:0" if torch.cuda.is_available() else "cpu")
-        return Ranks(rank=0, world=1, device=torch.device(found))
+        device_name = device or ("cuda:0" if torch.cuda.is_available() else "cpu")
+        return Ranks(rank=0, world=1, device=torch.device(device_name))
 
     @staticmethod
     def join(rank: int, world: int, rendezvous: Path) -> Ranks:
-        """Join the other ranks through a common file; gloo between CPUs, NCCL between GPUs with one rank each.
+        """Join the other ranks on this machine through the file `rendezvous`.
 
-        Raises OperatorError if there are GPUs but fewer than ranks.
+        CPUs communicate through gloo, and GPUs through NCCL with one rank each.
+
+        Raises:
+            OperatorError: There are GPUs, but fewer than ranks.
         """
         gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if gpus and world > gpus:
             raise OperatorError(
                 f"{world} processes on {gpus} GPUs: each process needs its own GPU, set processes = {gpus}"
             )
-        device = _device(rank)
+
+        device = _select_device(rank)
         if world > 1:
             store = dist.FileStore(str(rendezvous), world)  # pyright: ignore[reportPrivateImportUsage]: documented
-            _meet(store, rank, world, device, one_machine=True)
+            _init_process_group(store, rank, world, device, one_machine=True)
         return Ranks(rank=rank, world=world, device=device, local=rank)
 
     @staticmethod
     def gather(place: LaunchedRank, store: Store) -> Ranks:
         """Join ranks that a launcher has started, perhaps on several machines.
 
-        Raises OperatorError if a machine has fewer GPUs than ranks.
+        Raises:
+            OperatorError: This machine shows several GPUs, but fewer than it has ranks.
         """
         gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if 1 < gpus < place.here:  # the launcher may show each rank only its own GPU
             raise OperatorError(f"{place.here} processes on {gpus} GPUs of a machine: each process needs its own GPU")
-        device = _device(place.local if gpus > 1 else 0)
-        _meet(store, place.rank, place.world, device, one_machine=place.host in ("localhost", "127.0.0.1", "::1"))
+
+        device = _select_device(place.local if gpus > 1 else 0)
+        one_machine = place.host in ("localhost", "127.0.0.1", "::1")
+        _init_process_group(store, place.rank, place.world, device, one_machine=one_machine)
         return Ranks(rank=place.rank, world=place.world, device=device, local=place.local)
 
     def sum(self, values: Sequence[float]) -> list[float]:
-        """Element-wise float64 sums over the ranks."""
+        """Return the element-wise sums over the ranks, computed in float64."""
         if self.world == 1 or not values:
-            return [float(v) for v in values]
-        total = torch.tensor([float(v) for v in values], dtype=torch.float64)
+            return [float(value) for value in values]
+        total = torch.tensor([float(value) for value in values], dtype=torch.float64)
         dist.all_reduce(total)
         return total.tolist()
 
     def least(self, value: float) -> float:
-        """The smallest of the ranks' values."""
+        """Return the smallest of the ranks' values. For 0 and 1, that tells whether a condition holds on all ranks."""
         if self.world == 1:
             return value
         smallest = torch.tensor([value], dtype=torch.float64)
@@ -88,7 +101,7 @@ class Ranks:
         return float(smallest)
 
     def secret(self) -> bytes:
-        """32 random bytes from the operating system, the same on every rank and independent of the run's seed."""
+        """Return 32 random bytes from the operating system, equal on every rank and independent of the run's seed."""
         key = os.urandom(32)
         if self.world == 1:
             return key
@@ -115,7 +128,8 @@ class Ranks:
             tensor.div_(self.world)
 
 
-def _device(number: int) -> torch.device:
+def _select_device(number: int) -> torch.device:
+    """Select and return the GPU with this number, or the CPU if there is no GPU."""
     exact_convolutions()
     if not torch.cuda.is_available():
         return torch.device("cpu")
@@ -124,7 +138,7 @@ def _device(number: int) -> torch.device:
     return device
 
 
-def _meet(store: Store, rank: int, world: int, device: torch.device, *, one_machine: bool) -> None:
+def _init_process_group(store: Store, rank: int, world: int, device: torch.device, *, one_machine: bool) -> None:
     if one_machine and Path("/sys/class/net/lo").exists():
         # gloo's default would resolve the host's name, which may fail.
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
@@ -135,33 +149,38 @@ def _meet(store: Store, rank: int, world: int, device: torch.device, *, one_mach
 class Vote:
     """Lets a decision of rank 0, such as stopping, take effect on every rank at the same step.
 
-    Rank 0 decides at intervals of AGREE_EVERY_S and announces the next step at which it does. done: steps completed by
-    earlier processes.
+    A collective at every step would be slow. So rank 0 decides about every AGREE_EVERY_S, and announces the step of its
+    next decision.
     """
 
     def __init__(self, ranks: Ranks, wished: Callable[[], bool], done: int = 0) -> None:
+        """Decide by rank 0's `wished()`, starting after the `done` steps that earlier processes completed."""
         self.ranks = ranks
         self.wished = wished
-        self.next = done + 1
-        self.asked_at = monotonic()
-        self.asked_step = done
+        self._next_vote_step = done + 1
+        self._last_vote_time = monotonic()
+        self._last_vote_step = done
 
     def decided(self, step: int) -> bool:
-        """Whether all ranks act before `step`; called with the same steps on every rank."""
+        """Return whether all ranks act before `step`. Every rank must call this with the same steps."""
         if self.ranks.world == 1:
             return self.wished()
-        if step < self.next:
+        if step < self._next_vote_step:
             return False
+
         now = monotonic()
-        step_s = (now - self.asked_at) / max(1, step - self.asked_step)
+        steps_since_vote = step - self._last_vote_step
+        step_s = (now - self._last_vote_time) / max(1, steps_since_vote)
+        steps_per_interval = int(AGREE_EVERY_S / max(step_s, 1e-6))
         # At most twice the last distance, because a job's slow first steps would delay the next decision too much.
-        ahead = max(1, min(int(AGREE_EVERY_S / max(step_s, 1e-6)), 2 * (step - self.asked_step)))
-        word = torch.tensor([int(self.wished()), step + ahead])
-        dist.broadcast(word, src=0)
-        granted, self.next = (int(x) for x in word)
-        self.asked_at = now
-        self.asked_step = step
-        return bool(granted)
+        steps_ahead = max(1, min(steps_per_interval, 2 * steps_since_vote))
+
+        announcement = torch.tensor([int(self.wished()), step + steps_ahead])
+        dist.broadcast(announcement, src=0)  # only rank 0's values count
+        decision, self._next_vote_step = (int(number) for number in announcement)
+        self._last_vote_time = now
+        self._last_vote_step = step
+        return bool(decision)
 
 
 # Messages of torch's CPU allocator, CUDA, NCCL, cuBLAS and cuDNN; torch has a class only for its own GPU allocator.
@@ -169,7 +188,7 @@ NO_MEMORY = re.compile("can't allocate memory|out of memory|_STATUS_ALLOC_FAILED
 
 
 def out_of_memory(error: BaseException) -> bool:
-    """Whether the machine or its GPU ran out of memory."""
-    return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or (
-        isinstance(error, RuntimeError) and NO_MEMORY.search(str(error)) is not None
-    )
+    """Return whether an error means that the machine or its GPU ran out of memory."""
+    if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
+        return True
+    return isinstance(error, RuntimeError) and NO_MEMORY.search(str(error)) is not None

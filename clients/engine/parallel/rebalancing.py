@@ -20,22 +20,31 @@ from torch import nn
 from .splitting import balanced
 
 UNBALANCED = 1.25  # a stage that takes this many times the mean delays the others
-# a new division must reduce the longest stage's time to this share, because the model must be distributed again
-WORTH = 0.9
-LEAST_S = 1e-3  # of the longest stage per micro-batch; below, differences are noise
-KEPT = 256  # measurements per median
+# New cuts must reduce the longest stage's time to this share, because the model must be distributed again.
+REQUIRED_SHARE = 0.9
+NOISE_FLOOR_S = 1e-3  # if the longest stage takes less per micro-batch, differences are noise
+MAX_MEASUREMENTS = 256  # per median
 
 
 def better(costs: Sequence[float], cuts: Sequence[int]) -> list[int] | None:
-    """Better borders for a chain of layers; None if it is balanced or can't be improved much.
+    """Return better cuts for a chain of layers, or None if it is balanced or can't be improved much.
 
-    costs: seconds of each layer. cuts: all current borders.
+    Args:
+        costs: The seconds that each layer takes.
+        cuts: The index of each stage's first layer, followed by the number of layers.
     """
-    spent = [sum(costs[a:b]) for a, b in itertools.pairwise(cuts)]
-    if max(spent) < LEAST_S or max(spent) * len(spent) <= UNBALANCED * sum(spent):
+    stage_seconds = _stage_seconds(costs, cuts)
+    longest_s = max(stage_seconds)
+    if longest_s < NOISE_FLOOR_S or longest_s * len(stage_seconds) <= UNBALANCED * sum(stage_seconds):
         return None
-    found = balanced(costs, len(spent))
-    return found if max(sum(costs[a:b]) for a, b in itertools.pairwise(found)) <= WORTH * max(spent) else None
+
+    new_cuts = balanced(costs, len(stage_seconds))
+    new_longest_s = max(_stage_seconds(costs, new_cuts))
+    return new_cuts if new_longest_s <= REQUIRED_SHARE * longest_s else None
+
+
+def _stage_seconds(costs: Sequence[float], cuts: Sequence[int]) -> list[float]:
+    return [sum(costs[start:end]) for start, end in itertools.pairwise(cuts)]
 
 
 class Stopwatch:
@@ -47,59 +56,66 @@ class Stopwatch:
 
     @contextmanager
     def span(self, name: object) -> Generator[None]:
-        begun = self._now()
+        """Measure the enclosed block under a name."""
+        start = self._now()
         yield
-        self._add(name, begun)
+        self._add(name, start)
 
     def watch(self, name: object, layer: nn.Module) -> None:
         """Measure all of a layer's forward passes that will be differentiated."""
-        begun: list[Any] = []
+        starts: list[Any] = []  # the start of the pass in progress, if it is measured
 
-        def before(*_: Any) -> None:
-            begun[:] = [self._now()] if torch.is_grad_enabled() else []
+        def start_pass(*_: Any) -> None:
+            starts[:] = [self._now()] if torch.is_grad_enabled() else []
 
-        def after(*_: Any) -> None:
-            if begun:
-                self._add(name, begun.pop())
+        def end_pass(*_: Any) -> None:
+            if starts:
+                self._add(name, starts.pop())
 
-        layer.register_forward_pre_hook(before)
-        layer.register_forward_hook(after)
+        layer.register_forward_pre_hook(start_pass)
+        layer.register_forward_hook(end_pass)
 
     def forget(self) -> None:
         self._spans.clear()
 
     def medians(self) -> dict[object, float]:
-        """Median seconds by name, which are insensitive to a slow first pass."""
+        """Return the median seconds by name. Medians are insensitive to a slow first pass."""
         if self._on_gpu:
             torch.cuda.synchronize()
-        return {name: median(self._between(*span) for span in spans) for name, spans in self._spans.items()}
+        return {name: median(self._seconds_between(*span) for span in spans) for name, spans in self._spans.items()}
 
-    def _add(self, name: object, begun: Any) -> None:
-        if len(self._spans[name]) < KEPT:
-            self._spans[name].append((begun, self._now()))
+    def _add(self, name: object, start: Any) -> None:
+        if len(self._spans[name]) < MAX_MEASUREMENTS:
+            self._spans[name].append((start, self._now()))
 
     def _now(self) -> Any:
+        """Return the clock's time on a CPU, or a recorded event on a GPU."""
         if not self._on_gpu:
             return perf_counter()
         event = torch.cuda.Event(enable_timing=True)
         event.record()
         return event
 
-    def _between(self, begun: Any, ended: Any) -> float:
-        return begun.elapsed_time(ended) / 1000 if self._on_gpu else ended - begun
+    def _seconds_between(self, start: Any, end: Any) -> float:
+        return start.elapsed_time(end) / 1000 if self._on_gpu else end - start
 
 
 def layer_costs(medians: Mapping[object, float], cuts: Sequence[int]) -> list[float]:
-    """Seconds of each layer, forward and backward, 0 for those on other processes.
+    """Return the seconds of each layer's forward and backward passes, with 0 for layers on other processes.
 
-    medians: by ("layer", number), forward, and by (kind of pass, stage). A stage's total time is divided among its
-    layers in proportion to their forward passes, because backward passes within a chain can't be measured separately.
+    A stage's total time is divided among its layers in proportion to their forward passes, because backward passes
+    within a chain can't be measured separately.
+
+    Args:
+        medians: Measured seconds, under ("layer", index) for a layer's forward pass and under (kind of pass, stage)
+            for the passes of a whole stage.
+        cuts: The index of each stage's first layer, followed by the number of layers.
     """
     costs = [0.0] * cuts[-1]
-    for stage, (first, last) in enumerate(itertools.pairwise(cuts)):
-        forward = [medians.get(("layer", number), 0.0) for number in range(first, last)]
-        passes = sum(medians.get((kind, stage), 0.0) for kind in ("forward", "backward", "weights"))
-        whole = sum(forward)
-        for number, seconds in enumerate(forward, first):
-            costs[number] = passes * seconds / whole if whole else 0.0
+    for stage, (start, end) in enumerate(itertools.pairwise(cuts)):
+        forward_seconds = [medians.get(("layer", layer), 0.0) for layer in range(start, end)]
+        stage_s = sum(medians.get((kind, stage), 0.0) for kind in ("forward", "backward", "weights"))
+        stage_forward_s = sum(forward_seconds)
+        for layer, forward_s in enumerate(forward_seconds, start):
+            costs[layer] = stage_s * forward_s / stage_forward_s if stage_forward_s else 0.0
     return costs
