@@ -1,17 +1,18 @@
-"""Checkpoints of a training. A killed job resumes with them and gives a bit-identical result.
+"""Checkpoints of a training. A killed job resumes from them and gives a bit-identical result.
 
-    <folder>/<step>.<rank>.<SHA-256>.safetensors    one file per rank. Rank 0's also has the common state; if ranks
-    train
-                                                    separately, each has its own
+Each rank writes one file per checkpoint:
 
-If the model is split, each rank's file has its part of the model and of the optimizer's state.
+    <folder>/<step>.<rank>.<SHA-256>.safetensors
+
+Rank 0's file also has the common state: the parameters and the optimizer's state. If ranks train separately, each file
+has its own. If the model is split, each rank's file has its part of the model and of the optimizer's state.
 
 A file gets its name when it is complete on disk, and the name contains its hash. A step is valid once every rank has
 its file; then the previous one is deleted. Files contain tensors; the tensor `state` is JSON. Nothing is unpickled, and
 files that do not match the job are deleted.
 
-Not included are a task's own state and random numbers in loader processes (`workers`): such jobs resume, too, but with
-other random choices. Random numbers from the global generators of torch, numpy and Python in the rank itself are
+A task's own state and the random numbers of loader processes (`workers`) are not included: such jobs resume, too, but
+with other random choices. Random numbers from the global generators of torch, numpy and Python in the rank itself are
 bit-identical.
 """
 
@@ -48,7 +49,7 @@ from .optimizer_step import Stepper
 
 log = logging.getLogger(__name__)
 
-FORMAT = 2  # file format; others are ignored
+FORMAT = 2  # version of the file format; files of other versions are ignored
 
 
 class Checkpointable(Protocol):
@@ -60,9 +61,13 @@ class Checkpointable(Protocol):
 
 @dataclass(kw_only=True, slots=True)
 class Tally:
-    """Progress of a training on one rank: completed batches, and running totals.
+    """The progress of a training on one rank.
 
-    metrics: of the incoming model over all ranks, measured once before the first step.
+    Attributes:
+        loss_sum: The sum of the training loss so far.
+        step: The number of completed batches.
+        loss_count: The denominator of `loss_sum`, usually a number of examples.
+        metrics: The incoming model's metrics over all ranks, measured once before the first step.
     """
 
     loss_sum: Tensor
@@ -73,15 +78,20 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A complete checkpoint.
+    """A complete checkpoint, as one rank sees it.
 
-    own: this rank's tensors; shared: rank 0's, or this rank's own if ranks train separately.
+    Attributes:
+        step: The number of completed batches.
+        state: The JSON state of this rank's file.
+        rank_tensors: The tensors of this rank's file.
+        common_tensors: The tensors of rank 0's file, or of this rank's if ranks train separately or split the model.
+        metrics: The incoming model's metrics, as in `Tally`.
     """
 
     step: int
     state: dict[str, Any]
-    own: dict[str, Tensor]
-    shared: dict[str, Tensor]
+    rank_tensors: dict[str, Tensor]
+    common_tensors: dict[str, Tensor]
     metrics: dict[str, tuple[float, float]]
 
 
@@ -91,22 +101,26 @@ class Checkpoints:
     A thread writes files from a copy made between two steps, so training only waits for the copy. A disk error loses
     the checkpoint but never the job.
 
-    parts: each rank has another part of the model and stores it.
+    Attributes:
+        on: Whether the job has checkpoints.
     """
 
     def __init__(self, job: Job, ranks: Ranks, *, parts: bool = False) -> None:
+        """Create the job's checkpoint folder if needed. With `parts`, each rank stores its own part of the model."""
         self.ranks = ranks
-        self._parts = parts
         self.on = job.checkpoint is not None and job.checkpoint_s > 0 and job.kind == "train"
         self._folder = job.checkpoint or Path()
         self._every_s = job.checkpoint_s
-        self._apart = job.parallel.local
-        self._parts = parts
+        self._ranks_train_separately = job.parallel.local
+        self._model_is_split = parts
+
+        # A checkpoint belongs to this job only if it has these values.
         self._job = {"format": FORMAT, "digest": job.digest, "world": ranks.world, "device": ranks.device.type}
         # The site may override these settings, which are not in the run's digest.
         self._job |= {"micro_batch": job.train.micro_batch, "parallel": job.parallel.model_dump()}
-        self._last_at = monotonic()
-        self._whole = -1  # the newest step that this rank has on disk
+
+        self._last_write_time = monotonic()
+        self._newest_on_disk = -1  # the newest step for which this rank has a complete file
         self._writer: threading.Thread | None = None
         self._saved: Saved | None = None
         self._stream: Stream | None = None
@@ -116,10 +130,11 @@ class Checkpoints:
     @property
     def _holds_model(self) -> bool:
         """Whether this rank's file contains parameters and the state of the optimizer."""
-        return self._apart or self._parts or self.ranks.rank == 0
+        return self._ranks_train_separately or self._model_is_split or self.ranks.rank == 0
 
     def due(self) -> bool:
-        return monotonic() - self._last_at >= self._every_s
+        """Return whether it is time for the next checkpoint."""
+        return monotonic() - self._last_write_time >= self._every_s
 
     def close(self) -> None:
         """Wait for the current file; afterwards, nothing accesses the folder."""
@@ -129,47 +144,69 @@ class Checkpoints:
     # Reading
 
     def find(self, module: Checkpointable, examples: int) -> Saved | None:
-        """The last step that every rank has completely, None if there is none; deletes all other files.
+        """Return the last checkpoint that is complete on every rank, or None, and delete all other files.
 
-        examples: number of training examples over all ranks; if it has changed, checkpoints are invalid.
+        The checkpoint is also kept for `begin`, which restores it.
+
+        Args:
+            module: The model, whose tensors must have the sizes of the stored ones.
+            examples: The number of training examples over all ranks. If it has changed, checkpoints are invalid.
         """
         if not self.on:
             return None
         self._job["examples"] = examples
-        states = {}
+        contents_by_step = {}
         for path in sorted(self._folder.glob(f"*.{self.ranks.rank}.*.safetensors")):
             try:
-                states[int(path.name.split(".")[0])] = self._read(path, module)
+                contents_by_step[_step_of(path)] = self._read(path, module)
             except (BadUpdate, OSError, ValueError, KeyError, TypeError) as error:
                 log.warning("checkpoint ignored", extra={"file": path.name, "why": str(error)})
-        step = int(self.ranks.least(max(states, default=-1)))
-        owner = self.ranks.rank if self._parts else 0
-        shared = (
-            next(iter(self._folder.glob(f"{_number(step)}.{owner}.*.safetensors")), None) if step in states else None
-        )
-        found = bool(self.ranks.least(float(shared is not None)))
-        for path in self._folder.iterdir() if self.ranks.rank == 0 else ():  # no rank reads the others
-            if not found or not path.name.startswith(f"{_number(step)}."):
-                path.unlink(missing_ok=True)
-        if not found or shared is None:
+
+        # The candidate is the newest step of the rank that is furthest behind. For that step, each rank needs its own
+        # file and the one with the common state.
+        step = int(self.ranks.least(max(contents_by_step, default=-1)))
+        common_path = self._common_file(step) if step in contents_by_step else None
+        usable_everywhere = bool(self.ranks.least(float(common_path is not None)))
+
+        if self.ranks.rank == 0:
+            self._delete_files(except_step=step if usable_everywhere else None)  # no rank reads those any more
+        if not usable_everywhere or common_path is None:
             return None
-        self._whole = step
-        state, own = states[step]
+
+        self._newest_on_disk = step
+        state, rank_tensors = contents_by_step[step]
         metrics = {name: (float(total), float(count)) for name, (total, count) in state["metrics"].items()}
-        common = own if self._apart else map_tensors(shared, read_layout(shared))
-        self._saved = Saved(step, state, own, common, metrics)
+        if self._ranks_train_separately:
+            common_tensors = rank_tensors
+        else:
+            common_tensors = map_tensors(common_path, read_layout(common_path))
+        self._saved = Saved(step, state, rank_tensors, common_tensors, metrics)
         return self._saved
 
+    def _common_file(self, step: int) -> Path | None:
+        """Return a step's file with parameters and optimizer state: rank 0's, or this rank's if the model is split."""
+        owner = self.ranks.rank if self._model_is_split else 0
+        return next(iter(self._folder.glob(f"{_padded_step(step)}.{owner}.*.safetensors")), None)
+
+    def _delete_files(self, *, except_step: int | None) -> None:
+        for path in self._folder.iterdir():
+            if except_step is None or not path.name.startswith(f"{_padded_step(except_step)}."):
+                path.unlink(missing_ok=True)
+
     def _read(self, path: Path, module: Checkpointable) -> tuple[dict[str, Any], dict[str, Tensor]]:
+        """Return a file's JSON state and its tensors. Raise ValueError if it is damaged or does not match the job."""
         with path.open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != path.name.split(".")[2]:
+            sha256_in_name = path.name.split(".")[2]
+            if hashlib.file_digest(file, "sha256").hexdigest() != sha256_in_name:
                 raise ValueError("it was damaged on disk")
+
         tensors = map_tensors(path, read_layout(path))
         state = json.loads(tensors["state"].numpy().tobytes())
-        for name, wanted in (self._job | {"rank": self.ranks.rank}).items():
-            if state[name] != wanted:
-                raise ValueError(f"it belongs to another job: {name} is {state[name]}, and here {wanted}")
-        for name, tensor in _of_rank(module, whole=self._holds_model).items():
+        for name, expected in (self._job | {"rank": self.ranks.rank}).items():
+            if state[name] != expected:
+                raise ValueError(f"it belongs to another job: {name} is {state[name]}, and here {expected}")
+
+        for name, tensor in _model_tensors(module, with_parameters=self._holds_model).items():
             if name not in tensors or tensors[name].numel() * tensors[name].element_size() != tensor.nbytes:
                 raise ValueError(f"{name} has another size")
         return state, tensors
@@ -177,78 +214,70 @@ class Checkpoints:
     def begin(
         self, module: Checkpointable, stepper: Stepper, metrics: dict[str, tuple[float, float]], dataset: Dataset[Any]
     ) -> Tally:
-        """The initial progress: zero, or that of a checkpoint after restoring its state.
+        """Restore the checkpoint that `find` found, if any, and return the progress from which training starts.
 
-        module, stepper: prepared for the first step. metrics: see Tally. dataset: for training; a stream with a
-        resumable position is also restored.
+        Args:
+            module: The model, prepared for the first step.
+            stepper: The optimizer, prepared for the first step.
+            metrics: The incoming model's metrics. A checkpoint's own take precedence.
+            dataset: The training data. The position of a resumable stream is restored, too.
         """
-        saved, self._saved, self._last_at = self._saved, None, monotonic()
+        saved = self._saved
+        self._saved = None
+        self._last_write_time = monotonic()
+
         self._stream = dataset if isinstance(dataset, Stream) else None
         if self._stream is not None:
             self._stream.resume(_stream_state(saved) if saved is not None else None)
+
         if saved is not None:
             return self._restore(saved, module, stepper)
         return Tally(loss_sum=torch.zeros((), dtype=torch.float64, device=self.ranks.device), metrics=metrics)
 
     def _restore(self, saved: Saved, module: Checkpointable, stepper: Stepper) -> Tally:
+        """Restore the model, the optimizer and the random generators, and return the checkpoint's progress."""
         device = self.ranks.device
         state = saved.state
-        with torch.no_grad():
-            for name, tensor in _of_rank(module, whole=True).items():
-                found = (saved.own if name.startswith("buffer.") else saved.shared)[name]
-                if found.dtype != tensor.dtype:
-                    found = found.clone().view(tensor.dtype)  # the copy is aligned, which the file's bytes may not be
-                tensor.copy_(found.view(tensor.shape))
-                if isinstance(module, nn.Module):
-                    set_extra_state(module, {name.partition(".")[2]: tensor})
-        shared = json.loads(saved.shared["state"].numpy().tobytes())
-        numbers = shared["optimizer"]
-        host = set(shared["host"])
-        for index, parameter in enumerate(stepper.parameters):
-            entries = {key: numbers[name] for name in numbers for key in _keys(name, index)}
-            for name, tensor in saved.shared.items():
-                for key in _keys(name, index):
-                    entries[key] = tensor.clone().to("cpu" if name in host else parameter.device)
-            if entries:
-                stepper.optimizer.state[parameter] = entries
-        for name, tensor in stepper.kept.items():
-            tensor.copy_(saved.own[f"kept.{name}"])
-        stepper.scaler.load_state_dict(shared["scaler"])
-        stepper.taken = state["taken"]
-        torch.default_generator.set_state(saved.own["random.torch"].clone())
-        if device.type == "cuda":
-            torch.cuda.set_rng_state(saved.own["random.cuda"].clone(), device)
-        version, words, gauss = state["python"]
-        random.setstate((version, tuple(words), gauss))
-        name, words, position, has_gauss, cached = state["numpy"]
-        np.random.set_state((name, np.array(words, np.uint32), position, has_gauss, cached))
-        total = torch.tensor(state["loss_sum"], dtype=torch.float64, device=device)
+        _restore_model(saved, module)
+        _restore_stepper(saved, stepper)
+        _restore_generators(saved, device)
+
+        loss_sum = torch.tensor(state["loss_sum"], dtype=torch.float64, device=device)
         log.info("training continues from a checkpoint", extra={"rank": self.ranks.rank, "step": saved.step})
-        return Tally(step=saved.step, loss_sum=total, loss_count=state["loss_count"], metrics=saved.metrics)
+        return Tally(step=saved.step, loss_sum=loss_sum, loss_count=state["loss_count"], metrics=saved.metrics)
 
     # Writing
 
     def write(self, tally: Tally, module: Checkpointable, stepper: Stepper) -> None:
-        """Copy the complete state of the job and write it in the background; called between two steps."""
-        self._last_at = monotonic()
+        """Copy the complete state of the job and write it in the background. Call this between two steps."""
+        self._last_write_time = monotonic()
         idle = self._writer is None or not self._writer.is_alive()
         if not self.ranks.least(float(idle)):
-            return  # the disk is slower than the interval; the current file is sufficient
-        whole = int(self.ranks.least(float(self._whole)))
+            return  # on some rank, the disk is slower than the interval; the current file is sufficient
+
+        last_complete_step = int(self.ranks.least(float(self._newest_on_disk)))
         try:
-            tensors, state = self._copy(tally, module, stepper)
+            tensors, state = self._snapshot(tally, module, stepper)
         except TypeError as error:  # occurs on every rank
             log.warning("this training has no checkpoints", extra={"why": str(error)})
             self.on = False
             return
-        work = (tally.step, whole, tensors, state)
-        self._writer = threading.Thread(target=self._write, args=work, name="checkpoint", daemon=True)
+
+        arguments = (tally.step, last_complete_step, tensors, state)
+        self._writer = threading.Thread(target=self._write_file, args=arguments, name="checkpoint", daemon=True)
         self._writer.start()
 
-    def _copy(self, tally: Tally, module: Checkpointable, stepper: Stepper) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def _snapshot(
+        self, tally: Tally, module: Checkpointable, stepper: Stepper
+    ) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the content of this rank's file: copies of its tensors on the CPU, and the rest for JSON.
+
+        Raises:
+            TypeError: The optimizer's state has a value that can't be stored.
+        """
         device = self.ranks.device
         rank = self.ranks.rank
-        kind, words, *rest = np.random.get_state()
+        numpy_generator, numpy_words, *numpy_rest = np.random.get_state()
         state: dict[str, Any] = self._job | {
             "rank": rank,
             "taken": stepper.taken,
@@ -256,63 +285,70 @@ class Checkpoints:
             "loss_count": tally.loss_count,
             "metrics": tally.metrics,
             "python": random.getstate(),
-            "numpy": [kind, [int(w) for w in words], *rest],
+            "numpy": [numpy_generator, [int(word) for word in numpy_words], *numpy_rest],
         }
+
         tensors = {"random.torch": torch.default_generator.get_state()}
         if device.type == "cuda":
             tensors["random.cuda"] = torch.cuda.get_rng_state(device)
-        tensors |= _of_rank(module, whole=self._holds_model)
-        tensors |= {f"kept.{name}": tensor for name, tensor in stepper.kept.items()}
-        if self._stream is not None and (place := self._stream.state()) is not None:
+        tensors |= _model_tensors(module, with_parameters=self._holds_model)
+        tensors |= {f"kept.{name}": tensor for name, tensor in stepper.rank_state.items()}
+
+        stream_position = self._stream.state() if self._stream is not None else None
+        if stream_position is not None:
             try:
-                state["stream"], found = packed(place, "stream")
-                tensors |= found
+                state["stream"], stream_tensors = packed(stream_position, "stream")
+                tensors |= stream_tensors
             except TypeError as error:
                 log.warning("the stream's position is not saved", extra={"why": str(error)})
                 self._stream = None
-        if self._holds_model:
-            numbers: dict[str, Any] = {}
-            host: list[str] = []
-            for index, parameter in enumerate(stepper.parameters):
-                for key, value in stepper.optimizer.state.get(parameter, {}).items():
-                    name = f"optimizer.{index}.{key}"
-                    if isinstance(value, Tensor):
-                        tensors[name] = value
-                        host += [name] if value.device.type == "cpu" else []
-                    elif isinstance(value, (int, float, str, type(None))):
-                        numbers[name] = value
-                    else:
-                        raise TypeError(f"the optimizer keeps a {type(value).__name__} as {key!r}")
-            state |= {"optimizer": numbers, "host": host, "scaler": stepper.scaler.state_dict()}
-        return {name: _plain(t.detach().to("cpu", copy=True)) for name, t in tensors.items()}, state
 
-    def _write(self, step: int, whole: int, tensors: dict[str, Tensor], state: Mapping[str, Any]) -> None:
+        if self._holds_model:
+            optimizer_tensors, scalars = _optimizer_state(stepper)
+            tensors |= optimizer_tensors
+            on_cpu = [name for name, tensor in optimizer_tensors.items() if tensor.device.type == "cpu"]
+            state |= {"optimizer": scalars, "host": on_cpu, "scaler": stepper.scaler.state_dict()}
+
+        copies = {name: _to_storable(tensor.detach().to("cpu", copy=True)) for name, tensor in tensors.items()}
+        return copies, state
+
+    def _write_file(
+        self, step: int, last_complete_step: int, tensors: dict[str, Tensor], state: Mapping[str, Any]
+    ) -> None:
+        """Write this rank's file for a step, and delete its files before the last step that all ranks have.
+
+        This runs in the background thread. The file gets its final name, with its hash, only when it is complete.
+        """
         rank = self.ranks.rank
-        temporary = self._folder / f".{_number(step)}.{rank}.tmp"
-        began = monotonic()
+        temporary = self._folder / f".{_padded_step(step)}.{rank}.tmp"
+        started = monotonic()
         try:
             tensors["state"] = torch.frombuffer(bytearray(json.dumps(state).encode()), dtype=torch.uint8)
-            layout = Layout(tuple(TensorSpec(n, NAMES[t.dtype], tuple(t.shape)) for n, t in tensors.items()))
+            specs = (TensorSpec(name, NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in tensors.items())
+            layout = Layout(tuple(specs))
             with temporary.open("wb") as raw:
-                file = _Hashing(raw)
-                write_chunks(file, layout, (c for t in layout.tensors for c in tensor_bytes(tensors[t.name])))  # pyright: ignore[reportArgumentType]: write() is all that is used
+                file = _HashingFile(raw)
+                chunks = (chunk for spec in layout.tensors for chunk in tensor_bytes(tensors[spec.name]))
+                write_chunks(file, layout, chunks)  # pyright: ignore[reportArgumentType]: write() is all that is used
                 raw.flush()
                 os.fsync(raw.fileno())
-            temporary.replace(self._folder / f"{_number(step)}.{rank}.{file.sha256.hexdigest()}.safetensors")
+
+            temporary.replace(self._folder / f"{_padded_step(step)}.{rank}.{file.sha256.hexdigest()}.safetensors")
             sync_folder(self._folder)
-            self._whole = step
+            self._newest_on_disk = step
+
             for path in self._folder.glob(f"*.{rank}.*.safetensors"):
-                if int(path.name.split(".")[0]) < whole:
+                if _step_of(path) < last_complete_step:
                     path.unlink(missing_ok=True)
         except OSError as error:
             log.warning("checkpoint not written", extra={"step": step, "why": str(error)})
             temporary.unlink(missing_ok=True)
         else:
-            took_s = round(monotonic() - began, 2)
+            took_s = round(monotonic() - started, 2)
             log.debug("checkpoint written", extra={"rank": rank, "step": step, "took_s": took_s})
 
 
-class _Hashing:
+class _HashingFile:
     """A file that computes its hash while it is written."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -324,34 +360,101 @@ class _Hashing:
         return self._file.write(data)
 
 
-def _of_rank(module: Checkpointable, *, whole: bool) -> dict[str, Tensor]:
-    """The model's tensors in a rank's file: its own buffers, which differ, and the parameters it must store.
+def _model_tensors(module: Checkpointable, *, with_parameters: bool) -> dict[str, Tensor]:
+    """Return the model's tensors for a rank's file: its buffers, which differ between ranks, and optionally parameters.
 
     Frozen parameters are omitted, because they come from the task's model or the version's file.
     """
-    found: dict[str, Tensor] = {f"buffer.{name}": buffer for name, buffer in module.named_buffers()}
+    tensors: dict[str, Tensor] = {f"buffer.{name}": buffer for name, buffer in module.named_buffers()}
     if isinstance(module, nn.Module):
-        found |= {f"buffer.{name}": tensor for name, tensor in extra_state(module).items()}
-    if whole:
-        split = not isinstance(module, nn.Module)  # parts of a weight are not marked as frozen; they are all trained
-        found |= {f"parameter.{name}": p for name, p in module.named_parameters() if split or p.requires_grad}
-    return found
+        tensors |= {f"buffer.{name}": tensor for name, tensor in extra_state(module).items()}
+    if with_parameters:
+        # A split model lists only trained parameters, whose parts do not have requires_grad set.
+        is_split = not isinstance(module, nn.Module)
+        for name, parameter in module.named_parameters():
+            if is_split or parameter.requires_grad:
+                tensors[f"parameter.{name}"] = parameter
+    return tensors
+
+
+def _optimizer_state(stepper: Stepper) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Return the tensors and the scalars of the optimizer's state, named "optimizer.<parameter's index>.<key>"."""
+    tensors: dict[str, Tensor] = {}
+    scalars: dict[str, Any] = {}
+    for index, parameter in enumerate(stepper.parameters):
+        for key, value in stepper.optimizer.state.get(parameter, {}).items():
+            name = f"optimizer.{index}.{key}"
+            if isinstance(value, Tensor):
+                tensors[name] = value
+            elif isinstance(value, (int, float, str, type(None))):
+                scalars[name] = value
+            else:
+                raise TypeError(f"the optimizer keeps a {type(value).__name__} as {key!r}")
+    return tensors, scalars
+
+
+@torch.no_grad()
+def _restore_model(saved: Saved, module: Checkpointable) -> None:
+    """Copy this rank's buffers and the common parameters from a checkpoint into the model."""
+    for name, tensor in _model_tensors(module, with_parameters=True).items():
+        source = saved.rank_tensors if name.startswith("buffer.") else saved.common_tensors
+        stored = source[name]
+        if stored.dtype != tensor.dtype:  # it was stored as bytes
+            stored = stored.clone().view(tensor.dtype)  # the copy is aligned, which the file's bytes may not be
+        tensor.copy_(stored.view(tensor.shape))
+        if isinstance(module, nn.Module):
+            name_in_model = name.partition(".")[2]
+            set_extra_state(module, {name_in_model: tensor})
+
+
+def _restore_stepper(saved: Saved, stepper: Stepper) -> None:
+    """Restore the optimizer's state, this rank's additional state, the loss scale and the number of steps taken."""
+    common_state = json.loads(saved.common_tensors["state"].numpy().tobytes())
+    scalars = common_state["optimizer"]
+    on_cpu = set(common_state["host"])  # such as Adam's step count, even for parameters on a GPU
+
+    for index, parameter in enumerate(stepper.parameters):
+        prefix = f"optimizer.{index}."
+        entries = {name.removeprefix(prefix): scalars[name] for name in scalars if name.startswith(prefix)}
+        for name, tensor in saved.common_tensors.items():
+            if name.startswith(prefix):
+                device = "cpu" if name in on_cpu else parameter.device
+                entries[name.removeprefix(prefix)] = tensor.clone().to(device)
+        if entries:
+            stepper.optimizer.state[parameter] = entries
+
+    for name, tensor in stepper.rank_state.items():
+        tensor.copy_(saved.rank_tensors[f"kept.{name}"])
+    stepper.scaler.load_state_dict(common_state["scaler"])
+    stepper.taken = saved.state["taken"]
+
+
+def _restore_generators(saved: Saved, device: torch.device) -> None:
+    """Restore the global random generators of torch, Python and numpy."""
+    torch.default_generator.set_state(saved.rank_tensors["random.torch"].clone())
+    if device.type == "cuda":
+        torch.cuda.set_rng_state(saved.rank_tensors["random.cuda"].clone(), device)
+
+    version, words, next_gauss = saved.state["python"]
+    random.setstate((version, tuple(words), next_gauss))
+
+    generator, words, position, has_gauss, cached_gauss = saved.state["numpy"]
+    np.random.set_state((generator, np.array(words, np.uint32), position, has_gauss, cached_gauss))
 
 
 def _stream_state(saved: Saved) -> tuple[int, Any] | None:
-    """The state of this rank's stream; None if it has none."""
-    return unpacked(saved.state["stream"], saved.own) if "stream" in saved.state else None
+    """Return the state of this rank's stream, or None if the checkpoint has none."""
+    return unpacked(saved.state["stream"], saved.rank_tensors) if "stream" in saved.state else None
 
 
-def _plain(tensor: Tensor) -> Tensor:
-    """A tensor in a dtype that safetensors supports: others, such as complex buffers, are stored as bytes."""
+def _to_storable(tensor: Tensor) -> Tensor:
+    """Return the tensor in a dtype that safetensors supports: others, such as complex buffers, are viewed as bytes."""
     return tensor if tensor.dtype in NAMES else tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
-def _keys(name: str, index: int) -> list[str]:
-    prefix = f"optimizer.{index}."
-    return [name.removeprefix(prefix)] if name.startswith(prefix) else []
+def _step_of(path: Path) -> int:
+    return int(path.name.split(".")[0])
 
 
-def _number(step: int) -> str:
+def _padded_step(step: int) -> str:
     return f"{step:012}"

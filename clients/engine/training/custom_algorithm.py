@@ -38,37 +38,41 @@ from .gradient_hooks import FedAvg, effective_steps
 from .rank_training import Term, train_model, training_data
 
 STATE = "state/"  # prefix of an algorithm's state in the client's local state
-BUFFERS = "buffers/"  # the same for the model's buffers that the algorithm does not send
+BUFFERS = "buffers/"  # prefix of the model's buffers that the algorithm does not send
 
 
 def custom_algorithm(job: Job, task: Task, mesh: Mesh) -> Algorithm | None:
-    """The run's custom algorithm; None if the site trains as usual.
+    """Return the run's custom algorithm, or None if the site trains as usual.
 
-    Raises OperatorError for an unsupported task or plan, and if the site's file differs from the run's.
+    Raises:
+        OperatorError: The task, the parallel plan or DP-SGD rules out the algorithm, the site's file differs from the
+            run's, or a task without a model is asked to train.
     """
     if job.custom is None:
         if all(optional(task, name) is None for name in ("model", "work")):
             raise OperatorError("the task has data and no model: only algorithms that need none can use it")
         return None
+
     algorithm = job.code if isinstance(job.code, Algorithm) else load(str(job.code), job.custom)
-    who = type(algorithm).__name__
-    own_loop = optional(task, "train") is not None and not isinstance(task, nn.Module)
-    if optional(task, "work") is not None or (own_loop and job.run_kind is not RunKind.EVALUATION):
-        raise OperatorError(f"{who} needs Murmur's own training loop, and the task trains by itself")
+    algorithm_name = type(algorithm).__name__
+    trains_itself = optional(task, "train") is not None and not isinstance(task, nn.Module)
+    if optional(task, "work") is not None or (trains_itself and job.run_kind is not RunKind.EVALUATION):
+        raise OperatorError(f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself")
     if mesh.splits_model or job.parallel.local:
         raise OperatorError(
-            f"{who} needs the whole model on each process: leave parallel.shard, tensor and pipeline at 1, and "
-            'parallel.reduce at "allreduce"'
+            f"{algorithm_name} needs the whole model on each process: leave parallel.shard, tensor and pipeline at 1, "
+            'and parallel.reduce at "allreduce"'
         )
     if job.dp.mode == "local":
-        raise OperatorError(f'{who} does not support DP-SGD: dp.mode = "local" covers only plain training')
+        raise OperatorError(f'{algorithm_name} does not support DP-SGD: dp.mode = "local" covers only plain training')
     return algorithm
 
 
 def compute(algorithm: Algorithm, task: Task, job: Job, session: Session, started: float) -> Result:
     """Run a job of a task without a model: the algorithm computes only from the data."""
     session.set_task(task)
-    with task_imports(task), seeded(derive_seed("job", job.seed, job.round, job.client, 0), session.ranks.device):
+    seed = derive_seed("job", job.seed, job.round, job.client, 0)
+    with task_imports(task), seeded(seed, session.ranks.device):
         site = EngineSite(algorithm, job, session, has_model=False)
         site.state |= job.disclosure
         train = session.data("train") if job.kind != "evaluate" else None
@@ -80,10 +84,16 @@ def compute(algorithm: Algorithm, task: Task, job: Job, session: Session, starte
 
 
 class EngineSite:
-    """`murmur.aggregation.algorithm.base.Site` with the engine's session. All ranks have one and do the same."""
+    """The `Site` that an algorithm's `use` and `work` get, backed by the engine's session.
+
+    `murmur.aggregation.algorithm.base.Site` documents the interface. Every rank has one and makes the same calls.
+    """
 
     def __init__(self, algorithm: Algorithm, job: Job, session: Session, *, has_model: bool) -> None:
-        """has_model: `session` has loaded the task's model; otherwise sites compute only from data."""
+        """Read the round's version and the site's state.
+
+        `has_model` says that `session` has loaded the task's model. Otherwise the site computes only from data.
+        """
         self._algorithm = algorithm
         self._job = job
         self._session = session
@@ -91,100 +101,132 @@ class EngineSite:
         self.client = job.client
         self.round = job.round
         self.lr = job.train.lr
+
         device = session.ranks.device
         self._version = read_version(job.model)
         self.sent = {name: tensors.to(device) for name, tensors in self._version.sent.items()}
         self.before = self.weights if has_model else self._version.model.to(device)
+
+        # Restore what the site kept from its last round.
         self.state: dict[str, Any] = {}
         if job.own is not None:
-            self.state = {name: _on(device, v) for name, v in unpack(read_own(job.own, STATE))[0].items()}
-        self._hook: _Hook | None = None  # during `train`
+            stored_state = unpack(read_own(job.own, STATE))[0]
+            self.state = {name: _to_device(device, value) for name, value in stored_state.items()}
         if has_model and job.own is not None:
             assign(session.module, read_own(job.own, BUFFERS))
-        self.steps = self.examples = self._trainings = 0
+
+        self.steps = 0
+        self.examples = 0
         self.effective_steps = 0.0
-        self._watch: Watch | None = None  # of a training, during `work`
-        self._loss = 0.0, 0.0
+        self._train_calls = 0
+        self._loss_sum = 0.0
+        self._loss_count = 0.0
+        self._hook: _AlgorithmHook | None = None  # set during `train`
+        self._watch: Watch | None = None  # set during `work`, if there is a model to train
 
     @property
-    def who(self) -> str:
+    def algorithm_name(self) -> str:
+        """The name of the algorithm's class, for error messages."""
         return type(self._algorithm).__name__
 
     @property
     def module(self) -> nn.Module:
-        if not self._has_model:
-            raise OperatorError(f"{self.who} uses the task's model, and the task has data only")
+        self._require_model()
         return self._session.module
+
+    def _require_model(self) -> None:
+        if not self._has_model:
+            raise OperatorError(f"{self.algorithm_name} uses the task's model, and the task has data only")
 
     @property
     def _parameters(self) -> dict[str, nn.Parameter]:
-        _ = self.module
+        self._require_model()
         return self._session.model.shared
 
     @property
     def weights(self) -> Tensors:
-        return Tensors({name: p.detach().clone() for name, p in self._parameters.items()})
+        return Tensors({name: parameter.detach().clone() for name, parameter in self._parameters.items()})
 
     @weights.setter
     def weights(self, values: Mapping[str, Tensor]) -> None:
         parameters = self._parameters
         if unknown := next((name for name in values if name not in parameters), None):
-            raise OperatorError(f"{self.who} sets the weights {unknown!r}, which the model does not train")
+            raise OperatorError(f"{self.algorithm_name} sets the weights {unknown!r}, which the model does not train")
         with torch.no_grad():
             for name, value in values.items():
                 parameters[name].copy_(value)
 
     @property
     def change(self) -> Tensors:
-        return self._moved(self._version.model)
+        return self._changes_since(self._version.model)
 
-    def _moved(self, start: Tensors) -> Tensors:
-        """The changes of the model's tensors, in the dtypes of an update."""
-        _ = self.module
-        now = self._session.model.trained(self._job)
-        found = Tensors()
-        for name, before in start.items():
-            if before.dtype != torch.bool:
-                dtype = wire_dtype(before)
-                after = now[name].detach().to(dtype)
-                start_value = before.to(now[name].device, dtype)
-                found[name] = (after - start_value).masked_fill_(after == start_value, 0)  # also for a mask of -inf
-        return found
+    def _changes_since(self, start: Tensors) -> Tensors:
+        """Return the model's current tensors minus those in `start`, in the dtypes of an update, without booleans."""
+        self._require_model()
+        current = self._session.model.trained(self._job)
+        changes = Tensors()
+        for name, start_tensor in start.items():
+            if start_tensor.dtype == torch.bool:
+                continue
+            dtype = wire_dtype(start_tensor)
+            after = current[name].detach().to(dtype)
+            before = start_tensor.to(current[name].device, dtype)
+            # Unchanged elements are set to 0, because the -inf of a mask would give NaN.
+            changes[name] = (after - before).masked_fill_(after == before, 0)
+        return changes
 
     def data(self, split: str = "train") -> Dataset[Any] | None:
         return self._session.data(split)
 
     def tensors(self, split: str = "train") -> tuple[Tensor, ...]:
+        """Return a split as tensors with one row per example. Raise OperatorError if it is empty or not tensors."""
         dataset = self.data(split)
-        if dataset is None or not (count := sum(sizes(dataset))):
+        count = sum(sizes(dataset)) if dataset is not None else 0
+        if dataset is None or not count:
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has nothing to compute from')
-        if (whole := as_tensors(dataset)) is not None:
-            return tuple(t if whole[1] is None else t[whole[1]] for t in whole[0])
-        found = next(self._session.batches(dataset, iter([torch.arange(count)]), 0))
-        if not all(isinstance(t, Tensor) for t in found):
+
+        if (backing := as_tensors(dataset)) is not None:
+            columns, rows = backing
+            return tuple(column if rows is None else column[rows] for column in columns)
+
+        # Any other data set is loaded as a single batch.
+        batch = next(self._session.batches(dataset, iter([torch.arange(count)]), 0))
+        if not all(isinstance(column, Tensor) for column in batch):
             raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
-        return tuple(found)
+        return tuple(batch)
 
     def loss(self, split: str = "train") -> float:
+        """Return the task's mean loss on a split, with the current weights and in evaluation mode."""
         dataset = self.data(split)
         session = self._session
-        training = self.module.training
+        was_training = self.module.training
         if dataset is None or not sum(sizes(dataset)):
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it')
+
         watch = self._watch or Watch(session.ranks, 0)
         watch.steps += evaluation_batches(self._job, dataset, session.mesh)
         total, count = evaluate(session, replace(self._job, metrics=()), dataset, watch)["loss"]
-        session.model.train(training)
+        session.model.train(was_training)
         return total / count
 
     def gradients(self) -> Tensors:
+        """Compute the gradients of the current step's batch again, at the current weights.
+
+        Only the function given to `train` may call this. It needs a single process, and a single micro-batch if the
+        loss depends on the whole batch.
+        """
         hook = self._hook
         session = self._session
         if hook is None or not hook.batch:
-            raise OperatorError(f"{self.who} calls site.gradients() outside of the function given to train()")
+            raise OperatorError(
+                f"{self.algorithm_name} calls site.gradients() outside of the function given to train()"
+            )
         if session.ranks.world > 1 or (session.objective.whole and len(hook.batch) > 1):
-            raise OperatorError(f"{self.who} computes gradients again: train with train.micro_batch = 0 in one process")
-        total = Tensors({name: torch.zeros_like(p) for name, p in hook.chosen.items()})
+            raise OperatorError(
+                f"{self.algorithm_name} computes gradients again: train with train.micro_batch = 0 in one process"
+            )
+
+        total = Tensors({name: torch.zeros_like(parameter) for name, parameter in hook.chosen.items()})
         for piece in hook.batch:
             inputs, target = move((piece.inputs, piece.target), session.ranks.device)
             with torch.enable_grad():
@@ -203,31 +245,50 @@ class EngineSite:
         but: str | None = None,
         **settings: Any,
     ) -> None:
-        _ = self.module
+        """Train the model on the site's data from its current weights, and add to the site's steps and loss.
+
+        Args:
+            gradients: Called before each step with the gradients and the weights; returns the gradients to use.
+            term: Computes a mean from inputs, target and output, which is added to the task's loss.
+            only: A shell-style pattern. Only parameters whose names match it are trained.
+            but: A shell-style pattern for parameters that are not trained.
+            **settings: Settings of the recipe's `train` to override for this call.
+
+        Raises:
+            OperatorError: It is called outside of `work`, or the patterns leave no parameter.
+        """
+        self._require_model()
         if self._watch is None:
-            raise OperatorError(f"{self.who}.use trains: do that in work()")
-        train = changed_train(self._job.train, settings, f"{self.who}.work")
-        self._trainings += 1
-        seed = self._job.seed if self._trainings == 1 else derive_seed("again", self._job.seed, self._trainings)
-        chosen = {n for n in self._parameters if fnmatchcase(n, only or "*") and not (but and fnmatchcase(n, but))}
+            raise OperatorError(f"{self.algorithm_name}.use trains: do that in work()")
+        train = changed_train(self._job.train, settings, f"{self.algorithm_name}.work")
+
+        # Each further training in a round gets a new seed, so that it does not repeat the batches of the first.
+        self._train_calls += 1
+        seed = self._job.seed if self._train_calls == 1 else derive_seed("again", self._job.seed, self._train_calls)
+
+        chosen = {name for name in self._parameters if _is_chosen(name, only, but)}
         if not chosen:
-            raise OperatorError(f"{self.who} trains no parameter: only={only!r}, but={but!r} leave none")
+            raise OperatorError(f"{self.algorithm_name} trains no parameter: only={only!r}, but={but!r} leave none")
+
         job = replace(self._job, train=train, seed=seed)
         session = self._session
         dataset, examples = training_data(session, job)
         schedule = session.schedule(job, dataset, examples)
         self._watch.steps += schedule.steps
-        self._hook = _Hook(self._parameters, gradients, chosen, self.who)
+        self._hook = _AlgorithmHook(self._parameters, gradients, chosen, self.algorithm_name)
         trained = train_model(session, job, dataset, schedule, watch=self._watch, local=self._hook, term=term)
         self._hook = None
         session.mesh.average(session.model.statistics)
+
         self.steps += trained.steps
         self.effective_steps += effective_steps(trained.steps, train)
-        self._loss = self._loss[0] + trained.loss[0], self._loss[1] + trained.loss[1]
+        loss_sum, loss_count = trained.loss
+        self._loss_sum += loss_sum
+        self._loss_count += loss_count
 
     @contextmanager
     def own_weights(self) -> Generator[None]:
-        """A block in which the model has the weights that the algorithm uses at this site."""
+        """Within the block, give the model the weights that the algorithm's `use` chooses for this site."""
         with user_code(self._algorithm, "use"):
             self._algorithm.use(self)
         try:
@@ -236,69 +297,106 @@ class EngineSite:
             self.weights = self.before
 
     def work(self, examples: int, watch: Watch | None = None) -> tuple[int, dict[str, tuple[float, float]]]:
-        """Run the algorithm's `work`, and write its results and state on rank 0; returns steps and training loss.
+        """Run the algorithm's `work`, and write the update and the site's local state on rank 0.
 
-        watch: of the job; None if there is no model to train.
+        Args:
+            examples: The number of the site's training examples, which the algorithm can read.
+            watch: Tracks the job's progress and cancellation. None if there is no model to train.
+
+        Returns:
+            The number of optimizer steps, and the training loss as a metric if the algorithm trained.
+
+        Raises:
+            OperatorError: The algorithm would send other tensors than the run declares.
         """
         job = self._job
         custom = self._job.custom
         assert custom is not None, "the job has an algorithm"
         self._watch = watch
         self.examples = examples
+
+        # The algorithm must declare the same tensors here as it did when the run started.
         with user_code(self._algorithm, "sends"):
-            about = custom.model_dump(exclude={"options", "model", "sends"})
-            mine = declared(self._algorithm, self._version, **about)
-        if mine != custom:
+            identity = custom.model_dump(exclude={"options", "model", "sends"})
+            declared_here = declared(self._algorithm, self._version, **identity)
+        if declared_here != custom:
             raise OperatorError(
                 f"{custom.name} would send other tensors at this site than the run declares: sends() must follow from "
                 "the names and shapes of the model and the algorithm's options alone"
             )
+
         with user_code(self._algorithm, "work"):
-            given = self._algorithm.work(self)
-        update = to_update(custom, given, self._version, self.who)
+            returned = self._algorithm.work(self)
+        update = to_update(custom, returned, self._version, self.algorithm_name)
+
+        # The changes of the model's buffers join the update, except those that the declaration leaves out.
         buffers = self._version.buffers if self._has_model and not custom.is_statistic else Tensors()
-        kept = {name for name in buffers if custom.model is not None and name not in custom.model}
+        unsent = {name for name in buffers if custom.model is not None and name not in custom.model}
         if buffers:
-            update |= self._moved(Tensors({name: value for name, value in buffers.items() if name not in kept}))
+            sent_buffers = Tensors({name: buffer for name, buffer in buffers.items() if name not in unsent})
+            update |= self._changes_since(sent_buffers)
+
         if self._session.ranks.rank == 0:
             write_tensors(update, job.update)
-            write_own(job, STATE, pack(self.state, f"{self.who}.work"))
-            if kept:
-                now = {name: tensor for name, tensor in named_tensors(self.module).items() if name in kept}
-                write_own(job, BUFFERS, {n: b for n, b in now.items() if not b.cpu().equal(buffers[n])})
-            if self._has_model and self._session.model.local:
-                write_own(job, LOCAL, self._session.model.local)
-        return self.steps, {"train_loss": self._loss} if self._loss[1] else {}
+            self._write_local_state(buffers, unsent)
+
+        metrics = {"train_loss": (self._loss_sum, self._loss_count)} if self._loss_count else {}
+        return self.steps, metrics
+
+    def _write_local_state(self, version_buffers: Tensors, unsent: set[str]) -> None:
+        """Store for the next round: the algorithm's state, unsent buffers that changed, and the model's local parts."""
+        write_own(self._job, STATE, pack(self.state, f"{self.algorithm_name}.work"))
+        if unsent:
+            current = {name: tensor for name, tensor in named_tensors(self.module).items() if name in unsent}
+            changed = {
+                name: buffer for name, buffer in current.items() if not buffer.cpu().equal(version_buffers[name])
+            }
+            write_own(self._job, BUFFERS, changed)
+        if self._has_model and self._session.model.local:
+            write_own(self._job, LOCAL, self._session.model.local)
 
 
-class _Hook(FedAvg):
+class _AlgorithmHook(FedAvg):
     """Changes gradients before each step; removes those of parameters that are not selected, to freeze them."""
 
     def __init__(
-        self, named: Mapping[str, nn.Parameter], gradients: Gradients | None, chosen: Iterable[str], who: str
+        self, named: Mapping[str, nn.Parameter], gradients: Gradients | None, chosen: Iterable[str], algorithm_name: str
     ) -> None:
         super().__init__(named)
-        self._gradients = gradients
-        self._who = who
+        self._change_gradients = gradients
+        self._algorithm_name = algorithm_name
         self.chosen = {name: named[name] for name in chosen}
-        self._left = [p for name, p in named.items() if name not in self.chosen]
+        self._frozen = [parameter for name, parameter in named.items() if name not in self.chosen]
 
     @torch.no_grad()
     def before_step(self) -> None:
-        for p in self._left:
-            p.grad = None
-        if self._gradients is None:
+        """Drop the gradients of frozen parameters, and let the algorithm's function replace the others."""
+        for parameter in self._frozen:
+            parameter.grad = None
+        if self._change_gradients is None:
             return
-        for p in self.chosen.values():
-            if p.grad is None:  # unused, but the function may change it
-                p.grad = torch.zeros_like(p)
-        found = Tensors({name: p.grad for name, p in self.chosen.items() if p.grad is not None})
-        changed = self._gradients(found, Tensors({name: p.detach() for name, p in self.chosen.items()}))
-        if not isinstance(changed, Mapping) or changed.keys() != found.keys():  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
-            raise OperatorError(f"{self._who}: the function given to train() must return all gradients, changed")
-        for name, gradient in found.items():
+
+        for parameter in self.chosen.values():
+            if parameter.grad is None:  # unused, but the function may change it
+                parameter.grad = torch.zeros_like(parameter)
+        gradients = Tensors(
+            {name: parameter.grad for name, parameter in self.chosen.items() if parameter.grad is not None}
+        )
+        weights = Tensors({name: parameter.detach() for name, parameter in self.chosen.items()})
+
+        changed = self._change_gradients(gradients, weights)
+        if not isinstance(changed, Mapping) or changed.keys() != gradients.keys():  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
+            raise OperatorError(
+                f"{self._algorithm_name}: the function given to train() must return all gradients, changed"
+            )
+        for name, gradient in gradients.items():
             gradient.copy_(changed[name])
 
 
-def _on(device: torch.device, value: Any) -> Any:
+def _is_chosen(name: str, only: str | None, but: str | None) -> bool:
+    """Return whether a parameter's name matches the pattern `only` and not the pattern `but`; both are optional."""
+    return fnmatchcase(name, only or "*") and not (but and fnmatchcase(name, but))
+
+
+def _to_device(device: torch.device, value: Any) -> Any:
     return value.to(device) if isinstance(value, Tensor | Tensors) else value

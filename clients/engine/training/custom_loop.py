@@ -31,21 +31,30 @@ from ..session import Session
 from ..state import named_tensors, write_update
 
 REPORT_EVERY_S = 1.0
-# settings in a recipe's `train` that the loop must implement
-BY_THE_LOOP = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile", *OPTIMIZER_SETTINGS)
+# The settings in a recipe's `train` that only the engine's loop implements.
+ENGINE_LOOP_SETTINGS = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile", *OPTIMIZER_SETTINGS)
 Report = Callable[[JobProgress], None] | None
-Asked = Callable[[], bool] | None
+StopCheck = Callable[[], bool] | None
 
 
 @dataclass(kw_only=True)
 class TrainContext:
     """The argument of a task's `train(context)` and `evaluate(context)`, on every rank.
 
-    model: with the round's version, on `device`, not wrapped; the update is the change of rank 0's model when `train`
-    returns. data: the task's own, of one of its splits. round: its number, from 1. rounds: of the run, 0 if an older
-    coordinator does not say. settings: the recipe's `train`; lr and steps, the number of optimizer steps for this data,
-    are taken from it. seed: the job's, with which the global generators of torch, numpy and Python are seeded already.
-    checkpoint: a folder for files with which a killed client can resume the same round.
+    Attributes:
+        model: The task's model with the round's version, on `device` and not wrapped. The update is the change of
+            rank 0's model when `train` returns.
+        data: The task's own data for the split to train or evaluate on.
+        device: Where this process computes.
+        rank: This process's number, from 0.
+        world: The number of processes that train together.
+        round: The round's number, from 1.
+        rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
+        client: The site's name.
+        seed: The job's seed, with which the global generators of torch, numpy and Python are already seeded.
+        settings: The recipe's `train`, from which `lr` and `steps` are taken.
+        steps: The number of optimizer steps for this data.
+        checkpoint: A folder for files with which a killed client can resume the same round, or None.
     """
 
     model: nn.Module
@@ -69,14 +78,15 @@ class TrainContext:
     def report(self, step: int, loss: float, examples: int = 1) -> None:
         """Report a completed step with the mean loss over its examples. It is a heartbeat, and determines train_loss.
 
-        Raises Cancelled if the training must end; do not catch it.
+        Raises:
+            Cancelled: The training must end. Do not catch it.
         """
-        self.reporter.take(step, loss, examples)
+        self.reporter.record_step(step, loss, examples)
 
     @property
     def over(self) -> bool:
         """Whether the site's time limit (`train_s`) has passed: stop then, and the current model is sent."""
-        return self.reporter.until is not None and monotonic() >= self.reporter.until
+        return self.reporter.deadline is not None and monotonic() >= self.reporter.deadline
 
 
 @dataclass(kw_only=True)
@@ -85,87 +95,123 @@ class Reporter:
 
     steps: int
     report: Report
-    stop: Asked
-    until: float | None
+    stop: StopCheck
+    deadline: float | None
     step: int = 0
-    loss: float = 0.0
+    loss_sum: float = 0.0
     examples: float = 0.0
-    at: float = field(default_factory=monotonic)
+    last_report_time: float = field(default_factory=monotonic)
 
-    def take(self, step: int, loss: float, examples: int) -> None:
+    def record_step(self, step: int, loss: float, examples: int) -> None:
+        """Add a step's mean loss to the totals, raise Cancelled on request, and report progress if that is due."""
         self.step = max(self.step, step)
-        self.loss, self.examples = self.loss + float(loss) * examples, self.examples + examples
+        self.loss_sum += float(loss) * examples
+        self.examples += examples
         if self.stop is not None and self.stop():
             raise Cancelled(f"stopped after {self.step} of {self.steps} steps")
-        if self.report is not None and (monotonic() - self.at >= REPORT_EVERY_S or self.step in (1, self.steps)):
-            self.at = monotonic()
+
+        if self.report is None:
+            return
+        is_due = monotonic() - self.last_report_time >= REPORT_EVERY_S
+        is_first_or_last = self.step in (1, self.steps)
+        if is_due or is_first_or_last:
+            self.last_report_time = monotonic()
             self.report(JobProgress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0))
 
 
 def trains_by_itself(task: Task) -> bool:
-    """Whether the task has a custom training loop; `train` of an nn.Module is none."""
+    """Return whether the task has a custom training loop. The `train` of an nn.Module only sets its mode."""
     return optional(task, "train") is not None and not isinstance(task, nn.Module)
 
 
 def train_by_itself(
-    session: Session, job: Job, examples: int, metrics: Callable[[], Totals], report: Report, stop: Asked
+    session: Session, job: Job, examples: int, metrics: Callable[[], Totals], report: Report, stop: StopCheck
 ) -> Result:
-    """Measure the version, run the task's training if requested, and write the update on rank 0.
+    """Evaluate the version, run the task's own training loop if the job trains, and write the update on rank 0.
 
-    examples: number of training examples. metrics: the engine's evaluation, for a task with a loss and no `evaluate`.
-    report is called on rank 0. stop is checked at each report if there is one process; several are killed. Raises
-    OperatorError for settings that only the engine's loop supports, and if the returned model has other tensors.
+    Args:
+        session: The session, which has loaded the task and the round's version.
+        job: The job to run.
+        examples: The number of examples that the result reports.
+        metrics: Runs the engine's evaluation, which is used for a task with a loss and no `evaluate`.
+        report: Receives the progress on rank 0.
+        stop: Tells whether to cancel. A single process checks it at each report; several are killed instead.
+
+    Raises:
+        OperatorError: The job has settings that only the engine's loop supports, or the task's loop changed which
+            tensors the model has.
     """
     started = monotonic()
     ranks = session.ranks
     task = session.task
     if job.kind == "train":
-        _check(job)
+        _refuse_engine_settings(job)
+
     steps = job.train.steps_over(examples)
     reporter = Reporter(
         steps=steps,
         report=report if ranks.rank == 0 else None,
         stop=stop if ranks.world == 1 else None,
-        until=monotonic() + job.train_s if job.train_s else None,
+        deadline=monotonic() + job.train_s if job.train_s else None,
     )
     if ranks.world > 1:  # as with torchrun; the process group already exists
-        of_rank = {"RANK": ranks.rank, "LOCAL_RANK": ranks.local, "WORLD_SIZE": ranks.world}
-        os.environ.update({name: str(value) for name, value in of_rank.items()})
-    found = measure_by_itself(session, job, reporter) if session.data("test") is not None else {}
-    if measures_by_itself(task) is None and (optional(task, "loss") or optional(task, "criterion")):
-        found = metrics()
-    found |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
+        variables = {"RANK": ranks.rank, "LOCAL_RANK": ranks.local, "WORLD_SIZE": ranks.world}
+        os.environ.update({name: str(value) for name, value in variables.items()})
+
+    totals = measure_by_itself(session, job, reporter) if session.data("test") is not None else {}
+    if measures_by_itself(task) is None and _has_loss(task):
+        totals = metrics()
+    totals |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
     if job.kind != "train":
-        return Result(update=None, examples=examples, steps=0, metrics=found, seconds=monotonic() - started)
-    before = {name: t.shape for name, t in named_tensors(session.module).items()}
-    trains = {name: p.requires_grad for name, p in session.module.named_parameters()}
-    session.model.train()
-    job.own_after.unlink(missing_ok=True)  # from an earlier start of this job
-    own: Any = task
-    with torch.enable_grad():
-        own.train(_context(session, job, "train", reporter))
-    after = named_tensors(session.module)
-    if before != {name: t.shape for name, t in after.items()}:
-        differing = sorted(before.keys() ^ after.keys()) or ["the shape of one"]
-        raise OperatorError(
-            f"the task's train(context) changed the tensors of context.model ({differing[0]}): remove wrappers "
-            "before it returns"
-        )
-    for name, parameter in session.module.named_parameters():
-        parameter.requires_grad_(trains[name])
-        parameter.grad = None
-    total, count = ranks.sum([reporter.loss, reporter.examples])
-    if count:
-        found = {**found, TRAIN_LOSS: (total, count)}
+        return Result(update=None, examples=examples, steps=0, metrics=totals, seconds=monotonic() - started)
+
+    _run_task_loop(session, job, reporter)
+    loss_sum, loss_count = ranks.sum([reporter.loss_sum, reporter.examples])
+    if loss_count:
+        totals = {**totals, TRAIN_LOSS: (loss_sum, loss_count)}
+
     if ranks.rank == 0:
         write_update(session.model.trained(job), job.model, job.update)
         if session.model.local:
             write_own(job, LOCAL, session.model.local)
     seconds = monotonic() - started
-    return Result(update=job.update, examples=examples, steps=reporter.step, metrics=found, seconds=seconds)
+    return Result(update=job.update, examples=examples, steps=reporter.step, metrics=totals, seconds=seconds)
 
 
-def _context(session: Session, job: Job, split: str, reporter: Reporter) -> TrainContext:
+def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
+    """Call the task's `train(context)`, then clear the gradients and restore which parameters are frozen.
+
+    Raises:
+        OperatorError: The loop changed the names or shapes of the model's tensors.
+    """
+    shapes_before = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
+    required_grad = {name: parameter.requires_grad for name, parameter in session.module.named_parameters()}
+    session.model.train()
+    job.own_after.unlink(missing_ok=True)  # from an earlier start of this job
+
+    task: Any = session.task  # `train` is optional, so Task does not declare it
+    with torch.enable_grad():
+        task.train(_make_context(session, job, "train", reporter))
+
+    shapes_after = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
+    if shapes_before != shapes_after:
+        differing = sorted(shapes_before.keys() ^ shapes_after.keys()) or ["the shape of one"]
+        raise OperatorError(
+            f"the task's train(context) changed the tensors of context.model ({differing[0]}): remove wrappers "
+            "before it returns"
+        )
+
+    for name, parameter in session.module.named_parameters():
+        parameter.requires_grad_(required_grad[name])
+        parameter.grad = None
+
+
+def _has_loss(task: Task) -> bool:
+    return bool(optional(task, "loss") or optional(task, "criterion"))
+
+
+def _make_context(session: Session, job: Job, split: str, reporter: Reporter) -> TrainContext:
+    """Return the argument for the task's `train` or `evaluate`. Only training gets a checkpoint folder."""
     ranks = session.ranks
     return TrainContext(
         model=session.module,
@@ -179,52 +225,66 @@ def _context(session: Session, job: Job, split: str, reporter: Reporter) -> Trai
         seed=derive_seed("job", job.seed, job.round, job.client, session.mesh.seat),
         settings=job.train,
         steps=reporter.steps,
-        checkpoint=_folder(job) if split == "train" else None,
+        checkpoint=_checkpoint_folder(job) if split == "train" else None,
         reporter=reporter,
     )
 
 
 def measures_by_itself(task: Task) -> Callable[..., Any] | None:
-    """The task's `evaluate(context)`, if it has one; a method with other parameters is something else."""
+    """Return the task's `evaluate(context)`, or None. A method with other required parameters does not count."""
     measure = optional(task, "evaluate")
     if measure is None or isinstance(task, nn.Module):
         return None
-    required = [p for p in inspect.signature(measure).parameters.values() if p.default is p.empty]
+    parameters = inspect.signature(measure).parameters.values()
+    required = [parameter for parameter in parameters if parameter.default is parameter.empty]
     return measure if len(required) == 1 else None
 
 
 def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = None, split: str = "test") -> Totals:
-    """The result of the task's `evaluate` for a split; empty without one."""
+    """Return the metrics of the task's `evaluate(context)` for a split, or an empty dict if it has no such method."""
     measure = measures_by_itself(session.task)
     if measure is None:
         return {}
-    context = _context(session, job, split, reporter or Reporter(steps=0, report=None, stop=None, until=None))
+
+    reporter = reporter or Reporter(steps=0, report=None, stop=None, deadline=None)
+    context = _make_context(session, job, split, reporter)
     context.model.eval()
     with torch.no_grad(), session.evaluating():
-        given: Any = measure(context)
-    if not isinstance(given, Mapping) or not all(isinstance(v, tuple) and len(v) == 2 for v in given.values()):
+        totals: Any = measure(context)
+
+    if not isinstance(totals, Mapping) or not all(_is_pair(total) for total in totals.values()):
         raise OperatorError("the task's evaluate(context) must give a dict of pairs: {name: (sum, count)}")
-    return {str(name): (float(total), float(count)) for name, (total, count) in given.items()}
+    return {str(name): (float(total), float(count)) for name, (total, count) in totals.items()}
+
+
+def _is_pair(value: Any) -> bool:
+    return isinstance(value, tuple) and len(value) == 2
 
 
 def validate(session: Session, job: Job, watch: Watch, reporter: Reporter | None = None) -> Totals:
-    """The job's validation metrics; empty if it has none, or the site has no validation data."""
+    """Return the job's validation metrics; empty if it has none, or if the site has no validation data.
+
+    The engine computes them if the task has a loss, unless the task both trains and evaluates by itself. The task's
+    `evaluate(context)` adds to these and overrides them, unless the model is split.
+    """
     names = on_validation(job.metrics)
     totals = Totals()
-    if not names or (dataset := session.data("validation")) is None:
+    dataset = session.data("validation") if names else None
+    if dataset is None:
         return totals
-    own = measures_by_itself(session.task)
+
+    task_evaluate = measures_by_itself(session.task)
     job = replace(job, metrics=names)
-    has_loss = optional(session.task, "loss") or optional(session.task, "criterion")
-    if has_loss and not (own and trains_by_itself(session.task)):
+    if _has_loss(session.task) and not (task_evaluate and trains_by_itself(session.task)):
         watch.steps += evaluation_batches(job, dataset, session.mesh)
         totals = evaluate(session, job, dataset, watch)
-    if own and not session.mesh.splits_model:
+    if task_evaluate and not session.mesh.splits_model:
         totals |= measure_by_itself(session, job, reporter, "validation")
     return {VALIDATION + name: totals[name] for name in names if name in totals}
 
 
-def _folder(job: Job) -> Path | None:
+def _checkpoint_folder(job: Job) -> Path | None:
+    """Create and return the folder for the task's own checkpoints, or return None if checkpoints are off."""
     if job.checkpoint is None or not job.checkpoint_s:
         return None
     folder = job.checkpoint / f"task-{job.digest[:16]}"
@@ -232,17 +292,24 @@ def _folder(job: Job) -> Path | None:
     return folder
 
 
-def _check(job: Job) -> None:
+def _refuse_engine_settings(job: Job) -> None:
     """Raise OperatorError for settings that only the engine's loop supports."""
     plan = job.parallel
-    wanted = [f"train.{name}" for name in BY_THE_LOOP if getattr(job.train, name) != getattr(Train(), name)]
-    wanted += ["strategy.mu"] if job.mu else []
-    wanted += [f'strategy.name = "{job.algorithm}"'] if job.algorithm != "plain" else []
-    wanted += [f"parallel.{name}" for name in ("shard", "tensor", "pipeline") if getattr(plan, name) > 1]
-    wanted += [f'parallel.reduce = "{plan.reduce}"'] if plan.reduce != "allreduce" else []
-    wanted += ['dp.mode = "local"'] if job.dp.mode == "local" else []
-    if wanted:
+    unsupported = [
+        f"train.{name}" for name in ENGINE_LOOP_SETTINGS if getattr(job.train, name) != getattr(Train(), name)
+    ]
+    if job.mu:
+        unsupported.append("strategy.mu")
+    if job.algorithm != "plain":
+        unsupported.append(f'strategy.name = "{job.algorithm}"')
+    unsupported += [f"parallel.{name}" for name in ("shard", "tensor", "pipeline") if getattr(plan, name) > 1]
+    if plan.reduce != "allreduce":
+        unsupported.append(f'parallel.reduce = "{plan.reduce}"')
+    if job.dp.mode == "local":
+        unsupported.append('dp.mode = "local"')
+
+    if unsupported:
         raise OperatorError(
-            f"only Murmur's own training loop supports {', '.join(wanted)}, and this task has a train(context): "
+            f"only Murmur's own training loop supports {', '.join(unsupported)}, and this task has a train(context): "
             "remove the setting, or define loss instead"
         )

@@ -30,32 +30,52 @@ from .custom_algorithm import EngineSite
 def evaluation_round(
     algorithm: Algorithm, question: Question, task: Task, job: Job, session: Session, watch: Watch
 ) -> Result:
-    """Write what the algorithm sends. The result of round 1 has the site's own scores, which are not sent."""
+    """Run one round of an evaluation, and write the sums that the algorithm sends.
+
+    In round 1, the version holds the files of the models to evaluate. They are run once, and their predictions stay in
+    the site's state, from which the algorithm computes its sums in every round. The result of round 1 also has the
+    site's own scores, which are not sent.
+    """
     started = monotonic()
     scores = ""
     session.set_task(task)
     site = EngineSite(algorithm, job, session, has_model=False)
+
     if job.round == 1:
-        files = zip(MODELS, (question.model, question.against), (job.own, None), strict=True)
-        models = [
-            _run(site.before[name], sha, task, replace(job, own=own), session, watch) for name, sha, own in files if sha
+        # The second model, to compare against, is optional. The site's local parts belong to the first.
+        hashes = (question.model, question.against)
+        local_states = (job.own, None)
+        predictions = [
+            _load_and_predict(site.before[name], sha256, task, replace(job, own=local_state), session, watch)
+            for name, sha256, local_state in zip(MODELS, hashes, local_states, strict=True)
+            if sha256
         ]
-        site.state = {"kind": models[0].kind, "people": torch.from_numpy(models[0].people)}
-        for name in ("predicted", "actual"):
-            site.state[name] = torch.from_numpy(np.stack([getattr(model, name) for model in models]))
-        scores = measure(*models).model_dump_json()
+        site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
+        site.state["predicted"] = torch.from_numpy(np.stack([of_model.predicted for of_model in predictions]))
+        site.state["actual"] = torch.from_numpy(np.stack([of_model.actual for of_model in predictions]))
+        scores = measure(*predictions).model_dump_json()
+
     site.state |= job.disclosure
-    site.work(0)
+    site.work(examples=0)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started, scores=scores)
 
 
-def _run(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predictions:
-    data = file.cpu().numpy().data
-    if hashlib.sha256(data).hexdigest() != sha256:
+def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predictions:
+    """Load a model from the bytes of its file, and return its predictions for the site's data.
+
+    Raises:
+        PeerError: The bytes do not have the given hash.
+        OperatorError: The task has local parts, and the site has none for this model.
+    """
+    model_bytes = file.cpu().numpy().data
+    if hashlib.sha256(model_bytes).hexdigest() != sha256:
         raise PeerError("the model does not have the SHA-256 that the run names")
+
     with TemporaryDirectory(dir=job.update.parent) as folder:
-        (model := Path(folder, "model.safetensors")).write_bytes(data)
-        session.load(task, replace(job, model=model))
+        model_path = Path(folder, "model.safetensors")
+        model_path.write_bytes(model_bytes)
+        session.load(task, replace(job, model=model_path))
+
     if session.model.local and not (job.own and read_own(job.own, LOCAL)):
         raise OperatorError(
             "the task has local parts, and this site has none for this model: evaluate the last version of a run at "

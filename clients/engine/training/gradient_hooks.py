@@ -29,10 +29,13 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class LocalOutcome:
-    """Additional results of a local algorithm.
+    """The results of a local algorithm, in addition to the trained weights.
 
-    tensors: new values of the version's tensors that do not belong to the model, by name. own: local state for the
-    site's next round. scale: for the parameters' difference. effective_steps: as in `Result`.
+    Attributes:
+        tensors: New values of the version's tensors that do not belong to the model, by name.
+        own: The local state for the site's next round.
+        scale: The factor for the parameters' change in the update.
+        effective_steps: FedNova's effective number of steps; 0 for other algorithms.
     """
 
     tensors: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
@@ -42,26 +45,32 @@ class LocalOutcome:
 
 
 class FedAvg:
-    """FedAvg: only the optimizer's steps; base class of the others. batch: of the current step."""
+    """FedAvg, which leaves the optimizer's steps unchanged, and the base class of the other hooks.
+
+    Attributes:
+        batch: The micro-batches of the current step.
+        named: The trained parameters by name.
+        weights: This rank's part of each, detached but sharing its memory.
+    """
 
     batch: Sequence[Piece] = ()
 
     def __init__(self, named: Mapping[str, nn.Parameter]) -> None:
-        """named: the trained parameters."""
+        """Set up the hook for the trained parameters, given by name."""
         self.named = named
-        self.weights = [shard(p.detach()) for p in named.values()]
+        self.weights = [shard(parameter.detach()) for parameter in named.values()]
 
     def before_step(self) -> None: ...
 
     def gradients(self) -> list[Tensor]:
-        """The gradient of each parameter. One that the batch did not use gets zeros, so that a hook can move it."""
-        for p in self.named.values():
-            if p.grad is None:
-                p.grad = torch.zeros_like(p)
-        return [shard(p.grad) for p in self.named.values() if p.grad is not None]
+        """Return each parameter's gradient. One that the batch did not use gets zeros, so that a hook can move it."""
+        for parameter in self.named.values():
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        return [shard(parameter.grad) for parameter in self.named.values() if parameter.grad is not None]
 
     def finish(self, steps: int) -> LocalOutcome:
-        """steps: number of optimizer steps."""
+        """Return the additional results of a training that took `steps` optimizer steps."""
         return LocalOutcome()
 
 
@@ -75,7 +84,7 @@ class Proximal(FedAvg):
     def __init__(self, named: Mapping[str, nn.Parameter], mu: float) -> None:
         super().__init__(named)
         self.mu = mu
-        self.anchors = [w.clone() for w in self.weights]
+        self.anchors = [weight.clone() for weight in self.weights]
 
     @torch.no_grad()
     def before_step(self) -> None:
@@ -99,13 +108,14 @@ class Scaffold(FedAvg):
     """
 
     def __init__(self, named: Mapping[str, nn.Parameter], job: Job, layout: Layout) -> None:
-        """layout: of the version's file."""
+        """Read c from the version's file, which has the given layout, and c_i from the site's local state."""
         super().__init__(named)
         self.lr = job.train.lr
         self.version = map_tensors(job.model, layout)
-        self.own = _own(job, layout)
-        self.correction = {
-            name: (self.version[CONTROL + name] - self.own[CONTROL + name]).to(p.device) for name, p in named.items()
+        self.site_controls = _read_site_controls(job, layout)
+        self.correction = {  # c - c_i
+            name: (self.version[CONTROL + name] - self.site_controls[CONTROL + name]).to(parameter.device)
+            for name, parameter in named.items()
         }
 
     @torch.no_grad()
@@ -114,17 +124,18 @@ class Scaffold(FedAvg):
 
     @torch.no_grad()
     def finish(self, steps: int) -> LocalOutcome:
-        after = {name: tensor for name, tensor in self.version.items() if name.startswith(CONTROL)}
+        """Return the new control variates: those from which the update is computed, and c_i' for the site."""
+        sent_controls = {name: tensor for name, tensor in self.version.items() if name.startswith(CONTROL)}
         if not steps:  # fp16 skipped all steps, so nothing is known about the gradient
-            return LocalOutcome(tensors=after, own=self.own)
-        own = dict(self.own)
-        for (name, correction), y in zip(self.correction.items(), self.weights, strict=True):
-            x = self.version[name].to(y.device)
-            control = CONTROL + name
-            mean = (x.to(correction.dtype) - y.to(correction.dtype)) / (steps * self.lr)
-            after[control] = mean  # the difference to c is sent
-            own[control] = (mean - correction).cpu()
-        return LocalOutcome(tensors=after, own=own)
+            return LocalOutcome(tensors=sent_controls, own=self.site_controls)
+
+        site_controls = dict(self.site_controls)
+        for (name, correction), trained in zip(self.correction.items(), self.weights, strict=True):
+            initial = self.version[name].to(trained.device)
+            mean_step = (initial.to(correction.dtype) - trained.to(correction.dtype)) / (steps * self.lr)
+            sent_controls[CONTROL + name] = mean_step  # the update holds its difference from c
+            site_controls[CONTROL + name] = (mean_step - correction).cpu()
+        return LocalOutcome(tensors=sent_controls, own=site_controls)
 
 
 class Normalized(FedAvg):
@@ -146,29 +157,43 @@ class Normalized(FedAvg):
 
 
 def effective_steps(steps: int, train: Train) -> float:
-    """The sum of FedNova's a: how far SGD moves in this many steps with gradients and learning rate 1."""
+    """Return how far SGD moves in this many steps if every gradient and the learning rate are 1.
+
+    This is the sum of FedNova's vector a. Without momentum, it equals the number of steps.
+    """
     options = train.optimizer_options
     momentum = float(options.get("momentum", 0))
-    fresh = 1 - float(options.get("dampening", 0))
+    undampened_share = 1 - float(options.get("dampening", 0))
     nesterov = bool(options.get("nesterov", False))
     if not momentum:
         return float(steps)
-    buffer = total = 0.0
+
+    velocity = 0.0
+    total = 0.0
     for step in range(steps):
-        buffer = momentum * buffer + (fresh if step else 1)  # torch does not dampen the first gradient
-        total += 1 + momentum * buffer if nesterov else buffer
+        gradient = undampened_share if step else 1  # torch does not dampen the first gradient
+        velocity = momentum * velocity + gradient
+        total += (1 + momentum * velocity) if nesterov else velocity
     return total
 
 
 def local_algorithm(job: Job, named: Mapping[str, nn.Parameter], *, personal: bool) -> FedAvg:
-    """The job's local algorithm, for a model with the job's version.
+    """Return the hook of the job's local algorithm. The model must have the job's version.
 
-    named: the parameters that are sent, to which it applies. personal: other trained parameters stay at the site.
+    Args:
+        job: The job, which names the algorithm.
+        named: The parameters that are sent, to which the algorithm applies.
+        personal: Whether the model also has local parts that stay at the site.
+
+    Raises:
+        OperatorError: The version does not match the algorithm, or SCAFFOLD can't work with the site's settings.
     """
     layout = read_layout(job.model)
-    if bool(controls(layout)) != (job.algorithm == "scaffold"):
-        has = "has" if controls(layout) else "lacks"
-        raise OperatorError(f"the run's model {has} control variates, and its algorithm is {job.algorithm!r}")
+    has_controls = bool(controls(layout))
+    if has_controls != (job.algorithm == "scaffold"):
+        verb = "has" if has_controls else "lacks"
+        raise OperatorError(f"the run's model {verb} control variates, and its algorithm is {job.algorithm!r}")
+
     if job.algorithm == "scaffold":
         if job.parallel.local:
             raise OperatorError(
@@ -184,18 +209,27 @@ def local_algorithm(job: Job, named: Mapping[str, nn.Parameter], *, personal: bo
 
 
 def shard(tensor: Tensor) -> Tensor:
-    """This process's part of a tensor: all of it, or the local part of a DTensor, without copying."""
+    """Return this process's part of a tensor without copying: all of it, or the local part of a DTensor."""
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor  # pyright: ignore[reportCallIssue, reportAttributeAccessIssue]: a DTensor's
 
 
-def _own(job: Job, version: Layout) -> dict[str, Tensor]:
-    """The client's control variates from its last round, zero before the first."""
+def _read_site_controls(job: Job, version: Layout) -> dict[str, Tensor]:
+    """Return the site's control variates c_i from its last round, or zeros before its first.
+
+    Raises:
+        OperatorError: The stored ones are damaged, or do not match those of the version's layout.
+    """
     layout = own_layout(version)
     if job.own is None:
-        return {t.name: torch.zeros(t.shape, dtype=torch.float64 if t.dtype == "F64" else None) for t in layout.tensors}
+        return {
+            spec.name: torch.zeros(spec.shape, dtype=torch.float64 if spec.dtype == "F64" else None)
+            for spec in layout.tensors
+        }
+
     try:
         stored = read_layout(job.own)
-        if Layout(tuple(t for t in stored.tensors if t.name.startswith(CONTROL))) != layout:
+        stored_controls = Layout(tuple(spec for spec in stored.tensors if spec.name.startswith(CONTROL)))
+        if stored_controls != layout:
             raise BadUpdate("they are not those of this model")
     except BadUpdate as error:
         # Not replaced by zero: the server's c contains what this client added, and would remain wrong by that.
@@ -207,5 +241,5 @@ def _own(job: Job, version: Layout) -> dict[str, Tensor]:
 
 
 def own_layout(version: Layout) -> Layout:
-    """Layout of a site's local state for SCAFFOLD."""
+    """Return the layout of a site's local state for SCAFFOLD."""
     return Layout(controls(version))

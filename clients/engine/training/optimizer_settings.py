@@ -23,21 +23,29 @@ def apply_groups(optimizer: torch.optim.Optimizer, module: nn.Module, train: Tra
 
     The longest matching pattern applies. Raises OperatorError for one that matches no trained parameter.
     """
-    named = {name: p for name, p in module.named_parameters() if p.requires_grad}
+    trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     for pattern in (*train.lr_factors, *train.weight_decays):
-        if not any(fnmatchcase(name, pattern) for name in named):
+        if not any(fnmatchcase(name, pattern) for name in trained):
             raise OperatorError(
                 f'"{pattern}" in train.lr_factors or train.weight_decays matches no trained parameter, such as '
-                f"{', '.join([*named][:3])}"
+                f"{', '.join([*trained][:3])}"
             )
-    [usual], groups = optimizer.param_groups, dict[tuple[float, float], list[nn.Parameter]]()
-    for name, p in named.items():
-        lr = train.lr * _matching(train.lr_factors, name, 1.0)
-        groups.setdefault((lr, _matching(train.weight_decays, name, usual["weight_decay"])), []).append(p)
-    optimizer.param_groups = [usual | {"params": ps, "lr": lr, "weight_decay": wd} for (lr, wd), ps in groups.items()]
+
+    [default_group] = optimizer.param_groups
+    by_settings: dict[tuple[float, float], list[nn.Parameter]] = {}
+    for name, parameter in trained.items():
+        lr = train.lr * _longest_match(train.lr_factors, name, 1.0)
+        weight_decay = _longest_match(train.weight_decays, name, default_group["weight_decay"])
+        by_settings.setdefault((lr, weight_decay), []).append(parameter)
+
+    optimizer.param_groups = [
+        default_group | {"params": parameters, "lr": lr, "weight_decay": weight_decay}
+        for (lr, weight_decay), parameters in by_settings.items()
+    ]
 
 
-def _matching(by_pattern: Mapping[str, float], name: str, default: float) -> float:
+def _longest_match(by_pattern: Mapping[str, float], name: str, default: float) -> float:
+    """Return the value of the longest pattern that matches the name; of equally long ones, the alphabetically first."""
     patterns = sorted(pattern for pattern in by_pattern if fnmatchcase(name, pattern))
     return by_pattern[max(patterns, key=len)] if patterns else default
 
@@ -50,20 +58,32 @@ def follow_schedule(optimizer: torch.optim.Optimizer, job: Job, step: int, steps
     train = job.train
     if not job.rounds:
         raise OperatorError("train.schedule and train.warmup need the run's number of rounds: upgrade the coordinator")
-    done = (job.round - 1) * steps + step
-    total = job.rounds * steps
-    warmup = round(train.warmup * total)
-    decayed = min(1.0, (done - warmup) / max(total - warmup, 1))
-    factor = {"constant": 1.0, "linear": 1 - decayed, "cosine": (1 + math.cos(math.pi * decayed)) / 2}[train.schedule]
+
+    steps_done = (job.round - 1) * steps + step
+    total_steps = job.rounds * steps
+    warmup_steps = round(train.warmup * total_steps)
+
+    if steps_done < warmup_steps:
+        factor = (steps_done + 1) / warmup_steps
+    else:
+        progress = min(1.0, (steps_done - warmup_steps) / max(total_steps - warmup_steps, 1))
+        factors = {"constant": 1.0, "linear": 1 - progress, "cosine": (1 + math.cos(math.pi * progress)) / 2}
+        factor = factors[train.schedule]
+
     for group in optimizer.param_groups:
-        group["lr"] = group.setdefault("initial_lr", group["lr"]) * ((done + 1) / warmup if done < warmup else factor)
+        initial_lr = group.setdefault("initial_lr", group["lr"])
+        group["lr"] = initial_lr * factor
 
 
 def state_of(optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
-    """The optimizer's state as tensors to store."""
+    """Return the optimizer's state as tensors to store, named "optimizer/<parameter's number>/<key>"."""
     state: dict[int, dict[str, Any]] = optimizer.state_dict()["state"]
-    entries = ((f"{OPTIMIZER}{number}/{key}", value) for number, own in state.items() for key, value in own.items())
-    return {name: torch.as_tensor(value) for name, value in entries if value is not None}
+    tensors: dict[str, Tensor] = {}
+    for number, parameter_state in state.items():
+        for key, value in parameter_state.items():
+            if value is not None:
+                tensors[f"{OPTIMIZER}{number}/{key}"] = torch.as_tensor(value)
+    return tensors
 
 
 def restore_state(optimizer: torch.optim.Optimizer, stored: Mapping[str, Tensor]) -> None:

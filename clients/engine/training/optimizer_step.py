@@ -21,9 +21,10 @@ SMALLEST_SCALE = 2.0**-24  # the smallest fp16 number; at 0, the scale could nev
 
 
 def resolve_precision(asked: str, device: torch.device) -> Precision:
-    """The precision for training. "auto" is bf16 if the hardware supports it, fp16 on older GPUs, otherwise fp32.
+    """Return the precision for training: the one asked for, or for "auto" the fastest that the hardware supports.
 
-    On a CPU without bf16 instructions, autocast works but was 16 times slower than fp32.
+    That is bf16 if possible, fp16 on older GPUs, and otherwise fp32. On a CPU without bf16 instructions, autocast works
+    but was 16 times slower than fp32.
     """
     if asked != "auto":
         return asked  # pyright: ignore[reportReturnType]: the recipe allows these three besides "auto"
@@ -34,10 +35,11 @@ def resolve_precision(asked: str, device: torch.device) -> Precision:
 
 def _cpu_has_bf16() -> bool:
     try:
-        flags = Path("/proc/cpuinfo").read_text().partition("flags")[2].partition("\n")[0].split()
+        cpu_info = Path("/proc/cpuinfo").read_text()
     except OSError:
         return False
-    return bool({"avx512_bf16", "amx_bf16"} & set(flags))
+    flags_line = cpu_info.partition("flags")[2].partition("\n")[0]
+    return bool({"avx512_bf16", "amx_bf16"} & set(flags_line.split()))
 
 
 def autocast(precision: Precision, device: torch.device) -> torch.autocast:
@@ -46,9 +48,9 @@ def autocast(precision: Precision, device: torch.device) -> torch.autocast:
 
 def make_dense(parameters: Sequence[nn.Parameter]) -> None:
     """Convert sparse gradients, as of nn.Embedding(sparse=True): most optimizers and clipping need dense ones."""
-    for p in parameters:
-        if p.grad is not None and p.grad.is_sparse:
-            p.grad = p.grad.to_dense()
+    for parameter in parameters:
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.to_dense()
 
 
 class SplitParameters(Protocol):
@@ -61,10 +63,11 @@ class SplitParameters(Protocol):
 
 
 class Stepper:
-    """Applies gradients to weights: unscale, local algorithm, clip, step, reset. `taken` counts the actual steps.
+    """Applies gradients to weights: unscale, local algorithm, clip, step, reset.
 
-    kept: this rank's additional state by name, for checkpoints, which restore it in place.
-    parts: the owner of the parameters, if each rank has a part of the model.
+    Attributes:
+        taken: The number of optimizer steps, without those that were skipped because fp16 overflowed.
+        rank_state: This rank's additional state by name. Checkpoints store it and restore it in place.
     """
 
     def __init__(
@@ -75,34 +78,45 @@ class Stepper:
         device: torch.device,
         parts: SplitParameters | None = None,
     ) -> None:
+        """Create the optimizer and the loss scaler for fp16, and clear any gradients.
+
+        Args:
+            parameters: The trained parameters.
+            train: The recipe's training settings.
+            local: The local algorithm, which may change the gradients before each step.
+            device: Where the model computes.
+            parts: The owner of the parameters, if each rank has only a part of the model.
+        """
         self.precision: Precision = resolve_precision(train.precision, device)
         self.parameters = parameters
         self.clip_norm = train.clip_norm
         self.taken = 0
         self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
-        self.optimizer.register_step_post_hook(self._count)
+        self.optimizer.register_step_post_hook(self._count_step)
         self.local = local
+
         # Use the gradients' device, which is the CPU with parallel.offload. A scale on the GPU would be copied
         # asynchronously, and gradients divided by an undefined value.
-        home = parameters[0].device if parameters else device
-        self.scaler = torch.amp.GradScaler(home.type, enabled=self.precision == "fp16")
-        self.kept: dict[str, Tensor] = {}
-        self.scaler.scale(torch.zeros((), device=home))  # initializes the scaler even if no loss is scaled
-        self._parts = parts
-        self._forget()  # a cancelled job may have left gradients
+        gradient_device = parameters[0].device if parameters else device
+        self.scaler = torch.amp.GradScaler(gradient_device.type, enabled=self.precision == "fp16")
+        self.scaler.scale(torch.zeros((), device=gradient_device))  # initializes the scaler even if no loss is scaled
 
-    def _count(self, *_: object) -> None:
+        self.rank_state: dict[str, Tensor] = {}
+        self._parts = parts
+        self._clear_gradients()  # a cancelled job may have left gradients
+
+    def _count_step(self, *_: object) -> None:
         self.taken += 1
 
-    def restore_scale(self, kept: Mapping[str, Tensor]) -> None:
+    def restore_scale(self, stored: Mapping[str, Tensor]) -> None:
         """Start with the loss scale of the client's last round, if there is one."""
-        if kept and self.scaler.is_enabled():
-            scale = float(kept["scale"])
-            growth = int(kept["growth"])
+        if stored and self.scaler.is_enabled():
+            scale = float(stored["scale"])
+            growth = int(stored["growth"])
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale, "_growth_tracker": growth})
 
     def scale(self) -> dict[str, Tensor]:
-        """The loss scale, and the steps since its last change, as tensors to store; empty unless training in fp16."""
+        """Return the loss scale and the steps since its last change as tensors to store; empty unless in fp16."""
         if not self.scaler.is_enabled():
             return {}
         state = self.scaler.state_dict()
@@ -110,12 +124,12 @@ class Stepper:
         return {f"{SCALER}scale": scale, f"{SCALER}growth": torch.tensor(state["_growth_tracker"])}
 
     @property
-    def repeats(self) -> bool:
-        """Whether to repeat a step that fp16 left out: none was taken yet, and the loss scale can still shrink."""
+    def must_repeat_step(self) -> bool:
+        """Whether to repeat a step that fp16 skipped: none was taken yet, and the loss scale can still shrink."""
         return not self.taken and self.scaler.is_enabled() and self.scaler.get_scale() > SMALLEST_SCALE
 
     def scaled(self, loss: Tensor, scale: float) -> Tensor:
-        """The loss times the given scale and the loss scale for fp16."""
+        """Return the loss times the given scale, and in fp16 also times the loss scale."""
         return self.scaler.scale(loss * scale)
 
     def backward(self, loss: Tensor, scale: float) -> None:
@@ -123,10 +137,12 @@ class Stepper:
         self.scaled(loss, scale).backward()
 
     def step(self) -> None:
+        """Apply the accumulated gradients and clear them. If the model is split, all ranks call this together."""
         if self._parts:
             self._parts.collect()
             if self.scaler.is_enabled():
                 self._parts.spread_overflow()
+
         make_dense(self.parameters)
         self.scaler.unscale_(self.optimizer)
         self.local.before_step()
@@ -135,11 +151,12 @@ class Stepper:
                 self._parts.clip(self.clip_norm)
             else:
                 nn.utils.clip_grad_norm_(self.parameters, self.clip_norm)
+
         self.scaler.step(self.optimizer)  # skips the step on all ranks if fp16 overflowed
         self.scaler.update()
-        self._forget()
+        self._clear_gradients()
 
-    def _forget(self) -> None:
+    def _clear_gradients(self) -> None:
         self.optimizer.zero_grad()
         if self._parts:
             self._parts.zero_grad()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
@@ -19,7 +19,7 @@ from murmur.protocol.metrics import Totals
 
 from ...job import Job
 from ..compression import Shaping
-from ..data.batches import PoissonSchedule, Schedule, copied
+from ..data.batches import PoissonSchedule, RankStep, Schedule, copied
 from ..data.sources import Sets, sizes
 from ..evaluation import counted
 from ..loss import whole_batch
@@ -31,7 +31,7 @@ from ..parallel.ranks import Ranks, Vote
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
-from .checkpoint import Checkpoints
+from .checkpoint import Checkpoints, Tally
 from .dpsgd import DpSgd
 from .gradient_hooks import FedAvg, LocalOutcome, local_algorithm
 from .optimizer_settings import OPTIMIZER, apply_groups, follow_schedule, restore_state, state_of
@@ -40,15 +40,18 @@ from .training_step import Piece, TrainingStep
 
 log = logging.getLogger(__name__)
 
-Term = Callable[[Any, Any, Any], Tensor]  # of inputs, target and output: a mean that is added to the task's loss
+# A function of inputs, target and output. It returns a mean, which is added to the task's loss.
+Term = Callable[[Any, Any, Any], Tensor]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Trained:
-    """Results of a training in addition to the model's new weights.
+    """The results of a training, in addition to the model's new weights.
 
-    steps: of the optimizer. loss: the sum over all steps and ranks, and its denominator. outcome: of the local
-    algorithm.
+    Attributes:
+        steps: The number of optimizer steps.
+        loss: The training loss summed over all steps and ranks, and its denominator.
+        outcome: The results of the local algorithm, and the state that the site keeps.
     """
 
     steps: int
@@ -57,7 +60,15 @@ class Trained:
 
 
 def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
-    """The training data and its number of examples, which is the update's weight, whatever the sampling."""
+    """Return the training data and its number of examples, which is the update's weight, whatever the sampling.
+
+    All ranks call this together, to check that they see the same number of examples.
+
+    Raises:
+        NoTrainingData: The site has test data only.
+        OperatorError: The data is empty, differs in size between ranks or from what the privacy ledger was charged
+            for, or consists of several sets in a pipeline.
+    """
     train = session.data("train")
     examples = sum(sizes(train)) if train is not None else 0
     if train is None and session.data("test") is not None:
@@ -69,6 +80,7 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
             f"the task's data(\"train\") has {examples} examples, and this site's ledger was charged for "
             f"{job.expected}: the data changed in between"
         )
+
     fewest = session.ranks.least(examples)
     most = -session.ranks.least(-examples)
     if fewest != most:
@@ -76,6 +88,7 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
             f'the task\'s data("train") has {fewest:.0f} examples on one process and {most:.0f} on another: each '
             "takes its part of the same data set, so all need the whole of it"
         )
+
     if session.model.pipeline is not None and isinstance(train, Sets):
         raise OperatorError(
             "parallel.pipeline takes one data set, of whose examples all have one shape: join several with "
@@ -97,89 +110,133 @@ def train_model(
     local: FedAvg | None = None,
     term: Term | None = None,
 ) -> Trained:
-    """Train the session's model from its current weights, with the settings in `job.train`; writes no update.
+    """Train the session's model from its current weights, with the settings in `job.train`. No update is written.
 
-    schedule: the steps, from `Session.schedule`. checkpoints: for resuming after a kill, with `metrics`, those of the
-    incoming model. local: the hook of a local algorithm for `session.model.shared`; by default the job's.
+    All ranks call this together. Training ends with the schedule, or after at least one step if `job.train_s` passes.
+
+    Args:
+        session: The session, which has loaded the model.
+        job: The job with the settings and seeds.
+        dataset: The training data.
+        schedule: Which examples each step uses, from `Session.schedule`.
+        watch: Reports progress and cancels the training on request.
+        checkpoints: Where to save progress, and to resume from after a kill. By default, nothing is saved.
+        metrics: The incoming model's metrics, which checkpoints store.
+        private: Clips the gradients and adds noise, for DP-SGD.
+        local: The hook of a local algorithm for `session.model.shared`. By default, the job's is used.
+        term: A term that an algorithm adds to the task's loss.
     """
     ranks = session.ranks
     mesh = session.mesh
     model = session.model
     watch = watch or Watch(ranks, schedule.steps)
     checkpoints = checkpoints or Checkpoints(replace(job, checkpoint=None), ranks, parts=mesh.splits_model)
+
     peers = exchange(job, ranks, model.parameters)
-    wrapped = session.prepare_training(dataset, job, wrap=peers.by_ddp and private is None)
+    wrapped = session.prepare_training(dataset, job, wrap=peers.uses_ddp and private is None)
     wrapped.train()
     model.train()
     teacher = Teacher(session, job.train.distill) if job.train.distill.weight else None
+
     local = local or local_algorithm(job, model.shared, personal=bool(model.local))
     stepper = Stepper(model.parameters, job.train, local, ranks.device, model.placement)
     stepper.restore_scale(read_own(job.own, SCALER) if job.own is not None else {})
-    _set_up(stepper, session, job)
-    stepper.kept |= peers.state
+    _configure_optimizer(stepper, session, job)
+    stepper.rank_state |= peers.state
     take_step = RankTrainingStep(session, wrapped, stepper, peers, Shaping(session.module, job.train), teacher, private)
     take_step.term = term
+
+    # Resume from a checkpoint if there is one. Rank 0's clock decides for all ranks when to save and when to stop.
     tally = checkpoints.begin(model.held, stepper, metrics or {}, dataset)
     schedule = replace(schedule, done=tally.step)
-    save = Vote(ranks, checkpoints.due, tally.step)
-    until = monotonic() + job.train_s
-    spent = Vote(ranks, lambda: monotonic() >= until, tally.step)
-    counts_itself = not session.loaded.counts_examples(dataset)
+    checkpoint_vote = Vote(ranks, checkpoints.due, tally.step)
+    deadline = monotonic() + job.train_s
+    deadline_vote = Vote(ranks, lambda: monotonic() >= deadline, tally.step)
+
+    task_defines_count = not session.loaded.counts_examples(dataset)  # of tokens, for example
     loader_seed = derive_seed("loader", job.seed, job.round, job.client, mesh.replica)
     loader = session.batches(dataset, schedule.pieces(), loader_seed)
+
     for step in schedule:
-        if job.train_s and tally.step and spent.decided(tally.step + 1):
+        if job.train_s and tally.step and deadline_vote.decided(tally.step + 1):
             log.info("train_s is over", extra={"steps": tally.step, "of": schedule.steps})
             break
-        if checkpoints.on and save.decided(tally.step + 1):
+        if checkpoints.on and checkpoint_vote.decided(tally.step + 1):
             checkpoints.write(tally, model.held, stepper)
-        # Stages use different random numbers but must see the same examples.
-        drawn = seeded(derive_seed(loader_seed, tally.step), ranks.device) if model.pipeline else nullcontext()
-        with drawn:
-            batches = [next(loader) for _ in step.pieces]
+
+        # A pipeline's stages use different random numbers but must see the same examples.
+        with seeded(derive_seed(loader_seed, tally.step), ranks.device) if model.pipeline else nullcontext():
+            micro_batches = [next(loader) for _ in step.pieces]
         watch.before_batch()
-        seen = counted(session, batches, step)
-        own = seen if mesh.speaks else 0
-        # The exact mean of a batch needs its denominator before the first backward pass. Ranks that train separately
-        # use the mean of their own part.
-        count = step.examples
-        if counts_itself and private is None:
-            count = own * ranks.world if peers.apart else ranks.sum([own])[0]
-        scale = mesh.replicas / (count or 1)  # averaging over replicas divides by their number again
-        if private is not None:  # it divides by the expected batch size
+
+        # A count is the denominator of the loss. Of the ranks that compute on the same examples, only one reports it.
+        rank_count = counted(session, micro_batches, step)
+        reported_count = rank_count if mesh.speaks else 0
+        # The exact mean of a batch needs its count before the first backward pass. Ranks that train separately use the
+        # mean of their own part.
+        batch_count = step.examples
+        if task_defines_count and private is None:
+            batch_count = reported_count * ranks.world if peers.weights_diverge else ranks.sum([reported_count])[0]
+        scale = mesh.replicas / (batch_count or 1)  # averaging over replicas divides by their number again
+        if private is not None:  # DP-SGD divides by the expected batch size itself
             scale = 1.0
-        found = zip(batches, step.pieces, step.real, strict=True)
-        taken = stepper.taken
+
         if job.train.scheduled:
             follow_schedule(stepper.optimizer, job, tally.step, schedule.steps)
-        pieces = [Piece(*pair, scale if real else 0.0, examples=len(rows), counted=real) for pair, rows, real in found]
+        pieces = _make_pieces(micro_batches, step, scale)
         local.batch = pieces
+        taken_before = stepper.taken
         losses = take_step(pieces)
-        while stepper.repeats:  # else rounds of few steps would only look for the loss scale
+        while stepper.must_repeat_step:  # else rounds of few steps would only look for the loss scale
             losses = take_step(pieces)
+
         step_loss = torch.zeros_like(tally.loss_sum)
         for loss in losses:
-            step_loss += loss * (own / (count or 1)) if take_step.shares_loss else loss
-        if stepper.taken == taken and not step_loss.isfinite():  # fp16 overflowed: neither the step nor its loss counts
+            if take_step.has_whole_batch_loss:  # every rank has the same loss, so each reports only its share
+                step_loss += loss * (reported_count / (batch_count or 1))
+            else:
+                step_loss += loss
+        was_skipped = stepper.taken == taken_before
+        if was_skipped and not step_loss.isfinite():  # fp16 overflowed: neither the step nor its loss counts
             step_loss = torch.zeros_like(step_loss)
-            own = 0
+            reported_count = 0
+
         tally.step += 1
         peers.weights(tally.step)
         tally.loss_sum += step_loss * mesh.speaks
-        tally.loss_count += own
-        watch.after_batch(step_loss, seen, step.examples)
+        tally.loss_count += reported_count
+        watch.after_batch(step_loss, rank_count, step.examples)
+
     peers.finish(tally.step)
-    total, count = ranks.sum([float(tally.loss_sum), tally.loss_count])
+    return _finish_training(job, ranks, stepper, tally)
+
+
+def _make_pieces(micro_batches: list[tuple[Any, Any]], step: RankStep, scale: float) -> list[Piece]:
+    """Pair a step's micro-batches with their loss scale, which is 0 for those that are only padding."""
+    return [
+        Piece(inputs, target, scale if real_examples else 0.0, examples=len(indices), counted=real_examples)
+        for (inputs, target), indices, real_examples in zip(micro_batches, step.pieces, step.real, strict=True)
+    ]
+
+
+def _finish_training(job: Job, ranks: Ranks, stepper: Stepper, tally: Tally) -> Trained:
+    """Sum the loss over the ranks, and collect the state that the site keeps for its next round."""
+    loss_sum, loss_count = ranks.sum([float(tally.loss_sum), tally.loss_count])
     if tally.step and not stepper.taken:
         log.info("no training step was taken: fp16 overflowed in each", extra={"steps": tally.step})
-    outcome = local.finish(stepper.taken)
-    moments = state_of(stepper.optimizer) if job.train.keep_optimizer else {}
-    outcome = replace(outcome, own={**outcome.own, **stepper.scale(), **moments})
-    return Trained(steps=stepper.taken, loss=(total, count), outcome=outcome)
+
+    outcome = stepper.local.finish(stepper.taken)
+    optimizer_state = state_of(stepper.optimizer) if job.train.keep_optimizer else {}
+    outcome = replace(outcome, own={**outcome.own, **stepper.scale(), **optimizer_state})
+    return Trained(steps=stepper.taken, loss=(loss_sum, loss_count), outcome=outcome)
 
 
-def _set_up(stepper: Stepper, session: Session, job: Job) -> None:
-    """Apply parameter groups and the kept state; raises OperatorError where they can't work."""
+def _configure_optimizer(stepper: Stepper, session: Session, job: Job) -> None:
+    """Apply the job's parameter groups, and restore the optimizer's state from the site's last round if it is kept.
+
+    Raises:
+        OperatorError: The parallel plan or a custom algorithm rules out these settings.
+    """
     train = job.train
     if (train.grouped or train.keep_optimizer) and session.mesh.splits_model:
         raise OperatorError(
@@ -190,6 +247,7 @@ def _set_up(stepper: Stepper, session: Session, job: Job) -> None:
         raise OperatorError(
             "train.keep_optimizer works neither with an algorithm's own work() nor with local-sgd or gossip: remove it"
         )
+
     if train.grouped:
         apply_groups(stepper.optimizer, session.module, train)
     if train.keep_optimizer and job.own is not None:
@@ -212,21 +270,39 @@ class RankTrainingStep(TrainingStep):
         teacher: Teacher | None,
         private: DpSgd | None,
     ) -> None:
-        """wrapped: the session's model from `prepare_training`."""
+        """Set up the step. The last three arguments add optional features of the recipe.
+
+        Args:
+            session: The session with the model, the loss and the ranks.
+            wrapped: The session's model as `prepare_training` returned it, for example wrapped in DDP.
+            stepper: Applies the gradients.
+            peers: How the ranks exchange gradients or weights.
+            shaping: Prepares the weights for quantization or keeps them pruned.
+            teacher: Adds a distillation loss.
+            private: Clips the gradients and adds noise for DP-SGD.
+
+        Raises:
+            OperatorError: The loss needs whole batches, and another setting rules that out.
+        """
         super().__init__(wrapped, session.objective.loss, stepper, session.ranks.device)
         self.wrapped = wrapped
-        self.held = session.model
+        self.session_model = session.model
         self.peers = peers
         self.shaping = shaping
         self.teacher = teacher
         self.private = private
-        # Gradients are summed once per step, in its last backward pass.
-        self.waits = session.ranks.world > 1 and peers.by_ddp and private is None
-        self.sharing = Ranks.alone(str(self.device)) if peers.apart else session.ranks  # ranks that share a batch
-        self.whole = session.objective.whole
         self.count = session.objective.count
-        self.shares_loss = self.whole and self.sharing.world > 1  # each rank has the loss of all examples
-        if self.whole and (self.held.pipeline or session.mesh.size("tensor") > 1 or teacher or private):
+
+        # Gradients are summed once per step, in its last backward pass.
+        self.defers_exchange = session.ranks.world > 1 and peers.uses_ddp and private is None
+        # The ranks among which a batch is divided.
+        self.batch_ranks = Ranks.alone(str(self.device)) if peers.weights_diverge else session.ranks
+        self.needs_whole_batch = session.objective.whole
+        # Whether each of several ranks computes the loss of all their examples.
+        self.has_whole_batch_loss = self.needs_whole_batch and self.batch_ranks.world > 1
+
+        splits_layers = self.session_model.pipeline or session.mesh.size("tensor") > 1
+        if self.needs_whole_batch and (splits_layers or teacher or private):
             raise OperatorError(
                 "the task's criterion needs all examples of a batch together, which parallel.tensor, "
                 'parallel.pipeline, dp.mode = "local" and train.distill do not allow: leave these out, or use a '
@@ -234,50 +310,67 @@ class RankTrainingStep(TrainingStep):
             )
 
     def backward(self, batch: Sequence[Piece]) -> list[Tensor]:
+        """Compute a step's gradients, exchange them between the ranks, and return the losses that count."""
         self.shaping.begin()
-        if self.whole and (len(batch) > 1 or self.sharing.world > 1):
-            losses = [self._together(batch)]
+        batch_is_divided = len(batch) > 1 or self.batch_ranks.world > 1
+        if self.needs_whole_batch and batch_is_divided:
+            losses = [self._backward_whole_batch(batch)]
+        elif self.session_model.pipeline:
+            losses = self._backward_in_pipeline(batch)
         else:
-            losses = self._in_stages(batch) if self.held.pipeline else self._by_piece(batch)
+            losses = self._backward_by_piece(batch)
+
         if self.private is not None:
             self.private.finish()
         self.shaping.end()
         self.peers.gradients()
         return losses
 
-    def _in_stages(self, batch: Sequence[Piece]) -> list[Tensor]:
-        assert self.held.pipeline is not None
+    def _backward_in_pipeline(self, batch: Sequence[Piece]) -> list[Tensor]:
+        assert self.session_model.pipeline is not None
         precision = self.optimizer.precision
         scaled = self.optimizer.scaled
-        return [self.held.pipeline.train(batch, precision, loss=self.loss, scaled=scaled)]
+        return [self.session_model.pipeline.train(batch, precision, loss=self.loss, scaled=scaled)]
 
-    def _by_piece(self, batch: Sequence[Piece]) -> list[Tensor]:
+    def _backward_by_piece(self, batch: Sequence[Piece]) -> list[Tensor]:
         losses: list[Tensor] = []
         for number, piece in enumerate(batch, 1):
-            with self.held.exchange(self.wrapped, number == len(batch) or not self.waits):
+            with self._exchange_context(is_last=number == len(batch)):
                 loss = self.both_passes(piece)
             if self.private is not None:
-                self.private.take(piece.examples)
+                self.private.add_micro_batch(piece.examples)
             if piece.counted:
                 losses.append(loss)
         return losses
 
-    def _together(self, batch: Sequence[Piece]) -> Tensor:
+    def _backward_whole_batch(self, batch: Sequence[Piece]) -> Tensor:
+        """Add the gradients of a loss that needs all examples together, although the batch is divided; return it."""
         if self.term is not None:
             raise OperatorError(
                 "the task's criterion needs whole batches, so an algorithm can't add a term to their parts: train with "
                 "train.micro_batch = 0 in one process"
             )
+
+        def differentiate(loss: Tensor) -> None:
+            # The pieces have the same scale, except for those of padding, whose scale is 0.
+            self.optimizer.backward(loss, max(piece.scale for piece in batch))
+
+        forward_with_exchange = partial(self._output, self.wrapped)
+        forward_without_exchange = partial(self._output, self.session_model.module)
         return whole_batch.backward(
             batch,
-            partial(self._output, self.wrapped),
-            partial(self._output, self.held.module),
-            self.held.module.buffers(),
+            forward_with_exchange,
+            forward_without_exchange,
+            self.session_model.module.buffers(),
             self._loss,
-            lambda loss: self.optimizer.backward(loss, max(piece.scale for piece in batch)),
-            lambda last: self.held.exchange(self.wrapped, last or not self.waits),
-            self.sharing,
+            differentiate,
+            self._exchange_context,
+            self.batch_ranks,
         )
+
+    def _exchange_context(self, is_last: bool) -> AbstractContextManager[None]:
+        """Return the context for a micro-batch's passes, which decides whether they exchange gradients."""
+        return self.session_model.exchange(self.wrapped, is_last or not self.defers_exchange)
 
     def _output(self, module: nn.Module, inputs: Any) -> Any:
         with autocast(self.optimizer.precision, self.device):
@@ -288,10 +381,15 @@ class RankTrainingStep(TrainingStep):
             return self.loss(output, target)
 
     def forward(self, inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
+        """Return the task's loss, and the value to differentiate, which adds distillation and an algorithm's term."""
         with autocast(self.optimizer.precision, self.device):
+            # The model may change its inputs in place, and the teacher and the term need the original ones.
             output = self.wrapped(copied(inputs) if self.teacher or self.term else inputs)
             loss = self.loss(output, target)
-            minimized = loss + self.teacher.loss(inputs, output) if self.teacher else loss
-            if self.term is not None:
+
+            minimized = loss
+            if self.teacher:
+                minimized = loss + self.teacher.loss(inputs, output)
+            if self.term is not None:  # the term is a mean, and the loss a sum
                 minimized = minimized + self.term(inputs, target, output) * self.count(target, examples_of(target))
             return loss, minimized

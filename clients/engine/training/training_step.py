@@ -19,15 +19,21 @@ from murmur.protocol.errors import OperatorError
 
 from ..data.batches import move
 
-_CUT_OFF = "None of the inputs have requires_grad=True"  # how torch warns of a reentrant checkpoint without gradients
-_CHECKED = WeakSet[nn.Module]()  # each check makes Python repeat the warnings that it has already shown
+# How torch warns of a reentrant checkpoint without gradients.
+_NO_GRADIENT_WARNING = "None of the inputs have requires_grad=True"
+# Each model is checked only once, because a check makes Python repeat the warnings that it has already shown.
+_CHECKED_MODELS = WeakSet[nn.Module]()
 
 
 class Piece(NamedTuple):
     """A micro-batch for one forward and backward pass.
 
-    scale: factor for its loss, a sum, before the backward pass: 1 / the denominator of the whole batch's loss.
-    examples, counted: if a batch is filled up, the size of the micro-batch, and how many of its first examples count.
+    Attributes:
+        inputs: The model's inputs.
+        target: The loss's target.
+        scale: The factor for its loss, a sum, before the backward pass: 1 / the denominator of the whole batch's loss.
+        examples: The size of the micro-batch, which matters if it is padded.
+        counted: How many of its first examples count. The rest are padding.
     """
 
     inputs: Any
@@ -59,14 +65,15 @@ class TrainingStep:
         optimizer: Optimizer,
         device: torch.device,
     ) -> None:
-        """loss: of output and target, a sum over a micro-batch."""
+        """Set up the step. `loss(output, target)` must return a sum over a micro-batch, not a mean."""
         self.model = model
         self.loss = loss
         self.optimizer = optimizer
         self.device = device
 
     def __call__(self, batch: Sequence[Piece]) -> list[Tensor]:
-        with nullcontext() if self.model in _CHECKED else _refusing_lost_gradients(self.model):
+        """Take one optimizer step, and return the micro-batches' losses. A model's first step is also checked."""
+        with nullcontext() if self.model in _CHECKED_MODELS else _refusing_lost_gradients(self.model):
             losses = self.backward(batch)
         self.optimizer.step()
         return losses
@@ -76,6 +83,7 @@ class TrainingStep:
         return [self.both_passes(piece) for piece in batch]
 
     def both_passes(self, piece: Piece) -> Tensor:
+        """Run a micro-batch forward and backward, and return its detached loss."""
         inputs = piece.inputs
         target = piece.target
         if self.device.type != "cpu":
@@ -86,27 +94,32 @@ class TrainingStep:
         return loss.detach()
 
     def forward(self, inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
-        """The loss, and the value to differentiate."""
+        """Return the loss to report and the value to differentiate, to which subclasses may add terms."""
         loss = self.loss(self.model(inputs), target)
         return loss, loss
 
 
 @contextmanager
 def _refusing_lost_gradients(model: nn.Module) -> Generator[None]:
-    """Raise OperatorError if a reentrant checkpoint hides parameters from the block, such as a frozen base's adapters.
+    """Raise OperatorError if reentrant gradient checkpointing leaves a parameter without a gradient in this block.
 
-    A parameter without a gradient is no proof of that, because a batch may not use it.
+    That happens to the adapters of a frozen base, for example. A missing gradient alone is no proof, because a batch
+    may not use a parameter, so torch must have warned, too. All other warnings are shown when the block ends.
     """
     with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", _CUT_OFF)
+        warnings.filterwarnings("always", _NO_GRADIENT_WARNING)
         yield
-    others = [one for one in caught if not str(one.message).startswith(_CUT_OFF)]
-    for one in others:
-        warnings.showwarning(one.message, one.category, one.filename, one.lineno)
-    for name, parameter in model.named_parameters() if len(others) < len(caught) else ():
-        if parameter.requires_grad and parameter.grad is None:
-            raise OperatorError(
-                f"{name!r} gets no gradient, because reentrant gradient checkpointing skips layers after frozen ones: "
-                "set use_reentrant=False"
-            ).without_data()
-    _CHECKED.add(model)
+
+    other_warnings = [warning for warning in caught if not str(warning.message).startswith(_NO_GRADIENT_WARNING)]
+    for warning in other_warnings:
+        warnings.showwarning(warning.message, warning.category, warning.filename, warning.lineno)
+
+    torch_warned = len(other_warnings) < len(caught)
+    if torch_warned:
+        for name, parameter in model.named_parameters():
+            if parameter.requires_grad and parameter.grad is None:
+                raise OperatorError(
+                    f"{name!r} gets no gradient, because reentrant gradient checkpointing skips layers after frozen "
+                    "ones: set use_reentrant=False"
+                ).without_data()
+    _CHECKED_MODELS.add(model)
