@@ -21,20 +21,21 @@ class MicroBatchSize:
         self.size = 0  # 0: memory has never run out
 
     def fit(self, job: Job, world: int) -> Job:
-        """The job with a number instead of "auto"; world: number of processes that share its batches."""
+        """Return the job with a number instead of "auto", for `world` processes that share its batches."""
         if job.train.micro_batch != "auto":
             return job
-        share = -(-job.train.batch_size // world)
+        share = -(-job.train.batch_size // world)  # a process's part of a batch, rounded up
         size = min(self.size or share, share)
         return replace(job, train=job.train.model_copy(update={"micro_batch": size}))
 
     def shrink(self, job: Job, world: int) -> bool:
-        """After the job from `fit` ran out of memory: whether to retry with a smaller size."""
-        was = self.fit(job, world).train.micro_batch
-        if job.train.micro_batch != "auto" or was == "auto" or was < 2:
+        """Halve the size after a job ran out of memory. Return False if its size is fixed or can't get smaller."""
+        previous = self.fit(job, world).train.micro_batch
+        if job.train.micro_batch != "auto" or previous == "auto" or previous < 2:
             return False
-        self.size = was // 2
+        self.size = previous // 2
         log.warning(
-            "out of memory, restarting the job with smaller micro-batches", extra={"was": was, "micro_batch": self.size}
+            "out of memory, restarting the job with smaller micro-batches",
+            extra={"was": previous, "micro_batch": self.size},
         )
         return True

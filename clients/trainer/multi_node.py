@@ -26,47 +26,61 @@ from ..job import Cancelled
 log = logging.getLogger(__name__)
 
 SOCKET = "ranks.sock"  # in the folder of a task's trainer
-LONGEST_PATH = 107  # maximum length of a Unix socket's path
-ASK_S = 0.25  # between two checks whether the job was cancelled
-HELLO_S = 5.0  # from connecting to the first message
-WAIT_S = 120.0  # for ranks to connect before a job fails
+MAX_PATH_BYTES = 107  # maximum length of a Unix socket's path
+CANCEL_POLL_S = 0.25  # interval of the checks whether the job was cancelled
+HELLO_TIMEOUT_S = 5.0  # from connecting to the first message
+WAIT_S = 120.0  # how long ranks may take to connect before a job fails
 
 
 class Nodes:
-    """Accepts the ranks of one task: one group at a time, for its whole lifetime.
-
-    nodes: required number of machines. how: the command that starts them, for error messages.
-    """
+    """Accepts the ranks of one task on a Unix socket: one group at a time, for that group's whole lifetime."""
 
     def __init__(self, folder: Path, nodes: int, how: str, wait_s: float = WAIT_S) -> None:
+        """Start listening on a socket that only this user can access.
+
+        Args:
+            folder: The trainer's folder, in which the socket is created.
+            nodes: The required number of machines.
+            how: The command that starts the ranks, for error messages.
+            wait_s: How long `meet` waits for ranks.
+        """
         self._nodes = nodes
-        self._how = how
+        self._start_command = how
         self._wait_s = wait_s
+
         self._path = socket_path(folder)
         self._path.unlink(missing_ok=True)
         self._listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        before = os.umask(0o177)
+        previous_umask = os.umask(0o177)  # only this user may connect
         try:
             self._listening.bind(str(self._path))
         finally:
-            os.umask(before)
+            os.umask(previous_umask)
         self._listening.listen(4)
         log.info("waiting for this client's ranks", extra={"nodes": nodes, "start": how})
 
     def meet(self, reference: str, options: Mapping[str, Any], given_up: Callable[[], bool]) -> NodeRanks:
-        """The next group of ranks for this task.
+        """Wait for the next group of ranks to connect, and return it.
 
-        Raises OperatorError if none connects in time, or one has another number of nodes; Cancelled when given up.
+        Args:
+            reference: Names the task, which is sent to the ranks with every job.
+            options: The task's arguments.
+            given_up: Tells whether to stop waiting.
+
+        Raises:
+            Cancelled: `given_up` returned True.
+            OperatorError: No group connected in time, or one has the wrong number of nodes.
         """
-        until = time.monotonic() + self._wait_s
-        self._listening.settimeout(ASK_S)
-        while time.monotonic() < until:
+        deadline = time.monotonic() + self._wait_s
+        self._listening.settimeout(CANCEL_POLL_S)
+        while time.monotonic() < deadline:
             if given_up():
                 raise Cancelled("the job was cancelled before its ranks connected")
             try:
                 link, _ = self._listening.accept()
             except TimeoutError:
                 continue
+
             link.setblocking(True)
             group = NodeRanks(Connection(link.detach()), {"reference": reference, "options": dict(options)})
             if group.hello is None or not group.alive:
@@ -75,12 +89,12 @@ class Nodes:
                 group.end()
                 raise OperatorError(
                     f"client.toml says nodes = {self._nodes}, but ranks of {group.nodes} connected: start them with "
-                    f"{self._how} on {self._nodes}, or change nodes"
+                    f"{self._start_command} on {self._nodes}, or change nodes"
                 )
             else:
                 return group
         raise OperatorError(
-            f"no ranks have connected from this client's {self._nodes} nodes: start them with {self._how}"
+            f"no ranks have connected from this client's {self._nodes} nodes: start them with {self._start_command}"
         )
 
     def close(self) -> None:
@@ -94,13 +108,14 @@ class NodeRanks:
     speakers = 1  # rank 0 reports for all
 
     def __init__(self, link: Connection, task: Mapping[str, Any]) -> None:
+        """Wait briefly for rank 0's greeting. `hello` stays None if it does not arrive."""
         self._link = link
         self._task = dict(task)
-        self._sending = threading.Lock()
-        self._over = False
+        self._send_lock = threading.Lock()
+        self._ended = False
         self.hello: dict[str, Any] | None = None
         with contextlib.suppress(OSError, EOFError, ValueError):
-            if link.poll(HELLO_S):
+            if link.poll(HELLO_TIMEOUT_S):
                 self.hello = json.loads(link.recv_bytes())["hello"]
 
     @property
@@ -113,12 +128,13 @@ class NodeRanks:
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """Only rank 0's; the others may be on other machines."""
+        """The process id of rank 0 only, because the others may be on other machines."""
         return (int((self.hello or {}).get("pid", 0)),)
 
     @property
     def alive(self) -> bool:
-        if self._over:
+        """Whether the group can take a job. Use it only between jobs, because it consumes a waiting message."""
+        if self._ended:
             return False
         try:
             if not self._link.poll():
@@ -130,15 +146,19 @@ class NodeRanks:
         return False
 
     def send(self, message: dict[str, Any]) -> None:
-        """Send to rank 0, from any thread, which forwards it; a job includes its task."""
-        whole = message | {"task": self._task} if "job" in message else message
-        with self._sending, contextlib.suppress(OSError):
-            self._link.send_bytes(json.dumps(whole).encode())
+        """Send a message to rank 0, which acts for all ranks. Any thread may call this. A job gets its task added."""
+        if "job" in message:
+            message = message | {"task": self._task}
+        with self._send_lock, contextlib.suppress(OSError):
+            self._link.send_bytes(json.dumps(message).encode())
 
     def hear(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
-        """Like `RankProcesses.hear`. A message with a "rank" is about that one."""
+        """Wait up to `timeout_s` for messages, and return all that have arrived as (rank, message).
+
+        All come from rank 0, but one with a "rank" is about that rank. A lost connection gives a "died" message, once.
+        """
         messages: list[tuple[int, dict[str, Any]]] = []
-        if self._over:
+        if self._ended:
             time.sleep(timeout_s)
             return messages
         try:
@@ -146,7 +166,7 @@ class NodeRanks:
                 message = json.loads(self._link.recv_bytes())
                 messages.append((int(message.get("rank", 0)), message))
         except (EOFError, OSError):
-            self._over = True
+            self._ended = True
             messages.append((0, {"died": "the ranks on this client's nodes are gone", "signal": 1}))
         return messages
 
@@ -156,15 +176,15 @@ class NodeRanks:
 
     def end(self) -> None:
         self.kill()
-        self._over = True
+        self._ended = True
         self._link.close()
 
 
 def socket_path(folder: Path) -> Path:
-    """The socket's path in a trainer's folder; raises OperatorError if it is too long for the system."""
+    """Return the socket's path in a trainer's folder; raise OperatorError if it is too long for the system."""
     path = folder / SOCKET
-    if len(os.fsencode(path)) > LONGEST_PATH:
+    if len(os.fsencode(path)) > MAX_PATH_BYTES:
         raise OperatorError(
-            f"{path} is longer than the {LONGEST_PATH} bytes of a socket's path: choose a shorter workdir"
+            f"{path} is longer than the {MAX_PATH_BYTES} bytes of a socket's path: choose a shorter workdir"
         )
     return path

@@ -19,20 +19,23 @@ from typing import Any
 PRELOAD = ["murmur.clients.trainer.preload", "murmur.clients.trainer.trainer"]
 
 _context = get_context("forkserver")
-_main_hidden = threading.Lock()
-_server_starts = threading.Lock()
-_number = itertools.count()
+_main_module_lock = threading.Lock()
+_fork_server_lock = threading.Lock()
+_group_numbers = itertools.count()
 
 
 def start_fork_server() -> None:
-    """Start this process's fork server in the background, unless it runs; it imports torch."""
-    with _server_starts:
+    """Start this process's fork server in the background, unless it is running. The server imports torch.
+
+    It inherits its settings through environment variables, which are restored here afterwards.
+    """
+    with _fork_server_lock:
         _context.set_forkserver_preload(PRELOAD)
-        own = os.environ.copy()
+        original = os.environ.copy()
         os.environ.update(
             # OpenMP threads spin while waiting, unless this is set before torch is imported. With several agents on the
             # same cores, steps of a small model were 2 to 15 times slower.
-            OMP_WAIT_POLICY=own.get("OMP_WAIT_POLICY", "PASSIVE"),
+            OMP_WAIT_POLICY=original.get("OMP_WAIT_POLICY", "PASSIVE"),
             # The server uses this process's import path, without the current folder. Python 3.11 does not pass the path
             # to preloaded modules.
             PYTHONPATH=os.pathsep.join(filter(None, sys.path)),
@@ -41,41 +44,51 @@ def start_fork_server() -> None:
         try:
             forkserver.ensure_running()
         finally:
-            _set_environment(own)
+            _set_environment(original)
 
 
-def _set_environment(wanted: Mapping[str, str]) -> None:
-    for name in os.environ.keys() - wanted.keys():
+def _set_environment(variables: Mapping[str, str]) -> None:
+    """Replace all of this process's environment variables."""
+    for name in os.environ.keys() - variables.keys():
         del os.environ[name]
-    os.environ.update(wanted)
+    os.environ.update(variables)
 
 
 class RankProcesses:
-    """One group of ranks, from start to end; a new group is a new object, to avoid messages of dead ranks."""
+    """One group of ranks, from start to end. A new group is a new object, so it gets no messages of dead ranks."""
 
     def __init__(
         self, world: int, reference: str, options: Mapping[str, Any], workdir: Path, log_file: Path | None
     ) -> None:
         self.world = world
-        self.speakers = world
-        self._what = (reference, dict(options))
+        self.speakers = world  # each rank reports for itself
+        self._reference = reference
+        self._options = dict(options)
         self._log_file = log_file
-        self._rendezvous = workdir / f"rendezvous.{os.getpid()}.{next(_number)}"
+        self._rendezvous = workdir / f"rendezvous.{os.getpid()}.{next(_group_numbers)}"
         self._processes: list[ForkServerProcess] = []
         # Connection, which typeshed distinguishes from its Windows twin only by platform
         self._connections: list[Any] = []
         self._dead: set[int] = set()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     def start(self) -> None:
-        """Fork the ranks; waits until the fork server has imported torch."""
+        """Fork the ranks, waiting until the fork server has imported torch."""
         start_fork_server()  # it may have died
-        self._tidy()
-        reference, options = self._what
+        self._delete_stale_rendezvous()
         for rank in range(self.world):
             parent, child = _context.Pipe()
-            args = (rank, self.world, reference, options, child, self._rendezvous, self._log_file, os.environ.copy())
-            process = _context.Process(target=_enter, args=args, name=f"murmur rank {rank}")
+            args = (
+                rank,
+                self.world,
+                self._reference,
+                self._options,
+                child,
+                self._rendezvous,
+                self._log_file,
+                os.environ.copy(),
+            )
+            process = _context.Process(target=_run_rank, args=args, name=f"murmur rank {rank}")
             with _without_main():
                 process.start()
             child.close()
@@ -84,36 +97,40 @@ class RankProcesses:
 
     def send(self, message: dict[str, Any]) -> None:
         """Send to every rank, from any thread. Dead ranks are skipped, because `hear` reports them."""
-        data = json.dumps(message).encode()
-        with self._sending:
+        encoded = json.dumps(message).encode()
+        with self._send_lock:
             for link in self._connections:
                 with contextlib.suppress(OSError):
-                    link.send_bytes(data)
+                    link.send_bytes(encoded)
 
     def hear(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
-        """(rank, message) in order of arrival; a dead rank's last one is {"died": how, "signal": number}.
+        """Wait up to `timeout_s` for messages, and return all that have arrived as (rank, message).
 
-        signal: 0 for a rank that exited by itself.
+        Each rank's messages are in order. A dead rank's last one is {"died": description, "signal": number}, where the
+        number is 0 if it exited by itself.
         """
+        live_ranks = [rank for rank in range(len(self._processes)) if rank not in self._dead]
+        links = [self._connections[rank] for rank in live_ranks]
+        sentinels = [self._processes[rank].sentinel for rank in live_ranks]  # each is ready once its process has ended
+        ready = set(connection.wait([*links, *sentinels], timeout_s))
+
         messages: list[tuple[int, dict[str, Any]]] = []
-        listened = [r for r in range(len(self._processes)) if r not in self._dead]
-        links = [self._connections[r] for r in listened]
-        ready = set(connection.wait([*links, *(self._processes[r].sentinel for r in listened)], timeout_s))
-        for rank in listened:
+        for rank in live_ranks:
             link = self._connections[rank]
             process = self._processes[rank]
-            # A process's last messages may still be in the socket.
-            over = process.sentinel in ready
+            has_ended = process.sentinel in ready
             try:
-                while link.poll():
+                while link.poll():  # even an ended process's last messages may still be in the socket
                     messages.append((rank, json.loads(link.recv_bytes())))
             except (EOFError, OSError):
-                over = True
-            if over:
+                has_ended = True
+
+            if has_ended:
                 self._dead.add(rank)
                 process.join(1.0)
-                code = process.exitcode
-                messages.append((rank, {"died": _how(code), "signal": -code if code and code < 0 else 0}))
+                exit_code = process.exitcode
+                signal_number = -exit_code if exit_code and exit_code < 0 else 0
+                messages.append((rank, {"died": _describe_exit(exit_code), "signal": signal_number}))
         return messages
 
     @property
@@ -125,7 +142,7 @@ class RankProcesses:
         return not self._dead and all(process.is_alive() for process in self._processes)
 
     def kill(self) -> None:
-        """Callable repeatedly from any thread; `end` cleans up."""
+        """Kill the ranks without waiting. Any thread may call this, repeatedly; `end` cleans up."""
         for process in [*self._processes]:
             with contextlib.suppress(ValueError):  # `end` was called first
                 process.kill()
@@ -141,15 +158,15 @@ class RankProcesses:
         self._connections = []
         self._rendezvous.unlink(missing_ok=True)
 
-    def _tidy(self) -> None:
+    def _delete_stale_rendezvous(self) -> None:
         """Delete rendezvous files of killed agents."""
-        for left in self._rendezvous.parent.glob("rendezvous.*.*"):
-            pid = left.name.split(".")[1]
+        for path in self._rendezvous.parent.glob("rendezvous.*.*"):
+            pid = path.name.split(".")[1]
             if pid.isdecimal() and not Path("/proc", pid).exists():
-                left.unlink(missing_ok=True)
+                path.unlink(missing_ok=True)
 
 
-def _how(exitcode: int | None) -> str:
+def _describe_exit(exitcode: int | None) -> str:
     if exitcode is None:
         return "it closed its connection"
     if exitcode >= 0:
@@ -164,7 +181,7 @@ def _how(exitcode: int | None) -> str:
 @contextlib.contextmanager
 def _without_main() -> Generator[None]:
     """Hide the program's main module, because multiprocessing would import it again in every rank."""
-    with _main_hidden:
+    with _main_module_lock:
         main = sys.modules["__main__"]
         sys.modules["__main__"] = ModuleType("__main__")
         try:
@@ -173,7 +190,7 @@ def _without_main() -> Generator[None]:
             sys.modules["__main__"] = main
 
 
-def _enter(
+def _run_rank(
     rank: int,
     world: int,
     reference: str,
@@ -183,13 +200,16 @@ def _enter(
     log_file: Path | None,
     environment: dict[str, str],
 ) -> None:
-    """A rank's entry point; defined here, so that the agent can refer to it without torch."""
+    """Set up a new rank's environment and log file, and run its jobs.
+
+    This is a rank's entry point. It is defined here so that the agent can refer to it without importing torch.
+    """
     _set_environment(environment)  # the agent's current one, not the fork server's
     if log_file is not None:
-        target = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        os.dup2(target, 1)
-        os.dup2(target, 2)
-        os.close(target)
+        log_descriptor = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        os.dup2(log_descriptor, 1)  # standard output
+        os.dup2(log_descriptor, 2)  # standard error
+        os.close(log_descriptor)
     from ..engine.rank_process import main
 
     main(rank, world, reference, options, link, rendezvous)

@@ -1,8 +1,9 @@
 """Runs jobs in training processes and restarts these after failures. Imports no torch.
 
     agent ── fork server (torch preloaded) ── rank 0 .. rank n-1
-      └──── one socket pair to each rank: jobs in one direction, progress and results in the other; closing it ends the
-      rank
+
+The agent has one socket pair to each rank. Jobs go in one direction, progress and results in the other, and closing it
+ends the rank.
 
 Ranks are reused for the jobs of a run. A new run gets new ones, so that it reads the site's current data. If one dies
 or fails, all are killed and the next job starts new ones, which only takes a fork and no import of torch.
@@ -33,17 +34,21 @@ from .processes import RankProcesses, start_fork_server
 
 log = logging.getLogger(__name__)
 
-CANCEL_GRACE_S = 5.0  # for reaching the next batch; slower ranks are killed
-CAUSE_WAIT_S = 1.0  # between the loss of a peer and the report of its cause
+CANCEL_GRACE_S = 5.0  # how long cancelled ranks may take to reach the next batch; slower ones are killed
+CAUSE_WAIT_S = 1.0  # how long to wait for a lost peer to report its error
 
 
 class TrainerFailed(MurmurError):
     """A rank died or raised an error that is not Murmur's. The job has no result; the next one starts new ranks.
 
-    kind: the error's class, "died", or "gone" for a rank that died before it accepted the job. The detail ends with the
-    end of the traceback, or with how the rank died.
-    killed: it was ended by a signal, not by an error in the task.
-    headline: the error in one line, for users at the site. public: the part for the coordinator.
+    The error's detail ends with the end of the traceback, or with how the rank died.
+
+    Attributes:
+        rank: The rank that failed.
+        kind: The name of the error's class, "died", or "gone" for a rank that died before it accepted the job.
+        killed: Whether the rank was ended by a signal, not by an error in the task.
+        headline: The error in one line, for users at the site.
+        public: The part that the coordinator may read.
     """
 
     code = "trainer_failed"
@@ -81,14 +86,7 @@ class OutOfMemory(TrainerFailed):
 
 
 class Trainer:
-    """Runs jobs of one task in separate processes; `run` one at a time, `cancel` and `close` from any thread.
-
-    processes: how many train together; "auto" is one per GPU, or one.
-    workdir: an existing folder of this agent.
-    log_file: for the ranks' output; by default they use the agent's.
-    nodes: accepts ranks that a launcher has started on several machines; these are used for every job instead of forked
-    ones.
-    """
+    """Runs the jobs of one task in separate processes, one at a time. Any thread may call `cancel` and `close`."""
 
     def __init__(
         self,
@@ -100,25 +98,41 @@ class Trainer:
         log_file: Path | None = None,
         nodes: Nodes | None = None,
     ) -> None:
+        """Set up the trainer. Its ranks start with the first job or with `warm`.
+
+        Args:
+            reference: Names the task, as for `load_task`.
+            options: The task's arguments.
+            processes: How many processes train together. "auto" is one per GPU, or one without GPUs.
+            workdir: An existing folder of this agent.
+            log_file: A file for the ranks' output. By default, they use the agent's output.
+            nodes: Accepts ranks that a launcher has started on several machines. These are then used for every job
+                instead of forked ones.
+
+        Raises:
+            OperatorError: `processes` is less than 1.
+        """
         self.reference = reference
         self.options = dict(options)
         self.processes = (gpu_count() or 1) if processes == "auto" else processes
         if self.processes < 1:
             raise OperatorError(f"processes = {processes}: a trainer needs at least one")
+
         self._workdir = workdir.resolve()
         self._log_file = log_file.resolve() if log_file else None
         self._nodes = nodes
         self._group: RankProcesses | NodeRanks | None = None
         self._busy = threading.Lock()  # held while ranks are started or a job runs
         self._job: Job | None = None
-        self._runs = {""}  # that have had a job
-        self._pieces = MicroBatchSize()
+        self._seen_runs = {""}  # the ids of runs that have had a job; jobs without a run have the empty id
+        self._micro_batch = MicroBatchSize()
         self._cancelled_at: float | None = None
         self._closed = False
+
         if nodes is None:
             start_fork_server()
         # Otherwise multiprocessing's exit handler would wait for ranks that wait for this process.
-        self._at_exit = _closer(weakref.ref(self))
+        self._at_exit = _exit_handler(weakref.ref(self))
         atexit.register(self._at_exit)
 
     def warm(self) -> None:
@@ -127,69 +141,82 @@ class Trainer:
             threading.Thread(target=self._warm, name="warm trainer", daemon=True).start()
 
     def run(self, job: Job, on_progress: Callable[[JobProgress], None] | None = None) -> Result:
-        """Run a job and return its result; on_progress is called in this thread about once a second.
+        """Run a job and return its result. `on_progress` is called in this thread about once a second.
 
-        Raises Cancelled; OperatorError and other Murmur errors as raised by the engine; TrainerFailed for others. After
-        an error, the next job starts new ranks; after Cancelled they are reused if they stopped in time. With
-        train.micro_batch "auto", running out of memory costs new ranks and halves the size.
+        After an error, the next job starts new ranks; after a cancellation, they are reused if they stopped in time.
+        With train.micro_batch "auto", a job that runs out of memory starts over on new ranks with half the size.
+
+        Raises:
+            Cancelled: The job was cancelled, or the trainer was closed.
+            MurmurError: The plan is invalid, or the engine raised one of Murmur's errors, such as OperatorError.
+            TrainerFailed: A rank died, or raised any other error.
         """
         with self._busy:
             self._cancelled_at = None
             self._job = job
             try:
                 check_plan(job, gpu_count())
-                if job.run not in self._runs and self._nodes is None:
-                    self._runs.add(job.run)
-                    self._end()  # the ranks have the task and its data as they were before this run
-                outcomes = self._outcomes(job, on_progress)
+                if job.run not in self._seen_runs and self._nodes is None:
+                    self._seen_runs.add(job.run)
+                    self._end_ranks()  # the ranks have the task and its data as they were before this run
+                outcomes = self._run_within_memory(job, on_progress)
             finally:
                 self._job = None
-            if words := [outcome["cancelled"] for outcome in outcomes if "cancelled" in outcome]:
-                raise Cancelled(words[0])
+
+            cancellations = [outcome["cancelled"] for outcome in outcomes if "cancelled" in outcome]
+            if cancellations:
+                raise Cancelled(cancellations[0])
             return Result.from_json(outcomes[0]["done"])
 
-    def _outcomes(self, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
-        """The final message of each rank, of the last attempt if micro-batches had to get smaller."""
-        world = self._world(job)
+    def _run_within_memory(self, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
+        """Return each rank's final message, retrying with smaller micro-batches while memory runs out."""
+        world = self._count_processes(job)
         while True:
             try:
-                return self._try(world, self._pieces.fit(job, world), on_progress)
+                return self._attempt(world, self._micro_batch.fit(job, world), on_progress)
             except OutOfMemory:
-                if not self._pieces.shrink(job, world):
+                if not self._micro_batch.shrink(job, world):
                     raise
 
-    def _world(self, job: Job) -> int:
-        """Number of processes for this job."""
+    def _count_processes(self, job: Job) -> int:
+        """Return the number of processes for this job. With several nodes, the plan must match those started."""
         if self._nodes is None:
             return job.parallel.world(self.processes)
-        ranks = self._live_group().world
-        if (asked := job.parallel.world(ranks)) != ranks:
-            raise OperatorError(
-                f"the plan asks for {asked} processes, and {ranks} were started on this client's nodes: start as many, "
-                "or set parallel.data = 0"
-            )
-        return ranks
 
-    def _try(self, world: int, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
-        keep = False
+        started = self._live_group().world
+        planned = job.parallel.world(started)
+        if planned != started:
+            raise OperatorError(
+                f"the plan asks for {planned} processes, and {started} were started on this client's nodes: start as "
+                "many, or set parallel.data = 0"
+            )
+        return started
+
+    def _attempt(self, world: int, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
+        """Run a job on `world` ranks and return their final messages. After any error, the ranks are ended.
+
+        If reused ranks turn out to have died before the job, it is tried once more on new ones.
+        """
+        keep_ranks = False
         try:
-            warm = self._group is not None and self._group.world == world
+            reuses_ranks = self._group is not None and self._group.world == world
             try:
-                outcomes = self._ask(self._live_group(world), job, on_progress)
-            except TrainerFailed as failed:
-                if not (warm and failed.kind == "gone"):
+                outcomes = self._run_on(self._live_group(world), job, on_progress)
+            except TrainerFailed as failure:
+                died_while_idle = reuses_ranks and failure.kind == "gone"
+                if not died_while_idle:
                     raise
-                self._end()  # it died while idle, which had not been reported yet: not caused by this job
-                outcomes = self._ask(self._live_group(world), job, on_progress)
-            keep = True
+                self._end_ranks()
+                outcomes = self._run_on(self._live_group(world), job, on_progress)
+            keep_ranks = True
             return outcomes
         except MurmurError:
-            if self._closed:
+            if self._closed:  # closing kills the ranks, which caused this error
                 raise Cancelled("the trainer is closed") from None
             raise
         finally:
-            if not keep:
-                self._end()
+            if not keep_ranks:
+                self._end_ranks()
 
     def cancel(self) -> None:
         """End the current job, if any, with Cancelled: at its next batch, or by force after 5 s."""
@@ -204,7 +231,7 @@ class Trainer:
         """End idle ranks on a machine with GPUs, to free their memory for another task."""
         if self._nodes is None and gpu_count() and self._busy.acquire(blocking=False):
             try:
-                self._end()
+                self._end_ranks()
             finally:
                 self._busy.release()
 
@@ -214,7 +241,7 @@ class Trainer:
         if group := self._group:
             group.kill()
         with self._busy:
-            self._end()
+            self._end_ranks()
         if self._nodes is not None:
             self._nodes.close()
         atexit.unregister(self._at_exit)
@@ -222,12 +249,14 @@ class Trainer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """Process ids of the ranks, rank 0 first; none before the first job or `warm`."""
+        """The process ids of the ranks, rank 0 first. There are none before the first job or `warm`."""
         group = self._group
         return group.pids if group else ()
 
@@ -236,90 +265,129 @@ class Trainer:
             self._live_group(self.processes)
 
     def _live_group(self, world: int = 0) -> RankProcesses | NodeRanks:
-        """The existing ranks, or new ones; world: 0 for the number that a launcher has started."""
+        """Return the existing ranks, or new ones if they have died or their number differs from `world`.
+
+        A `world` of 0 accepts whatever number a launcher has started.
+        """
         if self._closed:
             raise Cancelled("the trainer is closed")
         if self._group is None or not self._group.alive or world not in (0, self._group.world):
-            self._end()
+            self._end_ranks()
             self._group = self._new_group(world)
             log.info("ranks started", extra={"task": self.reference, "pids": self._group.pids})
         return self._group
 
     def _new_group(self, world: int) -> RankProcesses | NodeRanks:
+        """Fork `world` ranks, or with several nodes, wait for the launcher's ranks to connect."""
         if self._nodes is None:
             group = RankProcesses(world, self.reference, self.options, self._workdir, self._log_file)
             group.start()
             return group
-        came = self._nodes.meet(self.reference, self.options, lambda: self._closed or self._cancelled_at is not None)
-        if world not in (0, came.world):
-            came.end()
-            raise OperatorError(f"this client's nodes had {world} ranks, but {came.world} reconnected")
-        return came
 
-    def _end(self) -> None:
+        group = self._nodes.meet(self.reference, self.options, lambda: self._closed or self._cancelled_at is not None)
+        if world not in (0, group.world):
+            group.end()
+            raise OperatorError(f"this client's nodes had {world} ranks, but {group.world} reconnected")
+        return group
+
+    def _end_ranks(self) -> None:
         if self._group is not None:
             self._group.end()
             self._group = None
 
-    def _ask(
+    def _run_on(
         self, group: RankProcesses | NodeRanks, job: Job, on_progress: Callable[[JobProgress], None] | None
     ) -> list[dict[str, Any]]:
-        """The final message of each rank; of several errors, the original cause is raised."""
+        """Send a job to the ranks, and wait for each one's final message, which has "done" or "cancelled".
+
+        Raises:
+            Cancelled: The trainer was closed, or the ranks did not stop in time after `cancel`.
+            MurmurError: A rank failed or died. Of several errors, the original cause is raised.
+        """
         group.send({"job": job.to_json()})
-        started: set[int] = set()
-        ended: dict[int, dict[str, Any]] = {}
-        echo: MurmurError | None = None
-        echo_until = 0.0
-        failed: set[int] = set()
-        told_cancel = False
-        while len(ended) < group.speakers:
+        replies = _JobReplies(job.id, on_progress)
+        sent_cancel = False
+        while len(replies.final) < group.speakers:
             for rank, message in group.hear(timeout_s=0.25):
-                if "failed" in message:
-                    failed.add(rank)
-                    if not message["failed"].get("echo"):
-                        raise _failure(rank, message["failed"])
-                    # This rank only lost a peer, whose own error will arrive soon.
-                    if echo is None:
-                        echo = _failure(rank, message["failed"])
-                        echo_until = time.monotonic() + CAUSE_WAIT_S
-                elif "died" in message:
-                    if rank in failed:
-                        continue
-                    kind = "died" if rank in started else "gone"
-                    killed = bool(message.get("signal"))
-                    how = message["died"]
-                    raise TrainerFailed(rank, kind, how, killed=killed, public=how)
-                elif message.get("job") == job.id:
-                    started.add(rank)
-                    if "done" in message or "cancelled" in message:
-                        ended[rank] = message
-                    elif "progress" in message and on_progress:
-                        on_progress(JobProgress.from_json(message["progress"]))
-            if echo is not None and time.monotonic() > echo_until:
-                raise echo
+                replies.handle(rank, message)
+            replies.raise_if_cause_is_overdue()
+
             if self._cancelled_at is not None:
-                if not told_cancel:  # `cancel` may have been called before the ranks were ready
+                if not sent_cancel:  # `cancel` may have been called before the ranks were ready
                     group.send({"cancel": job.id})
-                    told_cancel = True
+                    sent_cancel = True
                 if time.monotonic() > self._cancelled_at + CANCEL_GRACE_S:
                     raise Cancelled("the ranks did not stop in time and were killed")
             if self._closed:
                 raise Cancelled("the trainer is closed")
-        return [ended[rank] for rank in sorted(ended)]
+        return [replies.final[rank] for rank in sorted(replies.final)]
 
 
-def _failure(rank: int, failure: dict[str, Any]) -> MurmurError:
-    if "problem" in failure:
-        return from_problem(failure["problem"])
-    kind = OutOfMemory if failure.get("memory") else TrainerFailed
-    words = {name: failure.get(name, "") for name in ("headline", "public")}
-    return kind(rank, failure["kind"], failure["detail"], **words)
+class _JobReplies:
+    """What the ranks have reported during one job.
+
+    When a rank fails, its peers fail, too, because they lose their connection to it. Their reports are marked "echo".
+    An echo is held back for CAUSE_WAIT_S, so that the original error can arrive and be raised instead.
+
+    Attributes:
+        final: The last message of each rank that has finished the job.
+    """
+
+    def __init__(self, job_id: str, on_progress: Callable[[JobProgress], None] | None) -> None:
+        self.final: dict[int, dict[str, Any]] = {}
+        self._job_id = job_id
+        self._on_progress = on_progress
+        self._started: set[int] = set()
+        self._failed: set[int] = set()
+        self._echo: MurmurError | None = None
+        self._echo_deadline = 0.0
+
+    def handle(self, rank: int, message: dict[str, Any]) -> None:
+        """Record a rank's message and pass on its progress, or raise the error that it reports."""
+        if "failed" in message:
+            self._handle_failure(rank, message["failed"])
+        elif "died" in message:
+            if rank not in self._failed:  # a rank exits after it has reported an error
+                kind = "died" if rank in self._started else "gone"
+                cause = message["died"]
+                raise TrainerFailed(rank, kind, cause, killed=bool(message.get("signal")), public=cause)
+        elif message.get("job") == self._job_id:
+            self._started.add(rank)
+            if "done" in message or "cancelled" in message:
+                self.final[rank] = message
+            elif "progress" in message and self._on_progress:
+                self._on_progress(JobProgress.from_json(message["progress"]))
+
+    def raise_if_cause_is_overdue(self) -> None:
+        """Raise the first echo if the error that caused it has not arrived in time."""
+        if self._echo is not None and time.monotonic() > self._echo_deadline:
+            raise self._echo
+
+    def _handle_failure(self, rank: int, report: dict[str, Any]) -> None:
+        self._failed.add(rank)
+        if not report.get("echo"):
+            raise _error_from_report(rank, report)
+        if self._echo is None:
+            self._echo = _error_from_report(rank, report)
+            self._echo_deadline = time.monotonic() + CAUSE_WAIT_S
 
 
-def _closer(trainer: weakref.ref[Trainer]) -> Callable[[], None]:
+def _error_from_report(rank: int, report: dict[str, Any]) -> MurmurError:
+    """Rebuild a rank's error: as itself if it is one of Murmur's, otherwise as TrainerFailed or OutOfMemory."""
+    if "problem" in report:
+        return from_problem(report["problem"])
+    error_class = OutOfMemory if report.get("memory") else TrainerFailed
+    headline = report.get("headline", "")
+    public = report.get("public", "")
+    return error_class(rank, report["kind"], report["detail"], headline=headline, public=public)
+
+
+def _exit_handler(reference: weakref.ref[Trainer]) -> Callable[[], None]:
+    """Return a function that closes the trainer if it still exists, without keeping it alive."""
+
     def close() -> None:
-        if alive := trainer():
-            alive.close()
+        if trainer := reference():
+            trainer.close()
 
     return close
 
@@ -328,16 +396,23 @@ MIG = Path("/proc/driver/nvidia/capabilities")  # lists the partitions of divide
 
 
 def gpu_count() -> int:
-    """Number of NVIDIA GPUs visible to CUDA in this process, without importing torch."""
+    """Return the number of NVIDIA GPUs that CUDA can see in this process, without importing torch.
+
+    GPUs that are divided into partitions (MIG) count as one in total, because a process can use only one partition.
+    """
     devices = sum(bool(re.fullmatch(r"nvidia\d+", entry)) for entry in os.listdir("/dev"))
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     if visible is None:
-        return min(devices, 1) if any(MIG.glob("gpu*/mig/gi*")) else devices
-    found = 0
-    for part in map(str.strip, visible.split(",")):  # CUDA ignores entries after the first invalid one
-        if part.startswith("MIG-"):
-            return min(devices, 1)  # a process can only use one partition of a GPU
-        if not part.startswith("GPU-") and not (part.isdecimal() and int(part) < devices):
-            break
-        found += 1
-    return min(devices, found)
+        has_partitions = any(MIG.glob("gpu*/mig/gi*"))
+        return min(devices, 1) if has_partitions else devices
+
+    valid_entries = 0
+    for entry in map(str.strip, visible.split(",")):
+        if entry.startswith("MIG-"):
+            return min(devices, 1)
+        is_uuid = entry.startswith("GPU-")
+        is_index = entry.isdecimal() and int(entry) < devices
+        if not (is_uuid or is_index):
+            break  # CUDA ignores the entries after the first invalid one
+        valid_entries += 1
+    return min(devices, valid_entries)
