@@ -44,13 +44,14 @@ class Contract:
 
 
 def contract_of(task: Any) -> Contract | None:
-    """A task's contract; raises OperatorError if it is invalid."""
+    """Return a task's contract, given as a `Contract` or a dict, or None; raise OperatorError if it is invalid."""
     declared: Any = getattr(task, "contract", None)
     if declared is None or isinstance(declared, Contract):
         return declared
     if not isinstance(declared, Mapping):
         raise OperatorError(f"the task's contract is a {type(declared).__name__}: a murmur.Contract is needed")
-    known = Contract.__dataclass_fields__
-    if unknown := sorted(map(str, set(declared) - set(known))):
-        raise OperatorError(f"the task's contract has {unknown[0]!r}; a contract has {', '.join(known)}")
+
+    field_names = Contract.__dataclass_fields__
+    if unknown := sorted(map(str, set(declared) - set(field_names))):
+        raise OperatorError(f"the task's contract has {unknown[0]!r}; a contract has {', '.join(field_names)}")
     return Contract(**declared)

@@ -31,20 +31,26 @@ class Identity:
 
     @property
     def fingerprint(self) -> str:
-        """For comparison by an admin before approving this client."""
+        """The public key's fingerprint, which an admin compares before approving this client."""
         return fingerprint(self.public_key)
 
 
 def create_identity(path: Path) -> Identity:
-    """Create a key in a new file that only its owner can read; raises OperatorError if the file exists."""
+    """Create a key in a new file that only its owner can read.
+
+    Raises:
+        OperatorError: The file exists or can't be created.
+    """
     key = Ed25519PrivateKey.generate()
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise OperatorError(f"{path} already exists: a client's key is never overwritten") from None
     except OSError as error:
         raise OperatorError(f"cannot write the key {path}: {error.strerror}") from None
+
     with os.fdopen(descriptor, "wb") as file:
         file.write(pem)
         file.flush()
@@ -53,7 +59,11 @@ def create_identity(path: Path) -> Identity:
 
 
 def load_identity(path: Path) -> Identity:
-    """Read the client's key; raises OperatorError with advice if other users could have read it."""
+    """Read the client's key from its PEM file.
+
+    Raises:
+        OperatorError: The file is missing or unreadable, other users can access it, or it has no Ed25519 private key.
+    """
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
@@ -62,11 +72,13 @@ def load_identity(path: Path) -> Identity:
         raise OperatorError(f"there is no key at {path}: enroll this client first") from None
     except OSError as error:
         raise OperatorError(f"cannot read the key {path}: {error.strerror}") from None
+
     if mode & 0o077:
         raise OperatorError(
             f"other users can access the key {path} (mode {mode:04o}): run `chmod 600 {path}`. If someone may "
             "have read it, delete it, ask an admin to revoke this client, and enroll again"
         )
+
     try:
         key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError):

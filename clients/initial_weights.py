@@ -15,15 +15,24 @@ if TYPE_CHECKING:
 
 
 def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Path:
-    """`given` if it is a model's file already, else `converted` with the same weights.
+    """Return the path of a model file with the weights of a safetensors file, converting it if necessary.
 
-    task: says which tensors are buffers, frozen, tied or local. Without it, all are sent, and BatchNorm's statistics
-    are the only buffers; sites refuse the model if that is wrong. Raises OperatorError if the weights do not fit.
+    Args:
+        given: The file with the weights. Without a task, it is returned if it already is a valid model file.
+        converted: Where to write the converted file, which is then returned.
+        task: Determines which tensors are buffers, frozen, tied or local. Without it, all are sent, and BatchNorm's
+            statistics are the only buffers; sites refuse the model if that is wrong.
+
+    Raises:
+        OperatorError: The file is not in safetensors format, or its weights do not fit the task's model.
     """
     with suppress(BadUpdate):  # other programs write other headers
         layout = read_layout(given)
-        if task is None and (layout.buffers or not _statistics(t.name for t in layout.tensors)):
-            return given
+        if task is None:
+            lacks_buffer_marks = not layout.buffers and _batch_norm_buffers(spec.name for spec in layout.tensors)
+            if not lacks_buffer_marks:
+                return given
+
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
@@ -35,15 +44,18 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     except SafetensorError as error:
         raise OperatorError(f"{given.name} is not a safetensors file: {error}") from None
     if task is None:
-        write_tensors(weights, converted, _statistics(weights))
+        write_tensors(weights, converted, _batch_norm_buffers(weights))
         return converted
+
+    # Load the weights into the task's model, which then writes them with the right roles.
     module = built(task)
     roles = parts_of(module, local_of(task))
-    tensors = named_tensors(module)
-    tied = tied_names(module)
-    weights = {tied.get(name, name): tensor for name, tensor in weights.items()}
+    tensors = named_tensors(module)  # these share the model's memory
+    first_names = tied_names(module)
+    weights = {first_names.get(name, name): tensor for name, tensor in weights.items()}
     if missing := [name for name in roles.travels if name not in weights]:
         raise OperatorError(f"{given.name} has no tensor {missing[0]!r}, which the task's model needs")
+
     for name, tensor in weights.items():
         if name not in tensors or tensor.shape != tensors[name].shape:
             raise OperatorError(
@@ -52,9 +64,11 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
         if name in roles.frozen and not tensors[name].equal(tensor.to(tensors[name])):
             raise OperatorError(f"{name!r} is frozen and differs in {given.name}: load it in the task's model()")
         tensors[name].copy_(tensor)
+
     write_model(module, converted, roles)
     return converted
 
 
-def _statistics(names: Iterable[str]) -> frozenset[str]:
+def _batch_norm_buffers(names: Iterable[str]) -> frozenset[str]:
+    """Return the names that look like BatchNorm's statistics."""
     return frozenset(name for name in names if name.rpartition(".")[2] in STATISTICS)

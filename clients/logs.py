@@ -9,7 +9,8 @@ from typing import TextIO
 
 from murmur.protocol.system import environment
 
-_STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", "color_message"}
+# A log record's own attributes. Any other was passed as `extra`.
+_STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", "color_message"}
 
 
 class FieldFormatter(logging.Formatter):
@@ -19,13 +20,16 @@ class FieldFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)-7s %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        fields = [f"{key}={_short(value)}" for key, value in vars(record).items() if key not in _STANDARD]
+        fields = [
+            f"{key}={_format_field(value)}" for key, value in vars(record).items() if key not in _STANDARD_ATTRIBUTES
+        ]
         return " ".join([super().formatMessage(record), *fields])
 
 
-def _short(value: object) -> str:
+def _format_field(value: object) -> str:
     text = str(value)
-    return repr(text) if not text or any(c.isspace() or not c.isprintable() for c in text) else text
+    needs_quotes = not text or any(character.isspace() or not character.isprintable() for character in text)
+    return repr(text) if needs_quotes else text
 
 
 def by_lines() -> None:
@@ -40,7 +44,7 @@ def of_service(level: int = logging.INFO) -> None:
 
 
 def to_stderr(level: int = logging.INFO, stream: TextIO | None = None) -> None:
-    """Log to standard error; httpx logs every poll at INFO, which is suppressed."""
+    """Log to `stream`, by default standard error. httpx logs every poll at INFO, so it is limited to warnings."""
     handler = logging.StreamHandler(stream)
     handler.setFormatter(FieldFormatter())
     logging.basicConfig(level=level, handlers=[handler], force=True)

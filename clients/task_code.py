@@ -13,67 +13,100 @@ from .task import BUILT_IN, FLOWER, GROUP
 
 
 def task_code(reference: str) -> str:
-    """The hash of a task's code and the name of its class, as "SHA256:Name"; empty if it has no readable file."""
+    """Return the hash of a task's code and the name of its class, as "SHA256:Name"; empty without a readable file."""
     digest = code_digest(reference)
-    return digest and f"{digest}:{_target(reference)[1]}"
+    if not digest:
+        return ""
+    _, class_name = _resolve_reference(reference)
+    return f"{digest}:{class_name}"
 
 
 def code_digest(reference: str) -> str:
-    """SHA-256 of a task's file; empty if it has none. Windows line endings make no difference.
+    """Return the SHA-256 of a task's file, or "" if it has none. Windows line endings make no difference.
 
-    If the file imports others from its folder or package, it is the SHA-256 of their sorted hashes.
+    If the file imports others from its folder or package, directly or not, it is the SHA-256 of all their sorted
+    hashes.
     """
-    where = _target(reference)[0]
-    package = ""
+    source, _ = _resolve_reference(reference)
     try:
-        if where.endswith(".py"):
-            files = [Path(where).expanduser().resolve()]
-            root = files[0].parent
-        else:
-            spec = importlib.util.find_spec(package := where.partition(".")[0])
-            places = [*(spec.submodule_search_locations or filter(None, [spec.origin]))] if spec else []
-            root = Path(places[0]).parent
-            files = _files_of(root, where)
+        root, package, files = _locate(source)
         digests: list[str] = []
-        for file in files:
+        for file in files:  # the list grows as imports are discovered
             status = file.stat()
-            digest, imported = _read(file, root, package, (status.st_mtime_ns, status.st_size))
+            digest, imported = _hash_and_imports(file, root, package, (status.st_mtime_ns, status.st_size))
             digests.append(digest)
             files += [other for other in imported if other not in files]
-        return hashlib.sha256("".join(sorted(digests)).encode()).hexdigest() if len(digests) > 1 else digests[0]
+
+        if len(digests) > 1:
+            return hashlib.sha256("".join(sorted(digests)).encode()).hexdigest()
+        return digests[0]
     except (OSError, ImportError, SyntaxError, ValueError, IndexError):
         return ""  # a study's table, or an error that loading the task reports
 
 
+def _locate(source: str) -> tuple[Path, str, list[Path]]:
+    """Find the code of a task's file or module without importing it.
+
+    Returns:
+        The folder where absolute imports start, the top-level package (empty for a file), and the files that
+        importing the source runs first.
+
+    Raises:
+        IndexError: The module's package is not installed.
+    """
+    if source.endswith(".py"):
+        file = Path(source).expanduser().resolve()
+        return file.parent, "", [file]
+
+    package = source.partition(".")[0]
+    spec = importlib.util.find_spec(package)
+    locations: list[str] = []
+    if spec:
+        locations += spec.submodule_search_locations or filter(None, [spec.origin])
+    root = Path(locations[0]).parent
+    return root, package, _files_of(root, source)
+
+
 @lru_cache(maxsize=256)
-def _target(reference: str) -> tuple[str, str]:
-    """The file or module of a reference, and the name in it."""
+def _resolve_reference(reference: str) -> tuple[str, str]:
+    """Return the file or module that a reference names, and the name within it. Both are empty for an unknown task."""
     reference = reference.removeprefix(FLOWER)
-    if ":" not in reference:
+    if ":" not in reference:  # the name of an entry point, or else of a built-in task
         spec = importlib.util.find_spec(f"{GROUP}.{reference}") if reference in BUILT_IN else None
-        own = f"{spec.origin}:{reference.title()}" if spec else ":"  # as a file, so that Murmur's core doesn't count
-        reference = next((e.value for e in entry_points(group=GROUP, name=reference)), own)
-    where, _, name = reference.rpartition(":")
-    return where, name
+        # A built-in task is treated as a file, so that Murmur's core doesn't count towards its hash.
+        fallback = f"{spec.origin}:{reference.title()}" if spec else ":"
+        reference = next((entry.value for entry in entry_points(group=GROUP, name=reference)), fallback)
+    source, _, name = reference.rpartition(":")
+    return source, name
 
 
 @lru_cache(maxsize=4096)
-def _read(file: Path, root: Path, package: str, _stamp: tuple[int, int]) -> tuple[str, frozenset[Path]]:
-    """A file's hash, and the files that it imports from below `root`; only those of `package`, if there is one."""
+def _hash_and_imports(file: Path, root: Path, package: str, _stamp: tuple[int, int]) -> tuple[str, frozenset[Path]]:
+    """Return a file's hash, and the files that it imports from below `root`; only those of `package`, if there is one.
+
+    `_stamp` is the file's modification time and size, so that a changed file misses the cache.
+    """
     text = file.read_bytes().replace(b"\r\n", b"\n")
     imported = set[Path]()
     for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            level = getattr(node, "level", 0)
-            parent = getattr(node, "module", None)
-            for name in (f"{parent}.{alias.name}" if parent else alias.name for alias in node.names):
-                if level or package in ("", name.partition(".")[0]):
-                    imported.update(_files_of(file.parents[level - 1] if level else root, name))
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        level = getattr(node, "level", 0)  # the number of dots in a relative import
+        parent = getattr(node, "module", None)
+        for alias in node.names:
+            name = f"{parent}.{alias.name}" if parent else alias.name
+            if level:
+                imported.update(_files_of(file.parents[level - 1], name))
+            elif package in ("", name.partition(".")[0]):
+                imported.update(_files_of(root, name))
     return hashlib.sha256(text).hexdigest(), frozenset(imported)
 
 
 def _files_of(folder: Path, module: str) -> list[Path]:
-    """The files that importing a module runs: its own and those of its packages."""
+    """Return the files that importing a module runs: its own and those of its packages."""
     parts = module.split(".")
-    paths = [folder.joinpath(*parts[: n + 1]) for n in range(len(parts))]
-    return [file for path in paths for file in (path / "__init__.py", path.with_suffix(".py")) if file.is_file()]
+    files: list[Path] = []
+    for depth in range(1, len(parts) + 1):
+        path = folder.joinpath(*parts[:depth])
+        files += [file for file in (path / "__init__.py", path.with_suffix(".py")) if file.is_file()]
+    return files
