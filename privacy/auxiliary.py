@@ -196,10 +196,10 @@ class Block:
         for i, name in enumerate(self.metrics):
             pair = metrics.get(name, (0.0, 0.0))
             for j, (value, component) in enumerate(zip(pair, ("sum", "count"), strict=True)):
-                label = f"the {component} of the metric {name!r}"
                 if not math.isfinite(value):
-                    raise BadUpdate(f"{label} is {value}", metric=name)
+                    raise BadUpdate(f"the {component} of the metric {name!r} is {value}", metric=name)
 
+                label = f"the {component} of the metric {name!r}"
                 offset = 2 * i + j
                 low = round(value * METRIC_SCALE)
                 if self.long:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime
+from typing import NoReturn
 
 from murmur.protocol.errors import OperatorError
 
@@ -52,8 +53,7 @@ def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str]
         if dates is not None:
             dates_by_order[candidate] = dates
     if not dates_by_order:
-        cell, reason = _explain_misfit(day_texts, [patterns[candidate] for candidate in orders])
-        raise refuse(cell, reason)
+        _refuse_misfit(day_texts, [patterns[candidate] for candidate in orders], refuse)
 
     readings = list(dates_by_order.values())
     ambiguous_cell = next((cell for cell in day_texts if len({dates[cell] for dates in readings}) > 1), None)
@@ -63,16 +63,18 @@ def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str]
     return readings[0]
 
 
-def _explain_misfit(day_texts: Mapping[str, str], patterns: list[str]) -> tuple[str, str]:
-    """Return the cell to report when no pattern fits all cells, and the reason with its remedy."""
+def _refuse_misfit(
+    day_texts: Mapping[str, str], patterns: list[str], refuse: Callable[[str, str], OperatorError]
+) -> NoReturn:
+    """Raise the error for a column in which no pattern fits all cells. It names one cell and the remedy."""
     unreadable = [cell for cell, text in day_texts.items() if not _fits_any(text, patterns)]
     cell = unreadable[0] if unreadable else next(iter(day_texts))
 
     if _fits_any(day_texts[cell], _SHORT_YEAR_ORDERS.values()):
-        return cell, f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format'
+        raise refuse(cell, f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format')
     if re.fullmatch(r"[1-6]\d{4}", day_texts[cell]):  # days since 1900
-        return cell, f"{cell} is a date as a spreadsheet stores it: format the column as dates there"
-    return cell, f"{cell!r} is not a date, or the column mixes several date formats"
+        raise refuse(cell, f"{cell} is a date as a spreadsheet stores it: format the column as dates there")
+    raise refuse(cell, f"{cell!r} is not a date, or the column mixes several date formats")
 
 
 def _fits_any(text: str, patterns: Iterable[str]) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from math import inf, isfinite
+from typing import NoReturn
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
@@ -264,7 +265,7 @@ def _read_numbers(
     number = numbers_by_mark[best_mark][cell]
     if number is None and any(numbers_by_mark[mark][cell] is not None for mark in marks):
         raise refuse(cell, f"{cell}: decimal points and decimal commas are mixed in this column")
-    raise refuse(cell, _explain_impossible_number(cell, number, column, table_unit, conversion))
+    _refuse_impossible_number(cell, number, column, table_unit, conversion, refuse)
 
 
 def _decimal_marks(source: Source, as_written: bool) -> list[str]:
@@ -276,28 +277,32 @@ def _decimal_marks(source: Source, as_written: bool) -> list[str]:
     return [".", ","]
 
 
-def _explain_impossible_number(
-    cell: str, number: float | None, column: Column, table_unit: str, conversion: Conversion
-) -> str:
-    """Return why a cell is not a possible value of a numeric column, with the remedy.
+def _refuse_impossible_number(
+    cell: str, number: float | None, column: Column, table_unit: str, conversion: Conversion, refuse: Refuse
+) -> NoReturn:
+    """Raise the error that says why a cell is not a possible value of a numeric column, with the remedy.
 
     `number` is the cell's value before its `conversion` to the study's unit, or None if it could not be parsed.
     """
     if number is None and cell.endswith("%") and not table_unit:
-        return f'{cell} is a percentage: set unit = "%" to read 55% as 55, or unit = "1" to read it as 0.55'
+        raise refuse(
+            cell, f'{cell} is a percentage: set unit = "%" to read 55% as 55, or unit = "1" to read it as 0.55'
+        )
     if number is None or not isfinite(conversion(number)):
-        return f"{cell!r} is not a number: correct it, or {_unknown_code_remedy(cell)}"
+        raise refuse(cell, f"{cell!r} is not a number: correct it, or {_unknown_code_remedy(cell)}")
     if column.unit == "%" and conversion.is_identity and 0 < number < 1 and not cell.endswith("%"):
-        return f'{cell} looks like a fraction: set unit = "1" if it means {number * 100:g} %, or correct it'
+        raise refuse(
+            cell, f'{cell} looks like a fraction: set unit = "1" if it means {number * 100:g} %, or correct it'
+        )
 
     low, high = column.range or (-inf, inf)
     if low <= conversion(number) <= high:
-        return f"{cell} is not a whole number"
+        raise refuse(cell, f"{cell} is not a whole number")
 
     quantity = f"{conversion(number):g}"
     if column.unit:
         quantity += f" {column.unit}"
-    return f"{quantity} is outside {low:g} to {high:g}: correct it, or set the table's unit"
+    raise refuse(cell, f"{quantity} is outside {low:g} to {high:g}: correct it, or set the table's unit")
 
 
 def _parse_number(text: str, decimal_mark: str, unit: str) -> float | None:

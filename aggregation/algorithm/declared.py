@@ -101,10 +101,11 @@ def to_update(custom: CustomAlgorithm, returned: Mapping[str, Tensor], version: 
     for name, shape in shapes.items():
         if name not in remaining:
             raise OperatorError(f"{class_name}.work gave no {name!r}, which sends() declares")
-        prefix = f"{class_name}.work gave {name!r}"
-        value = _as_real_tensor(remaining.pop(name), prefix)
+        value = _as_real_tensor(remaining.pop(name), f"{class_name}.work gave {name!r}")
         if value.shape != shape:
-            raise OperatorError(f"{prefix} with the shape {[*value.shape]}, sends() declares {[*shape]}")
+            raise OperatorError(
+                f"{class_name}.work gave {name!r} with the shape {[*value.shape]}, sends() declares {[*shape]}"
+            )
         if not value.isfinite().all():
             raise OperatorError(Why.ALGORITHM_DIVERGED(algorithm=class_name, name=name))
 
@@ -112,8 +113,8 @@ def to_update(custom: CustomAlgorithm, returned: Mapping[str, Tensor], version: 
             spec = sends[name]
             if value.numel() and float(value.double().abs().max()) > spec.most:
                 raise OperatorError(
-                    f"{prefix} with a value above {spec.most:g}, the `most` that sends() declares: nothing was sent. "
-                    "Declare a larger one, or scale the data"
+                    f"{class_name}.work gave {name!r} with a value above {spec.most:g}, the `most` that sends() "
+                    "declares: nothing was sent. Declare a larger one, or scale the data"
                 )
             scaled = value.double() / custom.unit(spec)
             update[name] = scaled.round().long() if spec.wide else scaled.float()

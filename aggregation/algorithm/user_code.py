@@ -22,5 +22,7 @@ def user_code(algorithm: Algorithm, function: str) -> Generator[None]:
     except Exception as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]
         description = f"{type(error).__name__}: {error}".strip().rstrip(":")
-        location = f"{Path(frame.filename).name}, line {frame.lineno}"
-        raise OperatorError(f"{type(algorithm).__name__}.{function} failed: {description} ({location})") from error
+        file = Path(frame.filename).name
+        raise OperatorError(
+            f"{type(algorithm).__name__}.{function} failed: {description} ({file}, line {frame.lineno})"
+        ) from error

@@ -14,6 +14,8 @@ from murmur.clients.error_text import headline, public_text, traceback_text, wit
 from murmur.clients.task import load_task
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, without_markers
 from murmur.protocol.recipe import parse_recipe
+from murmur.tables.columns import Column
+from murmur.tables.values import convert
 
 CELL = "patient H00004 is HIV positive"
 TASK = f"""
@@ -102,3 +104,18 @@ def test_tracebacks_have_no_lines_of_markers() -> None:
     assert "return table.T @ table.T + table" in found
     assert "^" not in found and "~" not in found
     assert without_markers("a ^ b\n    ~~^^~~\nc\n  ^^^") == "a ^ b\nc"
+
+
+@pytest.mark.parametrize(
+    ("column", "cell", "words"),
+    [
+        (Column(type="whole"), "7.25", "is not a whole number"),
+        (Column(range=(0, 5)), "7.25", "is outside"),
+        (Column(), "seven", "is not a number"),
+        (Column(type="date"), "seven", "is not a date"),
+    ],
+)
+def test_the_coordinator_learns_what_is_wrong_with_a_cell_but_not_its_value(column: Column, cell: str, words: str):
+    with pytest.raises(OperatorError, match=words) as caught:
+        convert("dose", column, [cell], [2])
+    assert words in public_text(caught.value) and cell not in public_text(caught.value)
