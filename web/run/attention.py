@@ -17,12 +17,19 @@ from ..text.reasons import told
 from . import summary
 
 NAMES_STATE = (Why.PAUSED_BY, Why.STOPPED_BY, Why.INTERRUPTED)  # these reasons begin with the state of their run
-QUIET = 1 / 3  # share of the allowed silence after which a client is named
+QUIET_SHARE = 1 / 3  # a client counts as silent after this share of the time that would get it dropped
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Wait:
-    """A sentence about whom a round waits for. since, until: of a silent client, its last contact and its deadline."""
+    """The parts of a sentence about whom a round waits for.
+
+    Attributes:
+        who: The names of the clients.
+        then: A sentence about what happens next, or about the other clients.
+        since: The last contact with the client that has been silent longest; None if no client is silent.
+        until: When that client will be dropped.
+    """
 
     who: str
     then: str
@@ -31,38 +38,56 @@ class Wait:
 
 
 def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None:
-    """The silent clients of a round, or the last ones that others wait for; None if everybody works."""
+    """Return whom the open round of a running, real run waits for.
+
+    Silent clients come first. If there are none, the unfinished clients are named once they are fewer than half of
+    those that remain in the round.
+
+    Returns:
+        None if there is no such round, or no client stands out.
+    """
     if run.state != "running" or run.simulation or round is None or round.closed_at:
         return None
-    open_ones = [a for a in round.assignments if a.state in ("offered", "working") and not a.answered]
-    if not open_ones:
+
+    unfinished = [
+        assignment
+        for assignment in round.assignments
+        if assignment.state in ("offered", "working") and not assignment.answered
+    ]
+    if not unfinished:
         return None
+
+    def last_contact(assignment: AssignmentView) -> datetime:
+        times = (assignment.heard_at, assignment.updated_at, assignment.started_at)
+        return max((time for time in times if time), default=round.opened_at)
+
     patience_s = run.recipe.cohort.patience_s
-    silent = [a for a in open_ones if (now - _heard(a, round)).total_seconds() > patience_s * QUIET]
+    quiet_s = patience_s * QUIET_SHARE
+    silent = [assignment for assignment in unfinished if (now - last_contact(assignment)).total_seconds() > quiet_s]
     if silent:
-        first = min(silent, key=lambda a: _heard(a, round))
-        since = _heard(first, round)
+        silent.sort(key=last_contact)
+        silent_since = last_contact(silent[0])
         return Wait(
-            who=refusals.names([a.client for a in sorted(silent, key=lambda a: _heard(a, round))]),
-            then=_after_loss(round, len(silent)),
-            since=since,
-            until=since + timedelta(seconds=patience_s),
+            who=refusals.names([assignment.client for assignment in silent]),
+            then=_describe_consequence(round, len(silent)),
+            since=silent_since,
+            until=silent_since + timedelta(seconds=patience_s),
         )
-    if 2 * len(open_ones) < len([a for a in round.assignments if not a.lost]):
-        return Wait(who=refusals.names([a.client for a in open_ones]), then=_("All others have finished their part."))
+
+    remaining = [assignment for assignment in round.assignments if not assignment.lost]
+    if 2 * len(unfinished) < len(remaining):
+        stragglers = refusals.names([assignment.client for assignment in unfinished])
+        return Wait(who=stragglers, then=_("All others have finished their part."))
     return None
 
 
-def _heard(a: AssignmentView, round: RoundView) -> datetime:
-    return max((at for at in (a.heard_at, a.updated_at, a.started_at) if at), default=round.opened_at)
-
-
-def _after_loss(round: RoundView, silent: int) -> str:
-    """What happens if the silent clients do not come back, and what to do."""
+def _describe_consequence(round: RoundView, silent_count: int) -> str:
+    """Say what happens if the silent clients do not come back, and what to do."""
     if round.n == 0:
         return _("Another client is then asked for the first model.")
+
     count = summary.cohort(round)
-    left = count.left - silent
+    left = count.left - silent_count
     if count.needed and left < count.needed:
         return _(
             "Ask the site to check its agent: {left} clients would be left, {needed} are needed.",
@@ -74,63 +99,81 @@ def _after_loss(round: RoundView, silent: int) -> str:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Retry:
-    """A change of settings that could help a failed run, and the address of the form with it."""
+    """A change of settings that could help a failed run.
+
+    Attributes:
+        said: The change as text, such as "train.lr = 0.001".
+        address: The address of the form that starts a run, filled in with the change.
+    """
 
     said: str
     address: str
 
 
 def retry(run: RunView) -> Retry | None:
-    """The change that fits the cause of a failure; None if no setting would help."""
+    """Suggest the change of settings that fits the cause of a run's failure.
+
+    Returns:
+        The first remedy that applies. None if the run has not failed, or no setting would help.
+    """
     if run.state != "failed":
         return None
-    reasons = (*(run.cause.why.chain() if run.cause else ()), *run.why.chain())
-    codes = {code for r in reasons for code in (r.code, r.values.get("error"), r.values.get("refusal"))}
-    changes = next(filter(None, (change(run.recipe) for causes, change in _CHANGES if codes & causes)), None)
-    if not changes:
-        return None
-    said = ", ".join(f"{key} = {value}" for key, value in changes.items())
-    return Retry(said=said, address=f"/runs/new?source={quote(run.id, safe='')}&{urlencode(changes)}")
+
+    client_reasons = run.cause.why.chain() if run.cause else ()
+    codes: set[object] = set()
+    for reason in (*client_reasons, *run.why.chain()):
+        codes.update((reason.code, reason.values.get("error"), reason.values.get("refusal")))
+
+    for causes, remedy in _REMEDIES:
+        if not codes & causes:
+            continue
+        changes = remedy(run.recipe)
+        if changes:
+            description = ", ".join(f"{key} = {value}" for key, value in changes.items())
+            return Retry(said=description, address=f"/runs/new?source={quote(run.id, safe='')}&{urlencode(changes)}")
+    return None
 
 
-def _smaller(recipe: Recipe) -> Mapping[str, str]:
-    """Less memory for a step, and the same result."""
-    now = recipe.train.micro_batch
-    size = recipe.train.batch_size if now in (0, "auto") else int(now)
+def _halve_micro_batch(recipe: Recipe) -> Mapping[str, str]:
+    """Halve the micro-batch, so that a step needs less memory for the same result. Change nothing if it is 1."""
+    micro_batch = recipe.train.micro_batch
+    size = recipe.train.batch_size if micro_batch in (0, "auto") else int(micro_batch)
     return {"train.micro_batch": str(size // 2)} if size > 1 else {}
 
 
-def _slower(recipe: Recipe) -> Mapping[str, str]:
+def _lower_learning_rate(recipe: Recipe) -> Mapping[str, str]:
     return {"train.lr": f"{recipe.train.lr / 10:g}"}
 
 
-def _patient(recipe: Recipe) -> Mapping[str, str]:
+def _double_patience(recipe: Recipe) -> Mapping[str, str]:
     return {"cohort.patience_s": f"{2 * recipe.cohort.patience_s:g}"}
 
 
-def _masked(recipe: Recipe) -> Mapping[str, str]:
+def _enable_masking(recipe: Recipe) -> Mapping[str, str]:
     return {} if recipe.secure.on else {"secure.on": "true"}
 
 
 _DIVERGED = (Why.DIVERGED, Why.LOCAL_PART_DIVERGED, Why.ALGORITHM_DIVERGED, Why.UPDATE_NOT_FINITE, Why.STEP_DIVERGED)
-_CHANGES = (  # by the code of a reason, of a site's error or of its refusal
-    ({"out_of_memory"}, _smaller),
-    ({*_DIVERGED}, _slower),
-    ({"policy_plain"}, _masked),
-    ({Why.NO_CONTACT, Why.NO_PROGRESS}, _patient),
+# Each remedy follows the codes that call for it: those of a reason, of a site's error or of its refusal.
+_REMEDIES = (
+    ({"out_of_memory"}, _halve_micro_batch),
+    ({*_DIVERGED}, _lower_learning_rate),
+    ({"policy_plain"}, _enable_masking),
+    ({Why.NO_CONTACT, Why.NO_PROGRESS}, _double_patience),
 )
 
 
 def standing(run: RunView) -> str:
-    """The state of a run with its reason; if the reason names the state, only the reason."""
+    """Return the state of a run with its reason, or only the reason if that already names the state."""
     if not run.reason or run.why.code in NAMES_STATE:
         return told(run.why) or run.word
     return f"{run.word}: {told(run.why)}"
 
 
 def failure(run: RunView) -> str:
-    """The first cause of a failure with its site, as a sentence; empty if no client was lost."""
+    """Return a sentence with the first cause of a run's failure and its site; empty if no client was lost."""
     if run.state != "failed" or run.cause is None:
         return ""
+
     why = refusals.in_words(run.cause.why)
     return _("First failure at {client}: {why}.", client=run.cause.client, why=why.rstrip("."))

@@ -17,43 +17,61 @@ from ..paper.sections import Figure
 from ..text import labels
 from ..text.language import ENGLISH, speaking
 
-UNKNOWN = "unknown"  # model hubs' identifier for an unknown license
-MOST_LICENCE = 64
+UNKNOWN_LICENCE = "unknown"  # model hubs' identifier for an unknown license
+MAX_LICENCE_CHARS = 64
 FIGURES = "\n<!-- figures -->\n"  # before the images, which end the card
 
 
 def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = ()) -> str:
-    """The model card of a version, from the coordinator's data.
+    """Return the model card of a version, from the coordinator's data.
 
-    licence: an identifier such as apache-2.0, chosen by whoever releases the model. Raises OperatorError for an invalid
-    one. evaluations: of its file, newest first.
+    Args:
+        lineage: The version with its run and its origin.
+        licence: An identifier such as apache-2.0, chosen by whoever releases the model.
+        evaluations: The evaluations of the version's file, newest first.
+
+    Raises:
+        OperatorError: `licence` is not an identifier.
     """
-    if licence and (len(licence) > MOST_LICENCE or not licence.replace("-", "").replace(".", "").isalnum()):
+    if licence and (len(licence) > MAX_LICENCE_CHARS or not licence.replace("-", "").replace(".", "").isalnum()):
         raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
-    shown = current(evaluations)
-    images = list[str]()
-    parts = [_head(lineage, licence), _what(lineage), _lineage(lineage), _metrics(lineage, shown)]
-    parts += [_evaluations(shown, images), _privacy(lineage), _limits(lineage, shown), _licence(licence)]
-    text = "\n".join(line for part in parts for line in part) + "\n"
-    return text + (FIGURES + "\n" + "".join(images) if images else "")
+
+    current_evaluations = current(evaluations)
+    images: list[str] = []  # filled while the lines about the evaluations are generated
+    sections = [
+        _yaml_header(lineage, licence),
+        _introduction(lineage),
+        _lineage_section(lineage),
+        _metrics_section(lineage, current_evaluations),
+        _evaluation_sections(current_evaluations, images),
+        _privacy_section(lineage),
+        _limits_section(lineage, current_evaluations),
+        _licence_section(licence),
+    ]
+    card = "\n".join(line for section in sections for line in section) + "\n"
+    if images:
+        card += FIGURES + "\n" + "".join(images)
+    return card
 
 
-def _head(of: LineageView, licence: str) -> Iterator[str]:
-    v = of.version
+def _yaml_header(lineage: LineageView, licence: str) -> Iterator[str]:
+    """Yield the lines of the YAML header: the fields that model hubs read, and the known facts under `murmur`."""
+    version = lineage.version
     facts: dict[str, Any] = {
-        "model": of.run.name,
-        "task": of.run.recipe.task,
-        "run": v.run,
-        "version": v.n,
-        "sha256": v.sha256,
-        "parent": v.parent,
-        "contributors": of.contributors,
-        "recipe_sha256": of.recipe,
-        "code_sha256": of.code or None,
+        "model": lineage.run.name,
+        "task": lineage.run.recipe.task,
+        "run": version.run,
+        "version": version.n,
+        "sha256": version.sha256,
+        "parent": version.parent,
+        "contributors": lineage.contributors,
+        "recipe_sha256": lineage.recipe,
+        "code_sha256": lineage.code or None,
     }
+
     yield "---"
-    yield f"license: {licence or UNKNOWN}"
-    yield f"model_name: {json.dumps(of.run.name)}"
+    yield f"license: {licence or UNKNOWN_LICENCE}"
+    yield f"model_name: {json.dumps(lineage.run.name)}"
     yield "tags: [federated-learning, murmur]"
     yield "murmur:"
     yield from (f"  {name}: {json.dumps(value)}" for name, value in facts.items() if value is not None)
@@ -61,101 +79,119 @@ def _head(of: LineageView, licence: str) -> Iterator[str]:
     yield ""
 
 
-def _what(of: LineageView) -> Iterator[str]:
-    v = of.version
-    r = of.run.recipe
-    yield f"# {of.run.name}, version {v.n}"
+def _introduction(lineage: LineageView) -> Iterator[str]:
+    """Yield the card's title, a paragraph on how the model was made, and its aliases."""
+    version = lineage.version
+    recipe = lineage.run.recipe
+    yield f"# {lineage.run.name}, version {version.n}"
     yield ""
-    if not v.n:
-        yield f"The model that a run of the task `{r.task}` started from. No organization's data is in it."
+
+    if not version.n:
+        yield f"The model that a run of the task `{recipe.task}` started from. No organization's data is in it."
     else:
-        who = labels.many(of.contributors, "organization")
+        organizations = labels.many(lineage.contributors, "organization")
         yield (
-            f"A model for the task `{r.task}`, trained by federated learning: {who} trained on data of their own, "
-            f"which stayed where it is, and what they learned was combined. It came out of round {v.n} of {r.rounds}."
+            f"A model for the task `{recipe.task}`, trained by federated learning: {organizations} trained on data "
+            "of their own, which stayed where it is, and what they learned was combined. "
+            f"It came out of round {version.n} of {recipe.rounds}."
         )
-    if of.aliases:
+
+    if lineage.aliases:
         yield ""
-        yield f"When this card was written, {_listed(of.aliases)} pointed at this version."
+        yield f"When this card was written, {_list_as_code(lineage.aliases)} pointed at this version."
     yield ""
 
 
-def _lineage(of: LineageView) -> Iterator[str]:
-    v = of.version
-    r = of.run.recipe
+def _lineage_section(lineage: LineageView) -> Iterator[str]:
+    """Yield a table of where the version comes from, with the hashes that let a reader check it.
+
+    Version 0 is the initial model, so it has no rows about training.
+    """
+    version = lineage.version
+    recipe = lineage.run.recipe
     yield "## Lineage"
     yield ""
+
     rows: list[tuple[str, str]] = [
-        ("version", f"{v.n} of the run `{v.run}`"),
-        ("SHA-256", f"`{v.sha256}`"),
-        ("made from", f"`{v.parent}`" if v.parent else _start(of)),
-        ("made", f"{labels.date(v.created_at)} UTC"),
+        ("version", f"{version.n} of the run `{version.run}`"),
+        ("SHA-256", f"`{version.sha256}`"),
+        ("made from", f"`{version.parent}`" if version.parent else _describe_origin(lineage)),
+        ("made", f"{labels.date(version.created_at)} UTC"),
     ]
-    if v.n:
-        asked = v.contributors + len(v.missing)
+    if version.n:
+        asked = version.contributors + len(version.missing)
+        contributors = (
+            f"{lineage.contributors} in all rounds up to this one; in this one {version.contributors} of {asked} asked"
+        )
         rows += [
-            (
-                "contributors",
-                f"{of.contributors} in all rounds up to this one; in this one {v.contributors} of {asked} asked",
-            ),
-            ("local training", _training(r)),
-            ("updates", _updates(r)),
+            ("contributors", contributors),
+            ("local training", _describe_training(recipe)),
+            ("updates", _describe_updates(recipe)),
         ]
-        if of.origin:
-            rows.append(("the run started from", f"`{of.origin}`"))
-    if of.creator:
+        if lineage.origin:
+            rows.append(("the run started from", f"`{lineage.origin}`"))
+    if lineage.creator:
         rows.append(("first model", "created by a client from its installed task and the recipe's seed"))
     rows += [
-        ("recipe", f"SHA-256 `{of.recipe}`"),
-        ("code", _code(of)),
+        ("recipe", f"SHA-256 `{lineage.recipe}`"),
+        ("code", _describe_code(lineage)),
     ]
-    if of.manifest:
-        rows.append(("manifest of the round", f"SHA-256 `{of.manifest}`, checked by `murmur audit verify`"))
-    yield from _table(("", ""), rows)
+    if lineage.manifest:
+        rows.append(("manifest of the round", f"SHA-256 `{lineage.manifest}`, checked by `murmur audit verify`"))
+
+    yield from _markdown_table(("", ""), rows)
 
 
-def _start(of: LineageView) -> str:
-    return f"`{of.origin}`, a version of another run" if of.origin else "nothing: it is what the run started from"
+def _describe_origin(lineage: LineageView) -> str:
+    if lineage.origin:
+        return f"`{lineage.origin}`, a version of another run"
+    return "nothing: it is what the run started from"
 
 
-def _training(r: Recipe) -> str:
-    how = f"{r.train.steps:,} steps" if r.train.steps else labels.many(r.train.epochs, "epoch")
-    return f"{r.strategy.name}, {how} a round, {r.train.optimizer} at {r.train.lr:g}, batches of {r.train.batch_size}"
+def _describe_training(recipe: Recipe) -> str:
+    train = recipe.train
+    work = f"{train.steps:,} steps" if train.steps else labels.many(train.epochs, "epoch")
+    return f"{recipe.strategy.name}, {work} a round, {train.optimizer} at {train.lr:g}, batches of {train.batch_size}"
 
 
-def _updates(r: Recipe) -> str:
-    if not r.secure.on:
+def _describe_updates(recipe: Recipe) -> str:
+    if not recipe.secure.on:
         return "plain: the coordinator could read each one"
-    if r.secure.groups:
-        return f"masked: the coordinator could read the sums of {r.secure.groups} groups"
+    if recipe.secure.groups:
+        return f"masked: the coordinator could read the sums of {recipe.secure.groups} groups"
     return "masked: the coordinator could read their sum"
 
 
-def _code(of: LineageView) -> str:
-    if not of.code:
+def _describe_code(lineage: LineageView) -> str:
+    if not lineage.code:
         return "not known; each organization trained with the task that it has installed"
     return (
-        f"SHA-256 `{of.code}` of the task's file with which the run was started; each organization trained with the "
-        "task that it has installed, which the coordinator does not see"
+        f"SHA-256 `{lineage.code}` of the task's file with which the run was started; each organization trained with "
+        "the task that it has installed, which the coordinator does not see"
     )
 
 
-def _metrics(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
+def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
+    """Yield the metrics that the clients reported for this version, and a note on what their means can hide."""
     yield "## Metrics"
     yield ""
-    if of.metrics:
-        yield from _table(
-            ("metric", "value", "examples"),
-            sorted((m.name, labels.number(m.value), f"{m.count:,.0f}" if m.count else "hidden") for m in of.metrics),
-        )
+    if lineage.metrics:
+        rows: list[tuple[str, ...]] = []
+        for metric in lineage.metrics:
+            examples = f"{metric.count:,.0f}" if metric.count else "hidden"
+            rows.append((metric.name, labels.number(metric.value), examples))
+        yield from _markdown_table(("metric", "value", "examples"), sorted(rows))
         yield (
             "Reported by the organizations themselves, each on the data it kept for testing; the mean over all "
             "their examples together. Nobody has checked them."
         )
     else:
         yield "None were reported for this version."
+
     yield ""
-    unknown = "" if any(one.by_site for one in evaluations) else "single organizations or "
+
+    has_site_results = any(evaluation.by_site for evaluation in evaluations)
+    unknown = "" if has_site_results else "single organizations or "
     yield (
         f"Fairness: no figures for {unknown}groups of people are known here. A mean can hide that the "
         "model is worse for some of them: each organization should measure that on its own data."
@@ -163,40 +199,56 @@ def _metrics(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str
     yield ""
 
 
-def _evaluations(evaluations: Sequence[Evaluation], images: list[str]) -> Iterator[str]:
-    """Adds the figures to `images`. Sites get numbers instead of their names."""
-    sites = dict.fromkeys(site for one in evaluations for site in one.cohort)
-    for one in evaluations:
+def _evaluation_sections(evaluations: Sequence[Evaluation], images: list[str]) -> Iterator[str]:
+    """Yield a section for each evaluation, in English, with numbers instead of the sites' names.
+
+    A figure is only a reference in the text. Its definition, a long data URL, is appended to `images` for the end of
+    the card.
+    """
+    sites = dict.fromkeys(site for evaluation in evaluations for site in evaluation.cohort)
+    pseudonyms = {site: f"site {n}" for n, site in enumerate(sites, 1)}
+
+    for evaluation in evaluations:
+        # The model that it was compared with is named by its hash.
+        renamed = evaluation.model_copy(update={"against_name": f"model {evaluation.against[:12]}"})
         with speaking(ENGLISH):
-            other = {"against_name": f"model {one.against[:12]}"}
-            section = evaluation_section(one.model_copy(update=other), {s: f"site {n}" for n, s in enumerate(sites, 1)})
-        yield from (f"## Evaluation of {labels.date(one.created_at)} UTC", "")
+            section = evaluation_section(renamed, pseudonyms)
+
+        yield f"## Evaluation of {labels.date(evaluation.created_at)} UTC"
+        yield ""
         for part in section.parts:
             if isinstance(part, Figure):
-                key = f"figure-{len(images) + 1}"
-                images.append(f"[{key}]: data:image/svg+xml;base64,{base64.b64encode(part.svg.encode()).decode()}\n")
-                yield from (f"![{part.caption}][{key}]", "")
+                reference = f"figure-{len(images) + 1}"
+                encoded_svg = base64.b64encode(part.svg.encode()).decode()
+                images.append(f"[{reference}]: data:image/svg+xml;base64,{encoded_svg}\n")
+                yield f"![{part.caption}][{reference}]"
+                yield ""
             else:
-                yield from (f"{part.caption}:", "", *_table(tuple(part.rows[0]), [*map(tuple, part.rows[1:])]))
-        yield from (" ".join([*section.notes, *section.warnings, "No noise protects these figures."]), "")
+                yield f"{part.caption}:"
+                yield ""
+                yield from _markdown_table(tuple(part.rows[0]), [tuple(row) for row in part.rows[1:]])
+        yield " ".join([*section.notes, *section.warnings, "No noise protects these figures."])
+        yield ""
 
 
-def _privacy(of: LineageView) -> Iterator[str]:
-    dp = of.run.recipe.dp
+def _privacy_section(lineage: LineageView) -> Iterator[str]:
+    """Yield the differential privacy that was spent up to this version, or say why there is no figure."""
+    dp = lineage.run.recipe.dp
     yield "## Privacy"
     yield ""
-    if of.privacy:
-        yield f"Differential privacy: {of.privacy.text}, after {labels.many(of.privacy.spent, 'sum')}."
-        if of.privacy.meaning:
-            yield of.privacy.meaning
+
+    if lineage.privacy:
+        yield f"Differential privacy: {lineage.privacy.text}, after {labels.many(lineage.privacy.spent, 'sum')}."
+        if lineage.privacy.meaning:
+            yield lineage.privacy.meaning
         yield ""
         yield "Assumed:"
         yield ""
-        yield from (f"- {line}" for line in of.privacy.assumptions)
-        if of.run.privacy and of.run.privacy != of.privacy:
+        yield from (f"- {line}" for line in lineage.privacy.assumptions)
+        if lineage.run.privacy and lineage.run.privacy != lineage.privacy:
             yield ""
-            yield f"Whoever sees the run's later versions as well has: {of.run.privacy.text}."
-    elif not of.version.n:
+            yield f"Whoever sees the run's later versions as well has: {lineage.run.privacy.text}."
+    elif not lineage.version.n:
         yield "Nothing was spent: nobody's data is in it."
     elif dp.mode == "local":
         yield (
@@ -207,41 +259,50 @@ def _privacy(of: LineageView) -> Iterator[str]:
         yield "No differential privacy: nothing bounds what the model tells of the data that it was trained on."
     else:
         yield "The run adds noise; what it comes to at this version is not known."
-    if of.origin:
+
+    if lineage.origin:
         yield ""
-        yield f"What {of.origin} had spent before is not part of this."
+        yield f"What {lineage.origin} had spent before is not part of this."
     yield ""
 
 
-def _limits(of: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
+def _limits_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
+    """Yield a list of caveats: an unfinished run, missing organizations, and where the model was measured."""
     yield "## Limits"
     yield ""
-    if of.version.n and not of.run.over:
+
+    if lineage.version.n and not lineage.run.over:
         yield "- The run had not ended when this card was written."
-    if of.run.state in ("failed", "stopped"):
-        yield f"- The run was not brought to its end: it {'failed' if of.run.state == 'failed' else 'was stopped'}."
-    if gone := len(of.version.missing):
-        yield f"- {labels.many(gone, 'organization')} asked for this round {'is' if gone == 1 else 'are'} not in it."
-    if outside := {site for one in evaluations for site in one.by_site} & {*of.run.recipe.cohort.hold_out}:
-        yield f"- It was measured at {labels.many(len(outside), 'organization')} that its run held out of training."
+    if lineage.run.state in ("failed", "stopped"):
+        outcome = "failed" if lineage.run.state == "failed" else "was stopped"
+        yield f"- The run was not brought to its end: it {outcome}."
+    if missing_count := len(lineage.version.missing):
+        verb = "is" if missing_count == 1 else "are"
+        yield f"- {labels.many(missing_count, 'organization')} asked for this round {verb} not in it."
+
+    evaluated_sites = {site for evaluation in evaluations for site in evaluation.by_site}
+    held_out = evaluated_sites & set(lineage.run.recipe.cohort.hold_out)
+    if held_out:
+        yield f"- It was measured at {labels.many(len(held_out), 'organization')} that its run held out of training."
     else:
         yield "- It was measured on data of the organizations that trained it. What it does elsewhere is not known."
     yield "- For what it may be used, and for what not, is stated by whoever releases it, not here."
     yield ""
 
 
-def _licence(licence: str) -> Iterator[str]:
+def _licence_section(licence: str) -> Iterator[str]:
     yield "## Licence"
     yield ""
     yield licence or "Not stated. Whoever releases the model states it; until then nobody else may use it."
 
 
-def _listed(names: tuple[str, ...]) -> str:
+def _list_as_code(names: tuple[str, ...]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def _table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> Iterator[str]:
-    yield f"| {' | '.join(head)} |"
-    yield f"|{'---|' * len(head)}"
+def _markdown_table(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> Iterator[str]:
+    """Yield the lines of a Markdown table, and an empty line after it."""
+    yield f"| {' | '.join(header)} |"
+    yield f"|{'---|' * len(header)}"
     yield from (f"| {' | '.join(row)} |" for row in rows)
     yield ""

@@ -15,12 +15,19 @@ from ..text.refusals import in_words
 from ..text.refusals import names as list_names
 
 ROUNDS = 60  # maximum length of the strip, the newest rounds
-ROWS = 30
+ROWS = 30  # maximum number of clients in the table
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Person:
-    """A client. counted, asked: numbers of rounds; missed: why it was last missing, empty if it never was."""
+class ClientParticipation:
+    """One client's row in the table of participation.
+
+    Attributes:
+        strip: A picture with one cell for each round.
+        counted: The number of rounds that it contributed to.
+        asked: The number of rounds that it was expected in.
+        missed: The last round that it missed, with the reason; empty if it missed none.
+    """
 
     client: str
     strip: Markup
@@ -35,70 +42,124 @@ class Person:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class People:
-    rows: list[Person]
+class Participation:
+    """The table of participation.
+
+    Attributes:
+        more: The number of clients that have no row.
+        first: The number of the first round that the table covers; 0 if there is none.
+        last: The number of the last such round.
+    """
+
+    rows: list[ClientParticipation]
     more: int
     first: int
     last: int
     absences: str = ""  # a sentence about the clients that missed rounds
 
 
-def people(detail: RunDetail) -> People:
-    """The clients of a run's finished training rounds; if there are many, those that were missing most often."""
-    rounds = [r for r in detail.rounds if r.kind == "train" and r.state == "committed"][-ROUNDS:]
-    parts = [{a.client: a for a in r.assignments} for r in rounds]
-    names = sorted({name for part in parts for name in part})
-    everyone = _asks_everyone(detail)
-    rows = [_person(name, [(r.n, p.get(name)) for r, p in zip(rounds, parts, strict=True)], everyone) for name in names]
+def people(detail: RunDetail) -> Participation:
+    """Return how each client took part in the newest committed training rounds of a run.
+
+    Clients are sorted by name. If there are more than `ROWS`, those that were missing most often are listed.
+    """
+    rounds = [round for round in detail.rounds if round.kind == "train" and round.state == "committed"][-ROUNDS:]
+    cohorts = [{assignment.client: assignment for assignment in round.assignments} for round in rounds]
+    clients = sorted({client for cohort in cohorts for client in cohort})
+    asks_everyone = _asks_everyone(detail)
+
+    rows: list[ClientParticipation] = []
+    for client in clients:
+        history = [(round.n, cohort.get(client)) for round, cohort in zip(rounds, cohorts, strict=True)]
+        rows.append(_summarize_client(client, history, asks_everyone))
     if len(rows) > ROWS:
-        rows.sort(key=lambda p: (p.counted - p.asked, p.client))
-    first, last = (rounds[0].n, rounds[-1].n) if rounds else (0, 0)
-    absent = [f"{p.client} ({_('{n} of {of}', n=p.counted, of=p.asked)})" for p in rows if everyone and p.missed]
-    text = _("Not in all of rounds {first} to {last}: {clients}", first=first, last=last, clients=list_names(absent))
-    return People(
-        rows=rows[:ROWS], more=max(0, len(rows) - ROWS), first=first, last=last, absences=text if absent else ""
+        rows.sort(key=lambda row: (row.counted - row.asked, row.client))
+
+    absentees: list[str] = []
+    for row in rows:
+        if asks_everyone and row.missed:
+            attendance = _("{n} of {of}", n=row.counted, of=row.asked)
+            absentees.append(f"{row.client} ({attendance})")
+
+    first = rounds[0].n if rounds else 0
+    last = rounds[-1].n if rounds else 0
+    absences = _(
+        "Not in all of rounds {first} to {last}: {clients}", first=first, last=last, clients=list_names(absentees)
+    )
+    return Participation(
+        rows=rows[:ROWS], more=max(0, len(rows) - ROWS), first=first, last=last, absences=absences if absentees else ""
     )
 
 
 def left_out(detail: RunDetail) -> dict[int, set[str]]:
-    """By round, the clients of other rounds that it lacks. Empty if rounds draw a cohort, and so all are samples."""
-    rounds = [r for r in detail.rounds if r.state == "committed" and _asks_everyone(detail)]
-    everyone = {a.client for r in rounds for a in r.assignments}
-    return {r.n: everyone - {a.client for a in r.assignments if a.state == "counted"} for r in rounds}
+    """Return, by committed round, the run's clients that did not contribute to it.
+
+    The result is empty for simulations, and if rounds draw a cohort, because every round is then a sample.
+    """
+    rounds = [round for round in detail.rounds if round.state == "committed" and _asks_everyone(detail)]
+    all_clients = {assignment.client for round in rounds for assignment in round.assignments}
+
+    missing: dict[int, set[str]] = {}
+    for round in rounds:
+        contributors = {assignment.client for assignment in round.assignments if assignment.state == "counted"}
+        missing[round.n] = all_clients - contributors
+    return missing
 
 
 def _asks_everyone(detail: RunDetail) -> bool:
+    """Return whether this is a real run whose rounds invite all available clients instead of a sample."""
     return not detail.run.recipe.cohort.size and not detail.run.simulation
 
 
-def _person(name: str, parts: list[tuple[int, AssignmentView | None]], everyone: bool) -> Person:
-    """everyone: rounds ask all available clients, so after its first round, it has missed those that did not."""
-    first = next(n for n, a in parts if a is not None)
-    asked = [(n, a) for n, a in parts if a is not None or (everyone and n > first)]
-    missed = [(n, a) for n, a in asked if a is None or a.state != "counted"]
-    counted = len(asked) - len(missed)
-    cells = [_cell(n, a) for n, a in parts]
-    last = ""
+def _summarize_client(
+    client: str, history: list[tuple[int, AssignmentView | None]], asks_everyone: bool
+) -> ClientParticipation:
+    """Count the rounds that a client contributed to and missed, and draw them as a strip.
+
+    Args:
+        client: The client's name.
+        history: Each round's number, with the client's assignment or None if the round did not invite it.
+        asks_everyone: Whether rounds invite all available clients. After its first round, the client has then missed
+            the rounds that did not invite it.
+    """
+    first_round = next(n for n, assignment in history if assignment is not None)
+    expected = [
+        (n, assignment) for n, assignment in history if assignment is not None or (asks_everyone and n > first_round)
+    ]
+    missed = [(n, assignment) for n, assignment in expected if assignment is None or assignment.state != "counted"]
+    counted = len(expected) - len(missed)
+
+    last_miss = ""
     if missed:
-        n, a = missed[-1]
-        why = _("not available")
-        if a is not None:
-            why = _("too late") if a.late else in_words(a.why, brief=True) or labels.ASSIGNMENT[a.state][0].lower()
-        last = _("round {n}: {why}", n=n, why=why)
+        n, assignment = missed[-1]
+        last_miss = _("round {n}: {why}", n=n, why=_explain_miss(assignment))
+
+    cells = [_round_cell(n, assignment) for n, assignment in history]
     label = _(
         "{client} is in {n} of {versions}",
-        client=name,
+        client=client,
         n=counted,
-        versions=many(len(asked), "version"),
+        versions=many(len(expected), "version"),
     )
-    return Person(client=name, strip=svg.strip(cells, label=label), counted=counted, asked=len(asked), missed=last)
+    return ClientParticipation(
+        client=client, strip=svg.strip(cells, label=label), counted=counted, asked=len(expected), missed=last_miss
+    )
 
 
-def _cell(n: int, a: AssignmentView | None) -> svg.Cell:
-    if a is None:
+def _explain_miss(assignment: AssignmentView | None) -> str:
+    """Say briefly why a client missed a round. If no reason is known, name the state of its assignment."""
+    if assignment is None:
+        return _("not available")
+    if assignment.late:
+        return _("too late")
+    return in_words(assignment.why, brief=True) or labels.ASSIGNMENT[assignment.state][0].lower()
+
+
+def _round_cell(n: int, assignment: AssignmentView | None) -> svg.Cell:
+    if assignment is None:
         return svg.Cell(tone="todo", title=_("Round {n}: not asked", n=n))
-    if a.state == "counted":
+    if assignment.state == "counted":
         return svg.Cell(tone="ok", title=_("Round {n}: in version {n}", n=n))
-    if a.late:
+    if assignment.late:
         return svg.Cell(tone="now", title=_("Round {n}: too late", n=n))
     return svg.Cell(tone="bad", title=_("Round {n}: missing", n=n))

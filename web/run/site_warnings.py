@@ -11,28 +11,41 @@ from ..text.refusals import names
 
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
-    """Sentences for the run's page and for the terminal."""
+    """Yield the warnings about a run's sites as sentences, for the run's page and for the terminal."""
     run = detail.run
-    code = detail.run.code[:12]
-    if other := sorted(site for site, of in run.other_code.items() if of):
+    code_hash = run.code[:12]
+
+    # `other_code` has the hash of each site whose code differs, or "" if its agent is too old for the recipe.
+    with_other_code = sorted(site for site, site_hash in run.other_code.items() if site_hash)
+    if with_other_code:
         if run.recipe.task_sha256:
-            yield _("Left out while the task's code is not {code}: {clients}.", clients=names(other), code=code)
+            yield _(
+                "Left out while the task's code is not {code}: {clients}.",
+                clients=names(with_other_code),
+                code=code_hash,
+            )
         else:
             yield _(
                 'The task has other code at {clients}. Install the same files and class everywhere, or set task_sha256 = "{code}" to leave out sites with other files.',  # noqa: E501
-                clients=names(other),
-                code=code,
+                clients=names(with_other_code),
+                code=code_hash,
             )
-    if old := sorted(site for site, of in run.other_code.items() if not of):
-        yield _("Left out until their agents are upgraded, as the recipe needs: {clients}.", clients=names(old))
+
+    outdated = sorted(site for site, site_hash in run.other_code.items() if not site_hash)
+    if outdated:
+        yield _("Left out until their agents are upgraded, as the recipe needs: {clients}.", clients=names(outdated))
+
     if held_out := run.recipe.cohort.hold_out:
         yield _("Held out of training: {clients}. An evaluation measures the model there.", clients=names(held_out))
+
     if run.test_only:
         yield _(
             "No training data at {clients}: only the final version is measured there.", clients=names(run.test_only)
         )
-    sites = run.best[run.metric].sites if run.metric else ()
-    if sites and any(m.name == run.metric and m.sites != sites for m in detail.metrics):
+
+    sites_of_best = run.best[run.metric].sites if run.metric else ()
+    if sites_of_best and any(point.name == run.metric and point.sites != sites_of_best for point in detail.metrics):
         yield _(
-            "Not all versions were measured at the same sites. The best is that of {clients}.", clients=names(sites)
+            "Not all versions were measured at the same sites. The best is that of {clients}.",
+            clients=names(sites_of_best),
         )

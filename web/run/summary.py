@@ -9,7 +9,7 @@ from datetime import datetime
 from markupsafe import Markup
 
 from murmur.protocol.messages import OF_TRAINING
-from murmur.protocol.views import AssignmentView, Best, RoundView, RunDetail
+from murmur.protocol.views import AssignmentView, Best, MetricPoint, RoundView, RunDetail
 
 from .. import svg
 from ..charts.plot import plot
@@ -19,10 +19,11 @@ from ..text.reasons import told
 
 STRIP_CELLS = 120  # with more rounds, neighbours share a cell
 TABLE_CLIENTS = 40  # rows of the cohort's table; the others are only counted
-SENT = ("uploaded", "counted")
-PACE_ROUNDS = 12  # used to estimate the remaining time
-SPARK_VALUES = 80
-FIRST = {"accuracy": 0, "loss": 1}  # these metrics come first, others in the recipe's order
+SENT_STATES = ("uploaded", "counted")
+PACE_ROUNDS = 12  # rounds to read for an estimate of the remaining time
+SPARK_VALUES = 80  # maximum number of values in a sparkline
+METRIC_RANK = {"accuracy": 0, "loss": 1}  # these metrics come first, others in the recipe's order
+METRIC_INK = {"accuracy": "a", "loss": "b"}  # other metrics alternate between the inks c and d
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -36,7 +37,15 @@ class PhaseStep:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CohortCount:
-    """Numbers of clients: selected, remaining, sent, lost; and the minimum for the sum (0: groups have their own)."""
+    """The numbers of clients in a round.
+
+    Attributes:
+        asked: Those that were selected.
+        left: Those that were not lost.
+        sent: Those whose update has arrived.
+        lost: Those that failed or were dropped.
+        needed: The minimum for the sum; 0 if the round has groups, which have their own.
+    """
 
     asked: int
     left: int
@@ -47,7 +56,15 @@ class CohortCount:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Chart:
-    """A metric with its newest value, its last change, and its chart."""
+    """A metric with its chart.
+
+    Attributes:
+        newest: Its newest value.
+        change: The difference from the value before that; None if there is only one.
+        version: The version with the newest value.
+        ink: The colour of its line.
+        marked: The names of the clients that the marked points were measured without.
+    """
 
     name: str
     newest: float
@@ -56,30 +73,45 @@ class Chart:
     picture: Markup
     ink: str
     best: Best | None
-    marked: str = ""  # the clients that the marked points lack
+    marked: str = ""
 
 
 def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
-    """The phases of a round with the current one marked; all are pending if there is no round."""
-    table = labels.SECURE if secure else labels.PLAIN
+    """Return the phases of a round, each marked as done, current or pending.
+
+    All are pending if there is no round, or if its state is no phase, as after a failure.
+    """
+    phase_table = labels.SECURE if secure else labels.PLAIN
+    keys = [row[0] for row in phase_table]
     state = round.state if round else ""
+    if state == "committed":
+        current_index = len(keys)
+    elif state in keys:
+        current_index = keys.index(state)
+    else:
+        current_index = -1
+
     evaluate = bool(round and round.kind == "evaluate")
-    order = [row[0] for row in table]
-    at = len(order) if state == "committed" else order.index(state) if state in order else -1
-    found: list[PhaseStep] = []
-    for i, key in enumerate(order):
-        now, done = labels.phase(key, secure=secure, evaluate=evaluate) or (key, key)
-        place = "done" if i < at else "now" if i == at else "todo"
-        found.append(PhaseStep(key=key, word=now if place == "now" else done, state=place))
-    return found
+    phases: list[PhaseStep] = []
+    for i, key in enumerate(keys):
+        current_word, other_word = labels.phase(key, secure=secure, evaluate=evaluate) or (key, key)
+        if i < current_index:
+            phases.append(PhaseStep(key=key, word=other_word, state="done"))
+        elif i == current_index:
+            phases.append(PhaseStep(key=key, word=current_word, state="now"))
+        else:
+            phases.append(PhaseStep(key=key, word=other_word, state="todo"))
+    return phases
 
 
 def position(detail: RunDetail) -> tuple[str, str]:
-    """A run's progress in two parts: "Round 18", "of 25"; or "Final evaluation", "after 25 rounds"."""
+    """Return a run's progress in two parts: "Round 18", "of 25"; or "Final evaluation", "after 25 rounds"."""
     run = detail.run
     current = detail.current
-    if run.recipe.run_kind.rules.rounds_are_limit:
-        return many(run.round, "round") if run.over else _("Round {n}", n=run.round + 1), ""
+    if run.recipe.run_kind.rules.rounds_are_limit:  # as for an analysis, which has no planned number of rounds
+        progress = many(run.round, "round") if run.over else _("Round {n}", n=run.round + 1)
+        return progress, ""
+
     if run.over:
         return many(run.round, "round"), _("of {n}", n=run.rounds)
     if not run.has_model:
@@ -90,207 +122,290 @@ def position(detail: RunDetail) -> tuple[str, str]:
 
 
 def creating(round: RoundView | None) -> str:
-    """Who creates the run's first model, as a sentence."""
+    """Return a sentence about who creates the run's first model."""
     if round is None or not round.assignments:
         return _("Choosing a client to create the first model.")
     return _("{client} is creating the first model.", client=round.assignments[0].client)
 
 
 def cohort(round: RoundView) -> CohortCount:
-    lost = sum(a.lost for a in round.assignments)
+    """Count the clients of a round by their state."""
+    lost = sum(assignment.lost for assignment in round.assignments)
     return CohortCount(
         asked=len(round.assignments),
         left=len(round.assignments) - lost,
-        sent=sum(a.state in SENT for a in round.assignments),
+        sent=sum(assignment.state in SENT_STATES for assignment in round.assignments),
         lost=lost,
         needed=0 if round.groups else round.threshold,
     )
 
 
 def groups(round: RoundView) -> list[tuple[str, str]]:
-    """Each group's size, or why it was dropped, with a tone; empty without groups."""
-    found: list[tuple[str, str]] = []
-    for g in round.groups:
-        if g.left == g.clients:
-            found.append((_("Group {n}: {said}", n=g.n, said=many(g.clients, "client")), "mute"))
-        elif g.left:
-            said = _("{n} of {clients}", n=g.left, clients=many(g.clients, "client"))
-            found.append((_("Group {n}: {said}", n=g.n, said=said), "warn"))
+    """Return a text and a tone for each group of a round: its size, or why it was dropped."""
+    descriptions: list[tuple[str, str]] = []
+    for group in round.groups:
+        if group.left == group.clients:
+            status = many(group.clients, "client")
+            tone = "mute"
+        elif group.left:
+            status = _("{n} of {clients}", n=group.left, clients=many(group.clients, "client"))
+            tone = "warn"
         else:
-            found.append((_("Group {n}: {said}", n=g.n, said=told(g.why) or _("lost")), "bad"))
-    return found
+            status = told(group.why) or _("lost")
+            tone = "bad"
+        descriptions.append((_("Group {n}: {said}", n=group.n, said=status), tone))
+    return descriptions
 
 
 def waits_for(round: RoundView | None) -> str:
-    """Why a round waits for clients to come online, before it begins or to unmask its sum; empty otherwise."""
+    """Say why a round waits for clients to come online, before it begins or to unmask its sum; otherwise return ""."""
     return told(round.why) if round and round.state in ("selecting", "revealing") else ""
 
 
 def absent(round: RoundView) -> list[str]:
-    """Selected clients that did not contribute, with the reason, for a row of a table."""
-    return refusals.absent((a.client, a.why) for a in round.assignments if a.lost)
+    """Return lines about the selected clients that did not contribute and their reasons, for a row of a table."""
+    return refusals.absent((assignment.client, assignment.why) for assignment in round.assignments if assignment.lost)
 
 
 def summed_before(round: RoundView) -> bool:
-    """Whether a client refused because the run repeats an earlier one with other clients."""
-    return any(a.why.values.get("refusal") == "summed_before" for a in round.assignments)
+    """Return whether a client refused because the run repeats an earlier one with other clients."""
+    return any(assignment.why.values.get("refusal") == "summed_before" for assignment in round.assignments)
 
 
 def standing(count: CohortCount, *, secure: bool) -> tuple[str, str]:
-    """A sentence with its tone: how many more losses the attempt can tolerate."""
+    """Return a sentence about how many more clients the attempt can lose, and the sentence's tone."""
     if not count.asked:
         return _("The clients of this round are not chosen yet."), "mute"
     if not count.needed:
         return _("{clients} taking part.", clients=many(count.left, "client")), "mute"
+
     spare = count.left - count.needed
     clients = many(count.left, "client")
-    end = _("this attempt is dropped and no update of it can be read") if secure else _("this attempt is tried again")
+    if secure:
+        consequence = _("this attempt is dropped and no update of it can be read")
+    else:
+        consequence = _("this attempt is tried again")
+
     if spare < 0:
-        return _("{clients} left, {n} needed: {end}.", clients=clients, n=count.needed, end=end), "bad"
+        return _("{clients} left, {n} needed: {end}.", clients=clients, n=count.needed, end=consequence), "bad"
     if spare == 0:
-        said = _("All {n} remaining clients are needed. If one more is lost, {end}.", n=count.left, end=end)
-        return said, "warn"
+        sentence = _("All {n} remaining clients are needed. If one more is lost, {end}.", n=count.left, end=consequence)
+        return sentence, "warn"
     return _("{clients} taking part; the round can lose {n} more.", clients=clients, n=spare), "ok"
 
 
 def shown_clients(round: RoundView) -> list[AssignmentView]:
-    """The rows of the cohort's table: all by name, or for a large cohort those with problems first."""
+    """Return the rows of the cohort's table: all by name, or the first of a large cohort, those with problems first."""
     if len(round.assignments) <= TABLE_CLIENTS:
-        return sorted(round.assignments, key=lambda a: a.client)
+        return sorted(round.assignments, key=lambda assignment: assignment.client)
+
     rank = {"failed": 0, "dropped": 0, "working": 1, "offered": 2, "uploaded": 3, "counted": 4}
-    return sorted(round.assignments, key=lambda a: (rank[a.state], a.client))[:TABLE_CLIENTS]
+    return sorted(round.assignments, key=lambda assignment: (rank[assignment.state], assignment.client))[:TABLE_CLIENTS]
 
 
-def share(a: AssignmentView) -> float | None:
-    """A client's progress, 0 to 1; None if unknown."""
-    if a.state in SENT:
+def share(assignment: AssignmentView) -> float | None:
+    """Return a client's progress from 0 to 1, or None if it is unknown."""
+    if assignment.state in SENT_STATES:
         return 1.0
-    return min(a.step / a.steps, 1.0) if a.state == "working" and a.steps else None
+    if assignment.state == "working" and assignment.steps:
+        return min(assignment.step / assignment.steps, 1.0)
+    return None
 
 
 def remaining_s(detail: RunDetail, now: datetime) -> float | None:
-    """Estimated seconds until the run's last round, from the pace of its last ten; None if unknown.
+    """Estimate the seconds until the run's last round ends, from the pace of its last ten rounds.
 
-    It is unknown before two rounds are done, while the run is paused, and while it waits for clients.
+    Returns:
+        None before two rounds are done, unless the run is running, and while it waits for clients.
     """
     run = detail.run
-    done = [r for r in detail.rounds if r.kind == "train" and r.state == "committed" and r.closed_at][-11:]
-    if run.state != "running" or waits_for(detail.current) or len(done) < 2:
+    committed = [
+        round for round in detail.rounds if round.kind == "train" and round.state == "committed" and round.closed_at
+    ]
+    recent = committed[-11:]  # the ends of eleven rounds give the durations of ten
+    if run.state != "running" or waits_for(detail.current) or len(recent) < 2:
         return None
-    first = done[0].closed_at
-    last = done[-1].closed_at
-    assert first is not None and last is not None
-    pace_s = (last - first).total_seconds() / (len(done) - 1)
-    # a round that takes longer than usual does not delay the estimated end
-    since_s = min((now - last).total_seconds(), pace_s)
-    return max(0.0, pace_s * (run.rounds - run.round) - since_s)
+
+    first_end = recent[0].closed_at
+    last_end = recent[-1].closed_at
+    assert first_end is not None and last_end is not None
+    pace_s = (last_end - first_end).total_seconds() / (len(recent) - 1)
+
+    # A round that takes longer than usual does not delay the estimated end.
+    current_round_s = min((now - last_end).total_seconds(), pace_s)
+    return max(0.0, pace_s * (run.rounds - run.round) - current_round_s)
 
 
 def progress_strip(detail: RunDetail) -> Markup:
-    """One cell per round of the run: done, failed, in progress or pending. An analysis has no planned number."""
+    """Draw one cell for each planned round of a run: done, failed, in progress or pending.
+
+    With more than `STRIP_CELLS` rounds, neighbours share a cell. An analysis has no planned number, and gets no strip.
+    """
     run = detail.run
     if run.recipe.run_kind.rules.rounds_are_limit:
         return Markup()
-    failed = {r.n for r in detail.rounds if r.kind == "train" and r.state == "failed"}
-    going_on = detail.current and detail.current.state != "committed" and not run.over
-    current = detail.current.n if detail.current and going_on else None
+
+    failed_rounds = {round.n for round in detail.rounds if round.kind == "train" and round.state == "failed"}
+    current_round = None
+    if detail.current and detail.current.state != "committed" and not run.over:
+        current_round = detail.current.n
+
     cells: list[svg.Cell] = []
-    count = min(run.rounds, STRIP_CELLS)
-    for i in range(count):
-        first = run.rounds * i // count + 1
-        last = run.rounds * (i + 1) // count
-        held = range(first, last + 1)
-        tone = "todo"
-        said = _("not started")
-        if current in held:
+    cell_count = min(run.rounds, STRIP_CELLS)
+    for i in range(cell_count):
+        first = run.rounds * i // cell_count + 1
+        last = run.rounds * (i + 1) // cell_count
+        cell_rounds = range(first, last + 1)
+
+        if current_round in cell_rounds:
             tone = "now"
-            said = _("paused") if run.state == "paused" else _("in progress")
+            status = _("paused") if run.state == "paused" else _("in progress")
         elif last <= run.round:
             tone = "ok"
-            said = _("done")
-        elif any(n in failed for n in held):
+            status = _("done")
+        elif any(n in failed_rounds for n in cell_rounds):
             tone = "bad"
-            said = _("failed")
+            status = _("failed")
+        else:
+            tone = "todo"
+            status = _("not started")
+
         name = _("Round {n}", n=first) if first == last else _("Rounds {first} to {last}", first=first, last=last)
-        cells.append(svg.Cell(tone=tone, title=_("{name}: {said}", name=name, said=said)))
+        cells.append(svg.Cell(tone=tone, title=_("{name}: {said}", name=name, said=status)))
     return svg.strip(cells, label=_("{n} of {of} rounds done", n=run.round, of=run.rounds))
 
 
 def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[str]] = {}) -> list[Chart]:
-    """A chart for each metric with values; accuracy and loss first.
+    """Return a chart for each metric with values: accuracy and loss first, then in the recipe's order.
 
-    log: with logarithmic y axes. partial: by round, the clients that it lacks.
+    Args:
+        detail: The run with its metrics.
+        log: Whether the y axes are logarithmic.
+        partial: By round, the clients that it lacks. The values that such a round measured are marked.
     """
-    by_name: dict[str, list[svg.Point]] = {}
-    for m in detail.metrics:
+    points_by_metric: dict[str, list[svg.Point]] = {}
+    for measurement in detail.metrics:
+        points_by_metric.setdefault(measurement.name, []).append(_make_point(measurement))
+
+    recipe_metrics = detail.run.recipe.metrics
+    names = [name for name in recipe_metrics if name in points_by_metric]
+    names += [name for name in points_by_metric if name not in recipe_metrics]
+
+    metric_charts: list[Chart] = []
+    for i, name in enumerate(sorted(names, key=_metric_rank)):
+        points = sorted(points_by_metric[name], key=lambda point: point.x)
+        ink = METRIC_INK.get(name, "cd"[i % 2])
+        metric_charts.append(_draw_chart(detail, name, points, ink=ink, log=log, missing_by_round=partial))
+    return metric_charts
+
+
+def _make_point(measurement: MetricPoint) -> svg.Point:
+    """Return a version's value as a point of a chart, with its tooltip."""
+    value_text = labels.number(measurement.value)
+    if measurement.count:
         note = _(
-            "Version {n}: {value} over {count:,.0f} examples", n=m.version, value=labels.number(m.value), count=m.count
+            "Version {n}: {value} over {count:,.0f} examples",
+            n=measurement.version,
+            value=value_text,
+            count=measurement.count,
         )
-        note = note if m.count else _("Version {n}", n=m.version) + ": " + labels.number(m.value)  # a hidden count is 0
-        by_name.setdefault(m.name, []).append(svg.Point(x=m.version, y=m.value, note=note))
-    wanted = list(detail.run.recipe.metrics)
-    wanted += [n for n in by_name if n not in wanted]
-    found: list[Chart] = []
-    for name in sorted((n for n in wanted if n in by_name), key=lambda n: FIRST.get(n, 2)):
-        points = sorted(by_name[name], key=lambda p: p.x)
-        newest = points[-1]
-        best = detail.run.best.get(name)
-        ink = {0: "a", 1: "b"}.get(FIRST.get(name, 2), "cd"[len(found) % 2])
-        label = _(
-            "{metric} by version: {first} at version {from_n:.0f}, {newest} at version {n:.0f}",
-            metric=name,
-            first=labels.number(points[0].y),
-            from_n=points[0].x,
-            newest=labels.number(newest.y),
-            n=newest.x,
-        )
-        # Fill at least a quarter of the axis, so that a long run's first rounds are visible.
-        end = min(detail.run.rounds, max(4 * newest.x, 8))
-        marks = {p.x: absent for p in points if (absent := partial.get(int(p.x) + (name not in OF_TRAINING)))}
-        picture = plot(
-            [svg.Series(name=name, points=points, ink=ink, best=best.version if best else None, marks=tuple(marks))],
-            label=label,
-            x_range=(points[0].x, max(end, newest.x)),
-            x_label=_("version"),
-            log=log,
-        )
-        change = newest.y - points[-2].y if len(points) > 1 else None
-        found.append(
-            Chart(
-                name=name,
-                newest=newest.y,
-                change=change,
-                version=int(newest.x),
-                picture=picture,
-                ink=ink,
-                best=best,
-                marked=refusals.names(sorted(set[str]().union(*marks.values()))),
-            )
-        )
-    return found
+    else:  # the number of examples is suppressed
+        note = _("Version {n}", n=measurement.version) + ": " + value_text
+    return svg.Point(x=measurement.version, y=measurement.value, note=note)
+
+
+def _draw_chart(
+    detail: RunDetail,
+    name: str,
+    points: list[svg.Point],
+    *,
+    ink: str,
+    log: bool,
+    missing_by_round: Mapping[int, set[str]],
+) -> Chart:
+    """Draw one metric by version, marking the best version and those that were measured without some clients.
+
+    `points` has the version as x and the value as y. It is sorted by version and not empty.
+    """
+    oldest = points[0]
+    newest = points[-1]
+    best = detail.run.best.get(name)
+
+    missing_by_version: dict[float, set[str]] = {}
+    for point in points:
+        # Metrics of training come from the round that created the version, all others from the round after it.
+        measuring_round = int(point.x) if name in OF_TRAINING else int(point.x) + 1
+        if missing := missing_by_round.get(measuring_round):
+            missing_by_version[point.x] = missing
+    missing_clients = set[str]().union(*missing_by_version.values())
+
+    label = _(
+        "{metric} by version: {first} at version {from_n:.0f}, {newest} at version {n:.0f}",
+        metric=name,
+        first=labels.number(oldest.y),
+        from_n=oldest.x,
+        newest=labels.number(newest.y),
+        n=newest.x,
+    )
+    # Fill at least a quarter of the axis, so that a long run's first rounds are visible.
+    axis_end = min(detail.run.rounds, max(4 * newest.x, 8))
+    series = svg.Series(
+        name=name, points=points, ink=ink, best=best.version if best else None, marks=tuple(missing_by_version)
+    )
+    picture = plot([series], label=label, x_range=(oldest.x, max(axis_end, newest.x)), x_label=_("version"), log=log)
+
+    return Chart(
+        name=name,
+        newest=newest.y,
+        change=newest.y - points[-2].y if len(points) > 1 else None,
+        version=int(newest.x),
+        picture=picture,
+        ink=ink,
+        best=best,
+        marked=refusals.names(sorted(missing_clients)),
+    )
 
 
 def main_metrics(names: Iterable[str], most: int | None = 2) -> list[str]:
-    """The two metrics that have columns in tables."""
-    return sorted(dict.fromkeys(names), key=lambda n: FIRST.get(n, 2))[:most]
+    """Return the metrics that get columns in tables: accuracy and loss first, and at most `most` (None for all)."""
+    return sorted(dict.fromkeys(names), key=_metric_rank)[:most]
+
+
+def _metric_rank(name: str) -> int:
+    return METRIC_RANK.get(name, 2)
 
 
 def trend(detail: RunDetail, name: str) -> list[float]:
-    """The values of one metric by version, for a sparkline; a sample at equal distances if there are many versions."""
-    points = sorted((m for m in detail.metrics if m.name == name), key=lambda m: m.version)
-    count = points[-1].version + 1 if points else 1
-    return list({m.version * SPARK_VALUES // max(count, SPARK_VALUES): m.value for m in points}.values())
+    """Return the values of one metric by version, for a sparkline.
+
+    Many versions are divided into `SPARK_VALUES` equal buckets, and each bucket gives its newest value.
+    """
+    points = sorted((point for point in detail.metrics if point.name == name), key=lambda point: point.version)
+    version_count = points[-1].version + 1 if points else 1
+
+    newest_by_bucket: dict[int, float] = {}
+    for point in points:
+        bucket = point.version * SPARK_VALUES // max(version_count, SPARK_VALUES)
+        newest_by_bucket[bucket] = point.value
+    return list(newest_by_bucket.values())
 
 
 def picture_of_sum(round: RoundView) -> Markup:
-    """The cohort as lines that join in a sum; shows masked and interrupted lines, and whether the sum is unmasked."""
-    opened = round.state in ("aggregating", "committed")
-    state = {"failed": "lost", "dropped": "lost", "uploaded": "sent", "counted": "sent"}
-    voices = [svg.Voice(name=a.client, state=state.get(a.state, "waiting")) for a in round.assignments]
+    """Draw a masked round as one line for each client, and the sum in which the lines join.
+
+    The picture shows whose masked update has arrived, who was lost, and whether the sum is unmasked.
+    """
+    line_states = {"failed": "lost", "dropped": "lost", "uploaded": "sent", "counted": "sent"}
+    lines = [
+        svg.Voice(name=assignment.client, state=line_states.get(assignment.state, "waiting"))
+        for assignment in round.assignments
+    ]
+
     count = cohort(round)
-    said = {"n": count.sent, "of": count.asked, "lost": count.lost}
-    if opened:
-        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is unmasked", **said)
+    numbers = {"n": count.sent, "of": count.asked, "lost": count.lost}
+    is_unmasked = round.state in ("aggregating", "committed")
+    if is_unmasked:
+        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is unmasked", **numbers)
     else:
-        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is still masked", **said)
-    return svg.confluence(voices, label=label, sum_state="open" if opened else "hidden")
+        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is still masked", **numbers)
+    return svg.confluence(lines, label=label, sum_state="open" if is_unmasked else "hidden")

@@ -20,11 +20,16 @@ UNITS = ((3600.0, "h"), (60.0, "min"), (1.0, "s"))
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WorldFigures:
-    """Figures of a simulated world.
+    """The figures of a run in a simulated world.
 
-    seconds: simulated time since the run began. jain: Jain's index of the clients' contributions, 1 if all contributed
-    equally.
-    never: number of clients that did not contribute.
+    Attributes:
+        seconds: The simulated time since the run began.
+        down_bytes: The traffic to the clients.
+        up_bytes: The traffic from the clients.
+        jain: Jain's fairness index of the clients' contributions; 1 if all contributed equally often.
+        never: The number of clients that never contributed.
+        metric: The name of the metric in the picture.
+        picture: A chart of that metric over simulated time.
     """
 
     seconds: float
@@ -37,51 +42,73 @@ class WorldFigures:
 
 
 def world(detail: RunDetail, rounds: Iterable[RoundView]) -> WorldFigures | None:
-    """The simulated world; None if the run has none, or before its first round. rounds: all rounds of the run."""
-    heard = Counter[str]()
-    ends_s = {0: 0.0}
+    """Sum up the time, the traffic and the participation of a run in a simulated world.
+
+    Args:
+        detail: The run with its metrics.
+        rounds: All rounds of the run; `detail` may have only the newest.
+
+    Returns:
+        None if the run has no simulated world, or before its first round.
+    """
+    updates_by_client = Counter[str]()
+    created_s = {0: 0.0}  # by version, the simulated time at which its round ended
     down_bytes = 0
     up_bytes = 0
-    for r in rounds:
-        if r.world:
-            heard.update(a.client for a in r.assignments if not a.lost)
-            ends_s[r.n] = r.world.ends_s
-            down_bytes = down_bytes + r.world.down_bytes
-            up_bytes = up_bytes + r.world.up_bytes
-    if len(ends_s) == 1 or not detail.run.simulation:
+    for round in rounds:
+        if round.world:
+            updates_by_client.update(assignment.client for assignment in round.assignments if not assignment.lost)
+            created_s[round.n] = round.world.ends_s
+            down_bytes += round.world.down_bytes
+            up_bytes += round.world.up_bytes
+    if len(created_s) == 1 or not detail.run.simulation:
         return None
-    clients = detail.run.simulation.clients
-    total = heard.total()
-    name = next(iter(summary.main_metrics(m.name for m in detail.metrics)), "")
+
+    # Jain's index is (Σx)² / (n Σx²) over all n clients. Source: Jain, Chiu and Hawe 1984, "A Quantitative Measure of
+    # Fairness and Discrimination for Resource Allocation in Shared Computer Systems".
+    client_count = detail.run.simulation.clients
+    total = updates_by_client.total()
+    sum_of_squares = sum(updates * updates for updates in updates_by_client.values())
+    jain = total**2 / (client_count * sum_of_squares) if total else 0.0
+
+    main_metrics = summary.main_metrics(point.name for point in detail.metrics)
+    metric = main_metrics[0] if main_metrics else ""
     return WorldFigures(
-        seconds=ends_s[max(ends_s)],
+        seconds=created_s[max(created_s)],
         down_bytes=down_bytes,
         up_bytes=up_bytes,
-        jain=total**2 / (clients * sum(n * n for n in heard.values())) if total else 0.0,
-        never=clients - len(heard),
-        metric=name,
-        picture=_chart(detail, name, ends_s),
+        jain=jain,
+        never=client_count - len(updates_by_client),
+        metric=metric,
+        picture=_draw_chart(detail, metric, created_s),
     )
 
 
-def _chart(detail: RunDetail, name: str, made_s: dict[int, float]) -> Markup:
-    """The metric of every version over simulated time."""
-    end_s = max(made_s.values())
-    one, unit = next(u for u in UNITS if end_s >= 5 * u[0] or u[0] == 1)
-    points = [
-        svg.Point(
-            x=made_s[m.version] / one,
-            y=m.value,
-            note=_(
+def _draw_chart(detail: RunDetail, metric: str, created_s: dict[int, float]) -> Markup:
+    """Draw a metric over simulated time. `created_s` has the time at which each version was created."""
+    end_s = max(created_s.values())
+    unit_s, unit = _choose_time_unit(end_s)
+
+    points: list[svg.Point] = []
+    for measurement in detail.metrics:
+        if measurement.name == metric and measurement.version in created_s:
+            time_s = created_s[measurement.version]
+            note = _(
                 "Version {n}: {value} after {span}",
-                n=m.version,
-                value=labels.number(m.value),
-                span=labels.took(made_s[m.version]),
-            ),
-        )
-        for m in detail.metrics
-        if m.name == name and m.version in made_s
-    ]
-    label = _("{metric} by simulated time", metric=labels.metric(name))
-    series = [svg.Series(name=name, points=points)]
-    return svg.line(series, label=label, x_range=(0.0, max(end_s / one, 1e-9)), x_unit=_(unit))
+                n=measurement.version,
+                value=labels.number(measurement.value),
+                span=labels.took(time_s),
+            )
+            points.append(svg.Point(x=time_s / unit_s, y=measurement.value, note=note))
+
+    label = _("{metric} by simulated time", metric=labels.metric(metric))
+    series = [svg.Series(name=metric, points=points)]
+    return svg.line(series, label=label, x_range=(0.0, max(end_s / unit_s, 1e-9)), x_unit=_(unit))
+
+
+def _choose_time_unit(end_s: float) -> tuple[float, str]:
+    """Return the length and symbol of the largest unit that fits five times on an axis, or else of a second."""
+    for unit_s, unit in UNITS:
+        if end_s >= 5 * unit_s:
+            return unit_s, unit
+    return UNITS[-1]
