@@ -10,18 +10,28 @@ from murmur.protocol.views.roles import Account, Owner, Right, require
 from .console import Console
 
 
-def authorize(console: Console, account: Account, right: Right, about: Mapping[str, Any]) -> None:
-    """Raise NotAllowed if an account lacks the route's right; NotFound if its object does not exist.
+def authorize(console: Console, account: Account, right: Right, path_params: Mapping[str, Any]) -> None:
+    """Check that an account has the right that a route needs.
 
-    about: the route's path parameters: a run is `run` or `id`, a session or token `credential`.
+    Some roles have a right only for their own runs or credentials. Only then is the object's owner looked up.
+
+    Args:
+        console: The coordinator's service, which knows the owners.
+        account: The account that makes the request.
+        right: The right that the route needs.
+        path_params: The route's path parameters. `run` or `id` names a run, and `credential` a session or token.
+
+    Raises:
+        NotAllowed: The account lacks the right.
+        NotFound: The object whose owner is needed does not exist.
     """
 
-    def owner() -> Owner | None:
-        if "credential" in about:
-            return console.holder_of(about["credential"])
+    def find_owner() -> Owner | None:
+        if "credential" in path_params:
+            return console.holder_of(path_params["credential"])
         if right is Right.STEER:
-            run = console.run(about.get("run") or about["id"]).run
+            run = console.run(path_params.get("run") or path_params["id"]).run
             return Owner(run.owner, run.created_by)
         return None
 
-    require(account, right, owner)
+    require(account, right, find_owner)

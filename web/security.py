@@ -52,18 +52,18 @@ class SecurityHeaders:
             await self.app(scope, receive, send)
             return
 
-        async def with_headers(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
                     headers.setdefault(name, value)
             await send(message)
 
-        await self.app(scope, receive, with_headers)
+        await self.app(scope, receive, send_with_headers)
 
 
 class OnlyHosts:
-    """ASGI middleware that responds with 403 unless the Host header is one of these.
+    """ASGI middleware that responds with 403 unless a request has a single Host header, with one of `hosts`.
 
     Otherwise, a malicious page whose name resolves to 127.0.0.1 (DNS rebinding) would have the same origin.
     """
@@ -73,60 +73,81 @@ class OnlyHosts:
         self.hosts = frozenset(hosts)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and Headers(scope=scope).getlist("host") not in [[host] for host in self.hosts]:
-            await PlainTextResponse("This address is not the one that this page is served at.", 403)(
-                scope, receive, send
-            )
-            return
+        if scope["type"] == "http":
+            host_headers = Headers(scope=scope).getlist("host")
+            if len(host_headers) != 1 or host_headers[0] not in self.hosts:
+                refusal = PlainTextResponse("This address is not the one that this page is served at.", 403)
+                await refusal(scope, receive, send)
+                return
+
         await self.app(scope, receive, send)
 
 
 def caller(request: Request) -> str:
-    """The client's network address; behind a reverse proxy that is not trusted, the proxy's."""
+    """Return the client's network address, or that of a reverse proxy that is not trusted."""
     return request.client.host if request.client else "unknown"
 
 
 def base_url(request: Request) -> str:
-    """The dashboard's address without a trailing slash, for links that are sent to people."""
+    """Return the dashboard's address without a trailing slash, for links that are sent to people."""
     return f"{request.url.scheme}://{request.url.netloc}{request.scope.get(PREFIX_KEY, '')}"
 
 
-def check_form(headers: Headers, most_bytes: int = MAX_FORM_BYTES) -> None:
-    """Raise unless a POST request comes from one of Murmur's own pages and is short.
+def check_form(headers: Headers, max_bytes: int = MAX_FORM_BYTES) -> None:
+    """Check that a POST request comes from one of Murmur's own pages and is short enough.
 
-    Browsers show this in Sec-Fetch-Site. They omit it with plain HTTP, except on localhost; then the Origin must match
-    the requested host. A request without either is refused with NotAllowed.
+    Browsers show where a form comes from in Sec-Fetch-Site. They omit that header with plain HTTP, except on localhost;
+    then the Origin header must match the requested host.
+
+    Raises:
+        NotAllowed: The form comes from another origin, or the request has neither header.
+        TooLarge: The body is longer than `max_bytes`, or its length is not stated.
     """
-    site = headers.get("sec-fetch-site")
+    fetch_site = headers.get("sec-fetch-site")
     origin = headers.get("origin")
-    if site is not None:
-        own = site == "same-origin"
+    if fetch_site is not None:
+        is_same_origin = fetch_site == "same-origin"
     else:
-        own = bool(origin) and urlsplit(origin or "").netloc == headers.get("host")
-    if not own:
+        is_same_origin = bool(origin) and urlsplit(origin or "").netloc == headers.get("host")
+
+    if not is_same_origin:
         raise NotAllowed("This form was not sent from one of Murmur's own pages. Open the page again and repeat it.")
+
     length = headers.get("content-length", "")
-    if not length.isdecimal() or int(length) > most_bytes:
-        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {most_bytes} are allowed.")
+    if not length.isdecimal() or int(length) > max_bytes:
+        raise TooLarge(f"A form of {length or 'unknown'} bytes; at most {max_bytes} are allowed.")
 
 
 class SessionCookie:
-    """A cookie with a secret. Browsers refuse a `__Host-` cookie without Secure, or from another host or path.
+    """A cookie that holds a secret, such as a session's token.
 
-    lifetime_s: the same as the session's; browsers limit it to 400 days.
-    path: of the public URL. Other paths of the host don't get the cookie, which rules out `__Host-`.
+    Its name gets the strictest possible prefix. Browsers refuse a `__Host-` cookie without Secure, or from another host
+    or path.
+
+    Args:
+        secure: Whether browsers may send it over HTTPS only.
+        name: Its name without the prefix.
+        lifetime_s: The same as the session's. Browsers limit it to 400 days.
+        path: The path of the public URL. Other paths of the host don't get the cookie, which rules out `__Host-`.
     """
 
     def __init__(self, *, secure: bool, name: str = "murmur", lifetime_s: float = SESSION_S, path: str = "") -> None:
         self.secure = secure
         self._lifetime_s = lifetime_s
         self.path = path or "/"
-        self.name = f"{'__Secure' if path else '__Host'}-{name}" if secure else name
+        if not secure:
+            self.name = name
+        elif path:
+            self.name = f"__Secure-{name}"
+        else:
+            self.name = f"__Host-{name}"
 
     def read(self, request: Request) -> str | None:
+        """Return the cookie's value, or None if the request has no such cookie."""
         return request.cookies.get(self.name)
 
     def put(self, response: Response, token: str, samesite: Literal["strict", "lax"] = "strict") -> None:
+        """Make the response store the token in the browser, where scripts can't read it."""
         response.set_cookie(
             self.name,
             token,
@@ -138,18 +159,26 @@ class SessionCookie:
         )
 
     def clear(self, response: Response) -> None:
+        """Make the response delete the cookie from the browser."""
         response.delete_cookie(self.name, path=self.path, secure=self.secure, httponly=True, samesite="strict")
 
 
 def with_retry(response: Response, error: MurmurError) -> Response:
-    """The response with a Retry-After header, if the error has the time."""
+    """Add a Retry-After header if the error says how long to wait, and return the response."""
     if error.retry_after_s is not None:
         response.headers["retry-after"] = f"{error.retry_after_s}"
     return response
 
 
 def local_path(target: str) -> str:
-    """`target` if it is a path on this host, else "/": the page to open after signing in."""
+    """Return `target` if it is a path on this host, and otherwise "/".
+
+    The page to open after signing in comes from the request, and must not lead to another site.
+    """
     parts = urlsplit(target)
-    plain = target.startswith("/") and not target.startswith(("//", "/\\")) and not parts.netloc
-    return target if plain and target.isprintable() and "\\" not in target else "/"
+    names_host = target.startswith(("//", "/\\")) or bool(parts.netloc)
+    # Browsers read a backslash as a slash and drop tabs and line breaks, so these could hide a host.
+    is_unambiguous = target.isprintable() and "\\" not in target
+    if target.startswith("/") and not names_host and is_unambiguous:
+        return target
+    return "/"
