@@ -16,33 +16,35 @@ from ..console import Console
 from ..text.audit import audited
 
 PAGE_ROWS = 50
-MOST_PAGES = 1 << 40
-Part = Annotated[str, Query(max_length=64)]
+MAX_PAGE = 1 << 40
+FilterText = Annotated[str, Query(max_length=64)]
 
 
 class AuditPage:
-    """live_page: renders a template with live updates."""
+    """The routes of the audit log. `live_page` renders a template with live updates."""
 
     def __init__(self, console: Console, live_page: Callable[..., Response]) -> None:
         self._console = console
         self._live_page = live_page
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], Right, str]]:
+        """Yield each route's path, endpoint, required right and method."""
         yield "/audit", self.page, Right.READ, "GET"
         yield "/audit.jsonl", self.export, Right.READ, "GET"
 
     def page(
         self,
         request: Request,
-        by: Part = "",
-        what: Part = "",
-        page: Annotated[int, Query(ge=1, le=MOST_PAGES)] = 1,
+        by: FilterText = "",
+        what: FilterText = "",
+        page: Annotated[int, Query(ge=1, le=MAX_PAGE)] = 1,
         check: bool = False,
     ) -> Response:
         """The newest matching entries; with `check`, also the result of checking the whole log."""
-        asked = {"by": by.strip(), "what": what.strip()}
-        fits = {"by": asked["by"], "what": audited(asked["what"])}
-        rows, total = self._console.audit(**fits, skip=(page - 1) * PAGE_ROWS, limit=PAGE_ROWS)
+        filters = {"by": by.strip(), "what": what.strip()}
+        action = audited(filters["what"])  # people search for translated actions, but the log stores English ones
+        rows, total = self._console.audit(by=filters["by"], what=action, skip=(page - 1) * PAGE_ROWS, limit=PAGE_ROWS)
+
         return self._live_page(
             request,
             "audit",
@@ -51,12 +53,12 @@ class AuditPage:
             total=total,
             page=page,
             size=PAGE_ROWS,
-            asked=asked,
-            query=urlencode({k: v for k, v in asked.items() if v}),
+            asked=filters,
+            query=urlencode({name: text for name, text in filters.items() if text}),
             report=self._console.check_audit() if check else None,
         )
 
-    def export(self, by: Part = "", what: Part = "") -> Response:
+    def export(self, by: FilterText = "", what: FilterText = "") -> Response:
         """Matching entries as JSON Lines; without a filter, the format of `murmur audit verify-log`."""
         entries = self._console.audit_entries(by=by.strip(), what=audited(what.strip()))
         headers = {"content-disposition": "attachment"}

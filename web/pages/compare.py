@@ -26,9 +26,13 @@ AXES: dict[Axis, str] = {"version": "versions", "seconds": "seconds", "bytes": "
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VersionPoint:
-    """A version: its metrics, and the run's cost until then. `bytes` counts both directions.
+    """One metric of a version, and the run's cost up to that version.
 
-    clients: who measured it; empty if unknown.
+    Attributes:
+        seconds: The time since the run began.
+        bytes: The traffic in both directions.
+        clients: The clients that measured the value; empty if they are unknown.
+        examples: The number of examples that it was measured on.
     """
 
     version: int
@@ -56,7 +60,12 @@ class Compared:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Cost:
-    """What a run needed to reach the value that all reached; `first` is the first version with it."""
+    """What a run needed to reach the value that all runs reached.
+
+    Attributes:
+        best: The run's own best value; NaN if it lacks the metric.
+        first: Its first version that reached the common value; None if it lacks the metric.
+    """
 
     run: Compared
     best: float
@@ -68,128 +77,193 @@ def compared(
     versions: Sequence[Sequence[VersionView]],
     rounds: Sequence[Iterable[RoundView]] | None = None,
 ) -> list[Compared]:
-    """The runs for the comparison. versions: of each run. rounds: of each run, if `details` contains only some."""
-    rounds = [d.rounds for d in details] if rounds is None else rounds
-    return [_compared(d, v, r, ink) for d, v, r, ink in zip(details, versions, rounds, svg.INKS, strict=False)]
+    """Prepare runs for a comparison, giving each a colour.
+
+    Args:
+        details: The runs with their metrics.
+        versions: The versions of each run.
+        rounds: All rounds of each run. They are needed if `details` contains only some.
+    """
+    rounds = [detail.rounds for detail in details] if rounds is None else rounds
+    return [
+        _prepare_run(detail, run_versions, run_rounds, ink)
+        for detail, run_versions, run_rounds, ink in zip(details, versions, rounds, svg.INKS, strict=False)
+    ]
 
 
-def _compared(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], ink: str) -> Compared:
-    size = {v.n: v.bytes for v in versions}
-    moved = {0: 0}
-    taken = {0: 0.0}
-    measured_by: dict[int, frozenset[str]] = {}  # a round measures the version before it
-    total = 0
-    for r in rounds:
-        if r.closed_at is None:
+def _prepare_run(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], ink: str) -> Compared:
+    """Pair each finite value of a run's metrics with the time and traffic that the run had needed for its version.
+
+    Round n sends version n - 1 to its clients, which measure it, and creates version n. In a simulated world, time and
+    traffic are the simulated ones.
+    """
+    model_bytes = {version.n: version.bytes for version in versions}
+    bytes_by_version = {0: 0}
+    seconds_by_version = {0: 0.0}
+    clients_by_round: dict[int, frozenset[str]] = {}
+    total_bytes = 0
+    for round in rounds:
+        if round.closed_at is None:
             continue
-        if r.world:
-            total += r.world.down_bytes + r.world.up_bytes
+
+        if round.world:
+            total_bytes += round.world.down_bytes + round.world.up_bytes
+            seconds_by_version[round.n] = round.world.ends_s
         else:
-            total += sum(size.get(r.n - 1, 0) + a.bytes for a in r.assignments)
-        measured_by[r.n - 1] = frozenset(a.client for a in r.assignments if a.state == "counted")
-        moved[r.n] = total
-        taken[r.n] = r.world.ends_s if r.world else (r.closed_at - detail.run.created_at).total_seconds()
+            download_bytes = model_bytes.get(round.n - 1, 0)
+            total_bytes += sum(download_bytes + assignment.bytes for assignment in round.assignments)
+            seconds_by_version[round.n] = (round.closed_at - detail.run.created_at).total_seconds()
+        bytes_by_version[round.n] = total_bytes
+        clients_by_round[round.n] = frozenset(
+            assignment.client for assignment in round.assignments if assignment.state == "counted"
+        )
+
     points: dict[str, list[VersionPoint]] = {}
-    for m in sorted(detail.metrics, key=lambda m: m.version):
-        if m.version in taken and math.isfinite(m.value):
-            made = VersionPoint(
-                version=m.version,
-                value=m.value,
-                seconds=taken[m.version],
-                bytes=moved[m.version],
-                clients=measured_by.get(m.version - (m.name in OF_TRAINING), frozenset()),
-                examples=m.count,
+    for metric in sorted(detail.metrics, key=lambda metric: metric.version):
+        if metric.version in seconds_by_version and math.isfinite(metric.value):
+            # Metrics of training, such as its loss, come from the round that created the version.
+            measuring_round = metric.version if metric.name in OF_TRAINING else metric.version + 1
+            point = VersionPoint(
+                version=metric.version,
+                value=metric.value,
+                seconds=seconds_by_version[metric.version],
+                bytes=bytes_by_version[metric.version],
+                clients=clients_by_round.get(measuring_round, frozenset()),
+                examples=metric.count,
             )
-            points.setdefault(m.name, []).append(made)
+            points.setdefault(metric.name, []).append(point)
+
     return Compared(
-        detail=detail, ink=ink, points=points, seconds=max(taken.values(), default=0.0), bytes=max(moved.values())
+        detail=detail,
+        ink=ink,
+        points=points,
+        seconds=max(seconds_by_version.values(), default=0.0),
+        bytes=max(bytes_by_version.values()),
     )
 
 
 def names(runs: Sequence[Compared]) -> list[str]:
-    """Metrics that at least one of the runs has, accuracy and loss first."""
-    found = dict.fromkeys(name for run in runs for name in run.points)
-    return sorted(found, key=lambda n: {"accuracy": 0, "loss": 1}.get(n, 2))
+    """Return the names of the metrics that at least one of the runs has, accuracy and loss first."""
+    metrics = dict.fromkeys(name for run in runs for name in run.points)
+    return sorted(metrics, key=lambda name: {"accuracy": 0, "loss": 1}.get(name, 2))
 
 
 def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool) -> Markup:
-    """One metric of all runs by version, seconds or bytes."""
-    series: list[svg.Series] = []
-    one, unit = _unit(runs, by)
-    word = _("version") if by == "version" else ""
+    """Draw one metric as a line for each run.
+
+    Args:
+        runs: The runs to compare.
+        name: The name of the metric.
+        by: The quantity on the x axis.
+        log: Whether the y axis is logarithmic.
+    """
+    unit_size, unit = _choose_unit(runs, by)
+    x_label = _("version") if by == "version" else ""
+
+    all_series: list[svg.Series] = []
     for run in runs:
-        at = [
-            svg.Point(
-                x=_x(p, by) / one,
-                y=p.value,
-                note=_(
-                    "{run}, version {n}: {value} after {size}, {span}",
-                    run=run.detail.run.id,
-                    n=p.version,
-                    value=labels.number(p.value),
-                    size=labels.size(p.bytes),
-                    span=labels.took(p.seconds),
-                ),
+        points: list[svg.Point] = []
+        for point in run.points.get(name, ()):
+            note = _(
+                "{run}, version {n}: {value} after {size}, {span}",
+                run=run.detail.run.id,
+                n=point.version,
+                value=labels.number(point.value),
+                size=labels.size(point.bytes),
+                span=labels.took(point.seconds),
             )
-            for p in run.points.get(name, ())
-        ]
-        series.append(svg.Series(name=run.detail.run.id, points=at, ink=run.ink))
-    reach = [p.x for s in series for p in s.points]
+            points.append(svg.Point(x=_x_value(point, by) / unit_size, y=point.value, note=note))
+        all_series.append(svg.Series(name=run.detail.run.id, points=points, ink=run.ink))
+
+    x_values = [point.x for series in all_series for point in series.points]
+    x_range = (min(x_values, default=0.0), max(x_values, default=1.0))
     label = _("{metric} of {runs} over {axis}", metric=name, runs=many(len(runs), "run"), axis=_(AXES[by]))
-    ends = (min(reach, default=0.0), max(reach, default=1.0))
-    return plot(series, label=label, x_range=ends, x_label=word, x_unit=unit, height=300, log=log)
+    return plot(all_series, label=label, x_range=x_range, x_label=x_label, x_unit=unit, height=300, log=log)
 
 
-def _unit(runs: Sequence[Compared], by: Axis) -> tuple[float, str]:
-    """The unit of an axis and its size; for bytes, the largest one with several units."""
+def _choose_unit(runs: Sequence[Compared], by: Axis) -> tuple[float, str]:
+    """Return the size and symbol of the x axis's unit. For bytes, it is the largest unit that fits three times."""
+    if by == "seconds":
+        return 1.0, _("s")
     if by != "bytes":
-        return 1.0, _("s") if by == "seconds" else ""
-    most = max((run.bytes for run in runs), default=0)
-    units = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
-    return next(((one, unit) for one, unit in units if most >= 3 * one), (1.0, "B"))
+        return 1.0, ""
+
+    max_bytes = max((run.bytes for run in runs), default=0)
+    for unit_size, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
+        if max_bytes >= 3 * unit_size:
+            return unit_size, unit
+    return 1.0, "B"
 
 
-def _x(p: VersionPoint, by: Axis) -> float:
-    return {"version": float(p.version), "seconds": p.seconds, "bytes": float(p.bytes)}[by]
+def _x_value(point: VersionPoint, by: Axis) -> float:
+    return {"version": float(point.version), "seconds": point.seconds, "bytes": float(point.bytes)}[by]
 
 
 def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | None:
-    """The best value of a metric that all runs have reached, and each run's cost; None if there is none."""
-    low = lower_is_better(metric, stated_directions(run.detail.run.recipe.directions for run in runs))
+    """Find the best value of a metric that all runs with this metric have reached, and what it cost each run.
+
+    Returns:
+        That value and a `Cost` for each run, or None if no run has the metric.
+    """
+    directions = stated_directions(run.detail.run.recipe.directions for run in runs)
+    should_fall = lower_is_better(metric, directions)
+    best_of = min if should_fall else max
+    worst_of = max if should_fall else min
     name = parse_metric(metric)[0]
-    best = [(min if low else max)((p.value for p in run.points.get(name, ())), default=None) for run in runs]
-    reached = [b for b in best if b is not None]
-    if not reached:
+
+    best_by_run = [best_of((point.value for point in run.points.get(name, ())), default=None) for run in runs]
+    known_bests = [best for best in best_by_run if best is not None]
+    if not known_bests:
         return None
-    target = max(reached) if low else min(reached)
-    found: list[Cost] = []
-    for run, its_best in zip(runs, best, strict=True):
-        there = (p for p in run.points.get(name, ()) if (p.value <= target if low else p.value >= target))
-        found.append(Cost(run=run, best=math.nan if its_best is None else its_best, first=next(there, None)))
-    return target, found
+    target = worst_of(known_bests)
+
+    def reaches_target(point: VersionPoint) -> bool:
+        return point.value <= target if should_fall else point.value >= target
+
+    run_costs: list[Cost] = []
+    for run, best in zip(runs, best_by_run, strict=True):
+        first = next((point for point in run.points.get(name, ()) if reaches_target(point)), None)
+        run_costs.append(Cost(run=run, best=math.nan if best is None else best, first=first))
+    return target, run_costs
 
 
 def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
-    """By run, the clients that measured a metric in one of the runs, but not for this run's best or final version.
+    """Return, by run, the clients that measured a metric in any of the runs, but not for its best or final version.
 
     Such values are not comparable: a run looks better without a client that has hard data. Runs that draw a cohort in
     each round are not listed, because all their values are samples.
     """
-    everyone = {client for run in runs for p in run.points.get(name, ()) for client in p.clients}
-    missing: dict[str, list[str]] = {}
+    all_clients: set[str] = set()
+    for run in runs:
+        for point in run.points.get(name, ()):
+            all_clients |= point.clients
+
+    missing_by_run: dict[str, list[str]] = {}
     for run in runs:
         view = run.detail.run
-        points = [p for p in run.points.get(name, ()) if p.clients]
-        shown = [p for p in points if p is points[-1] or (name in view.best and p.version == view.best[name].version)]
-        if not view.recipe.cohort.size and (clients := {c for p in shown for c in everyone - p.clients}):
-            missing[view.id] = sorted(clients)
-    return missing
+        if view.recipe.cohort.size:
+            continue
+
+        points = [point for point in run.points.get(name, ()) if point.clients]
+        missing: set[str] = set()
+        for point in points:
+            is_best = name in view.best and point.version == view.best[name].version
+            if is_best or point is points[-1]:
+                missing |= all_clients - point.clients
+        if missing:
+            missing_by_run[view.id] = sorted(missing)
+    return missing_by_run
 
 
 def differing(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:
-    """Settings that differ between the runs, except names, with each run's value."""
-    filled = [recipe_form.filled(run.detail.run.recipe.model_dump(mode="json")) for run in runs]
-    if not filled:
+    """Return the settings that differ between the runs, except their names, each with its value in every run."""
+    settings_by_run = [recipe_form.filled(run.detail.run.recipe.model_dump(mode="json")) for run in runs]
+    if not settings_by_run:
         return []
-    rows = ((key, [f[key] for f in filled]) for key in filled[0] if key != "name")
-    return [(key, values) for key, values in rows if len(set(values)) > 1]
+
+    differences: list[tuple[str, list[str]]] = []
+    for key in settings_by_run[0]:
+        values = [settings[key] for settings in settings_by_run]
+        if key != "name" and len(set(values)) > 1:
+            differences.append((key, values))
+    return differences

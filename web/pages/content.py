@@ -1,8 +1,9 @@
 """The content of each page, and which parts an event makes stale.
 
-A page consists of fragments, each a macro of the same name in templates/fragments.html or ledgers.html with the page's
-board as its argument. The first response has all of them; later, the live stream replaces changed ones. Fragments have
-links but no forms, so that input fields and buttons never move, and one rendering is valid for all roles.
+A page's board is the object with everything that the page shows. A page consists of fragments, each a macro of the same
+name in a template such as fragments.html, with the board as its argument. The first response has all of them; later,
+the live stream replaces changed ones. Fragments have links but no forms, so that input fields and buttons never move,
+and one rendering is valid for all roles.
 """
 
 from __future__ import annotations
@@ -38,20 +39,32 @@ from .alerts import Alert, alerts
 from .run_table import Choice, RunColumn
 
 LOG_LINES = 40
-LOG_READ = 400  # number of events to read for them
+EVENTS_READ = 400  # the newest events, from which the log's lines and the alerts are taken
 PAGE_ROWS = 50
-ENDED_SHOWN = 6
+ENDED_SHOWN = 6  # ended runs on the overview, and the newest invitations that are listed even if they have ended
 BUDGETS_SHOWN = 10
 MODELS_SHOWN = 20
 RUNNING_SHOWN = 6  # maximum number of runs in progress on the overview, including paused ones
 
 # Kinds of events. An unknown kind makes everything stale.
-KINDS = frozenset(("run", "phase", "client", "progress", "secure", "model", "privacy", "audit", "alias"))
-ROUNDS = frozenset(("run", "phase", "client"))
+EVENT_KINDS = frozenset(("run", "phase", "client", "progress", "secure", "model", "privacy", "audit", "alias"))
+ROUND_EVENTS = frozenset(("run", "phase", "client"))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Overview:
+    """The board of the overview.
+
+    Attributes:
+        running: The first runs in progress, including paused ones.
+        more_running: The number of runs in progress that are not shown.
+        paused: The number of paused runs.
+        recent: The newest runs that have ended.
+        newest: The newest model.
+        run_names: By id, the names of the runs that the log mentions.
+        planned: By id, the planned number of rounds of those runs.
+    """
+
     now: datetime
     running: list[RunDetail]
     more_running: int
@@ -68,19 +81,21 @@ class Overview:
 
     @property
     def active(self) -> list[ClientView]:
-        return [c for c in self.clients if c.state == "active"]
+        return [client for client in self.clients if client.state == "active"]
 
     @property
     def online(self) -> int:
-        return sum(c.online for c in self.active)
+        return sum(client.online for client in self.active)
 
     @property
     def pending(self) -> int:
-        return sum(c.state == "pending" for c in self.clients)
+        return sum(client.state == "pending" for client in self.clients)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Runs:
+    """The board of the list of runs."""
+
     now: datetime
     page: RunPage
     choice: Choice
@@ -92,6 +107,8 @@ class Runs:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Run:
+    """The board of one run's page. `log` has its events, and `log_scale` makes the y axes of its charts logarithmic."""
+
     now: datetime
     detail: RunDetail
     log: list[EventView]
@@ -111,9 +128,12 @@ class Run:
         """The current attempt; if there is none, the newest one. For a simulation, the last completed one."""
         if not self.run.has_model:
             return None
+
         if self.run.simulation:  # virtual clients are only known after their round
-            return next((r for r in reversed(self.detail.rounds) if r.assignments), None)
-        return self.detail.current or (self.detail.rounds[-1] if self.detail.rounds else None)
+            return next((round for round in reversed(self.detail.rounds) if round.assignments), None)
+        if self.detail.current:
+            return self.detail.current
+        return self.detail.rounds[-1] if self.detail.rounds else None
 
     @property
     def assignments(self) -> list[AssignmentView]:
@@ -121,11 +141,12 @@ class Run:
 
     @property
     def metric_names(self) -> list[str]:
-        return summary.main_metrics(m.name for m in self.detail.metrics)
+        return summary.main_metrics(metric.name for metric in self.detail.metrics)
 
     @property
     def values(self) -> dict[tuple[int, str], float]:
-        return {(m.version, m.name): m.value for m in self.detail.metrics}
+        """The run's metrics by version and name."""
+        return {(metric.version, metric.name): metric.value for metric in self.detail.metrics}
 
     @property
     def run_names(self) -> dict[str, str]:
@@ -134,12 +155,18 @@ class Run:
 
     @property
     def planned(self) -> dict[str, int]:
+        """The planned number of rounds, by the run's id."""
         return {self.run.id: self.run.rounds}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Clients:
-    """asked: text in a name, a task, and the page, as in the address."""
+    """The board of the list of clients.
+
+    Attributes:
+        asked: The filters from the page's address: `name` (text in a client's name), `task` and `page`.
+        studies: The names of all studies.
+    """
 
     now: datetime
     clients: list[ClientView]
@@ -153,53 +180,67 @@ class Clients:
 
     @property
     def pending(self) -> list[ClientView]:
-        return [c for c in self.clients if c.state == "pending"]
+        return [client for client in self.clients if client.state == "pending"]
 
     @property
     def listed_invitations(self) -> list[InvitationView]:
         """All open invitations, and the newest of the others."""
-        return [
-            i for n, i in enumerate(self.invitations) if n < ENDED_SHOWN or (not i.used and i.expires_at > self.now)
-        ]
+        listed: list[InvitationView] = []
+        for i, invitation in enumerate(self.invitations):
+            is_open = not invitation.used and invitation.expires_at > self.now
+            if is_open or i < ENDED_SHOWN:
+                listed.append(invitation)
+        return listed
 
     @property
     def tasks(self) -> list[str]:
-        return sorted({task for c in self.clients if c.state == "active" for task in c.info.get("tasks", ())})
+        """The tasks that approved clients offer."""
+        active = [client for client in self.clients if client.state == "active"]
+        return sorted({task for client in active for task in client.info.get("tasks", ())})
 
     @property
     def found(self) -> list[ClientView]:
-        """The clients that fit, those online first."""
-        name = self.asked.get("name", "").strip().lower()
+        """The approved and revoked clients that match the filters: approved ones first, then those online, by id."""
+        search = self.asked.get("name", "").strip().lower()
         task = self.asked.get("task", "")
-        fit = (
-            c
-            for c in self.clients
-            if name in f"{c.id} {c.display_name.lower()}" and (not task or task in c.info.get("tasks", ()))
-        )
-        rank = {"active": 0, "revoked": 1}
-        return sorted((c for c in fit if c.state in rank), key=lambda c: (rank[c.state], not c.online, c.id))
+        state_rank = {"active": 0, "revoked": 1}
+
+        def matches(client: ClientView) -> bool:
+            if search not in f"{client.id} {client.display_name.lower()}":
+                return False
+            return not task or task in client.info.get("tasks", ())
+
+        matching = [client for client in self.clients if matches(client) and client.state in state_rank]
+        return sorted(matching, key=lambda client: (state_rank[client.state], not client.online, client.id))
 
     @property
     def page(self) -> int:
+        """The page number from the address, or 1 if it has no valid one."""
         page = self.asked.get("page", "")
         return max(1, int(page)) if page.isdecimal() and len(page) < 7 else 1
 
     @property
     def shown(self) -> list[ClientView]:
+        """The matching clients on the current page."""
         return self.found[(self.page - 1) * PAGE_ROWS : self.page * PAGE_ROWS]
 
     def address(self, **changes: str) -> str:
+        """Return the page's query string with these filters changed. An empty value removes a filter."""
         return urlencode({name: value for name, value in (self.asked | changes).items() if value})
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Client:
+    """The board of one client's page."""
+
     now: datetime
     client: ClientView
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Models:
+    """The board of the page of models. `total` and `model_count` also count unlisted versions and models."""
+
     now: datetime
     versions: list[VersionView]
     total: int
@@ -210,12 +251,12 @@ class Models:
 
     @property
     def metric_names(self) -> list[str]:
-        return summary.main_metrics(name for v in self.versions for name in v.metrics)
+        return summary.main_metrics(name for version in self.versions for name in version.metrics)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Privacy:
-    """Runs with differential privacy; for others, the page only shows whose data they used."""
+    """The board of the privacy page: runs with differential privacy. For others, it only shows whose data they used."""
 
     page: BudgetPage
     owners: list[OwnerBudget]
@@ -224,30 +265,36 @@ class Privacy:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Audit:
+    """The board of the audit log's page: the number of entries."""
+
     entries: int
 
 
 def overview(console: Console, _: str) -> Overview:
-    going_on = console.run_page(RunQuery(state="going", limit=RUNNING_SHOWN))
-    running = [console.run(r.id, rounds=summary.PACE_ROUNDS) for r in going_on.runs]
-    states = console.run_states()
+    """Read the content of the overview: runs in progress and ended ones, clients, the newest model, log and alerts."""
+    in_progress = console.run_page(RunQuery(state="going", limit=RUNNING_SHOWN))
+    running = [console.run(run.id, rounds=summary.PACE_ROUNDS) for run in in_progress.runs]
+    state_counts = console.run_states()
     clients = console.clients()
-    events = [e for e in console.recent_events(None, LOG_READ) if e.kind not in ("progress", "secure")]
-    named = console.some_runs(list({e.run: None for e in events if e.run}))
+
+    events = [event for event in console.recent_events(None, EVENTS_READ) if event.kind not in ("progress", "secure")]
+    run_ids = dict.fromkeys(event.run for event in events if event.run)
+    mentioned_runs = console.some_runs(list(run_ids))
+
     return Overview(
         now=console.now(),
         running=running,
-        more_running=going_on.total - len(going_on.runs),
-        paused=states["paused"],
+        more_running=in_progress.total - len(in_progress.runs),
+        paused=state_counts["paused"],
         recent=list(console.run_page(RunQuery(state="over", limit=ENDED_SHOWN)).runs),
-        run_count=states.total(),
+        run_count=state_counts.total(),
         clients=clients,
         newest=_newest_model(console),
         version_count=console.count_versions(),
-        run_names={r.id: r.name for r in named},
-        planned={r.id: r.rounds for r in named},
+        run_names={run.id: run.name for run in mentioned_runs},
+        planned={run.id: run.rounds for run in mentioned_runs},
         log=events[-LOG_LINES:],
-        alerts=alerts(running, named, clients, events, console.notices(), now=console.now()),
+        alerts=alerts(running, mentioned_runs, clients, events, console.notices(), now=console.now()),
     )
 
 
@@ -266,71 +313,94 @@ def _newest_model(console: Console) -> VersionView | None:
     return max(candidates, key=lambda version: (version.n > 0, version.created_at), default=None)
 
 
-def _log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> list[EventView]:
-    """The newest events and earlier milestones, except those of hidden kinds, which are very frequent."""
-    events = [e for e in console.recent_events(run, LOG_READ) if e.kind not in hidden]
-    return [e for e in events[:-LOG_LINES] if not labels.is_step(e)][-LOG_LINES:] + events[-LOG_LINES:]
+def _read_log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> list[EventView]:
+    """Return the newest events, after earlier ones that are no routine steps of a round; up to `LOG_LINES` of each.
+
+    Events of the `hidden` kinds are left out, because they are very frequent.
+    """
+    events = [event for event in console.recent_events(run, EVENTS_READ) if event.kind not in hidden]
+    earlier_milestones = [event for event in events[:-LOG_LINES] if not labels.is_step(event)]
+    return earlier_milestones[-LOG_LINES:] + events[-LOG_LINES:]
 
 
 def runs(console: Console, address: str) -> Runs:
-    """The runs that the page's query string asks for."""
+    """Read the runs that the page's query string asks for."""
     choice = run_table.choice(address)
     return Runs(now=console.now(), page=console.run_page(choice.query), choice=choice)
 
 
 def run(console: Console, id: str, *, log_scale: bool = False) -> Run:
-    log = _log(console, id, hidden=("progress",))
-    # one more for the round in progress, one for the final evaluation
+    """Read the content of one run's page."""
+    log = _read_log(console, id, hidden=("progress",))
+    # Read one more for the round in progress, and one for the final evaluation.
     detail = console.run(id, rounds=participation.ROUNDS + 2)
-    lived = world(detail, console.all_rounds(id)) if any(r.world for r in detail.rounds) else None
-    return Run(now=console.now(), detail=detail, log=log, log_scale=log_scale, world=lived)
+    has_world = any(round.world for round in detail.rounds)
+    world_figures = world(detail, console.all_rounds(id)) if has_world else None
+    return Run(now=console.now(), detail=detail, log=log, log_scale=log_scale, world=world_figures)
 
 
 def clients(console: Console, address: str) -> Clients:
-    """The clients, with the filter of the page's query string."""
-    asked = {name: value for name, value in parse_qsl(address[:400]) if name in ("name", "task", "page")}
+    """Read the clients and invitations, and the filters in the page's query string."""
+    filters = {name: value for name, value in parse_qsl(address[:400]) if name in ("name", "task", "page")}
     studies = [study.name for study in console.studies()]
     invitations = console.invitations()
-    return Clients(now=console.now(), clients=console.clients(), invitations=invitations, asked=asked, studies=studies)
+    return Clients(
+        now=console.now(), clients=console.clients(), invitations=invitations, asked=filters, studies=studies
+    )
 
 
 def models(console: Console, run: str, page: int = 1, search: str = "") -> Models:
-    """Versions of a run, or of all if `run` is empty, with `PAGE_ROWS` per page. search: in names of models."""
-    one = console.run(run, rounds=0).run if run else None
-    models, count = console.models(one.name if one else search, MODELS_SHOWN)
+    """Read the content of the page of models.
+
+    Args:
+        console: The coordinator's service.
+        run: The id of the run whose versions and model are listed; empty for those of all runs.
+        page: The page of the versions, from 1, with `PAGE_ROWS` on each.
+        search: Text that the names of the listed models contain. With a run, its name is used instead.
+    """
+    selected_run = console.run(run, rounds=0).run if run else None
+    models, model_count = console.models(selected_run.name if selected_run else search, MODELS_SHOWN)
+
     skip = (page - 1) * PAGE_ROWS
-    versions, total = (
-        (console.versions(run, most=PAGE_ROWS, skip=skip), console.count_versions(run))
-        if run
-        else console.model_versions(PAGE_ROWS, skip)
-    )
+    if run:
+        versions = console.versions(run, most=PAGE_ROWS, skip=skip)
+        total = console.count_versions(run)
+    else:
+        versions, total = console.model_versions(PAGE_ROWS, skip)
+
     return Models(
         now=console.now(),
         versions=versions,
         total=total,
-        run=one,
-        aliases=console.aliases(one.name if one else None),
+        run=selected_run,
+        aliases=console.aliases(selected_run.name if selected_run else None),
         models=models,
-        model_count=count,
+        model_count=model_count,
     )
 
 
 def privacy(console: Console, _: str, *, after: str = "", before: str = "", page: int = 1) -> Privacy:
+    """Read the privacy budgets. `after` and `before` are cursors in the list of runs; `page` is that of the owners."""
     query = RunQuery(dp=True, limit=BUDGETS_SHOWN, after=after, before=before)
     return Privacy(page=console.budgets(query), owners=console.owners(), owners_page=page)
 
 
 def audit(console: Console, _: str) -> Audit:
-    return Audit(entries=console.audit(limit=1)[1])
+    _newest, entry_count = console.audit(limit=1)
+    return Audit(entries=entry_count)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Page:
-    """A live page: how to read its content, and its fragments with the kinds of events that make each stale.
+    """A live page.
 
-    macros: the template with the fragments. timed: fragments that change with time, because a silent client causes no
-    event.
-    one_run: the page is about the run in its address; events of other runs are ignored.
+    Attributes:
+        read: Reads the page's board. Its second argument says what the page is about: a run's id, a study's name, a
+            query string, or nothing.
+        fragments: For each fragment, the kinds of events that make it stale.
+        timed: The fragments that also change with time, because a silent client causes no event.
+        macros: The template with the fragments.
+        one_run: Whether the page is about the run in its address, so that events of other runs are ignored.
     """
 
     read: Callable[[Console, str], Any]
@@ -340,25 +410,25 @@ class Page:
     one_run: bool = False
 
     def stale(self, events: Iterable[EventView]) -> list[str]:
-        """Names of the fragments that these events make stale, in the page's order."""
-        touched = {e.kind for e in events}
-        if touched - KINDS:
+        """Return the names of the fragments that these events make stale, in the page's order."""
+        event_kinds = {event.kind for event in events}
+        if event_kinds - EVENT_KINDS:
             return list(self.fragments)
-        return [name for name, kinds in self.fragments.items() if kinds & touched]
+        return [name for name, kinds in self.fragments.items() if kinds & event_kinds]
 
 
-LOG = KINDS - {"progress"}
-OF_RUN = {
+LOG_EVENTS = EVENT_KINDS - {"progress"}
+RUN_FRAGMENTS = {
     "run_head": frozenset(("run", "phase")),
-    "run_now": ROUNDS,
+    "run_now": ROUND_EVENTS,
     "run_charts": frozenset(("model", "phase", "run")),
-    "run_cohort": ROUNDS | {"progress"},
-    "run_sum": ROUNDS | {"secure"},
+    "run_cohort": ROUND_EVENTS | {"progress"},
+    "run_sum": ROUND_EVENTS | {"secure"},
     "run_privacy": frozenset(("run", "privacy")),
-    "run_rounds": ROUNDS | {"model"},
+    "run_rounds": ROUND_EVENTS | {"model"},
     "run_people": frozenset(("model", "run")),
     "run_fairness": frozenset(("model", "run")),
-    "log": LOG,
+    "log": LOG_EVENTS,
 }
 PAGES: Mapping[str, Page] = {
     "overview": Page(
@@ -370,12 +440,12 @@ PAGES: Mapping[str, Page] = {
             "overview_runs": frozenset(("run", "phase", "model")),
             "overview_clients": frozenset(("client",)),
             "overview_model": frozenset(("model", "phase")),
-            "log": LOG - {"secure"},
+            "log": LOG_EVENTS - {"secure"},
         },
     ),
     "runs": Page(read=runs, fragments={"runs_table": frozenset(("run", "phase", "model"))}),
-    "run": Page(read=run, one_run=True, fragments=OF_RUN, timed=("run_now",)),
-    "run-log": Page(read=partial(run, log_scale=True), one_run=True, fragments=OF_RUN, timed=("run_now",)),
+    "run": Page(read=run, one_run=True, fragments=RUN_FRAGMENTS, timed=("run_now",)),
+    "run-log": Page(read=partial(run, log_scale=True), one_run=True, fragments=RUN_FRAGMENTS, timed=("run_now",)),
     "clients": Page(
         read=clients,
         timed=("clients_table",),

@@ -31,41 +31,49 @@ RETRY_MS = 2000
 MOST_EVENTS = 200  # after more events, everything is considered stale
 
 Render = Callable[[str, str, list[str], str], dict[str, str]]
-"""(page, run, names of fragments, language) -> HTML by name; may touch SQL, called in a worker thread."""
+"""Takes a page, a run, names of fragments and a language, and returns HTML by name. It may use SQL, so it runs in a
+worker thread."""
 
 
 @dataclass(slots=True)
 class Fragment:
-    """The last rendering of a fragment: the newest event when its HTML changed, and when it was last rendered."""
+    """The last rendering of a fragment.
 
-    version: int
-    checked: int
-    drawn_at: float
+    Attributes:
+        changed_id: The id of the newest event when its HTML last changed.
+        checked_id: The id of the newest event when it was last rendered.
+        rendered_at: The event loop's time when it was last rendered.
+    """
+
+    changed_id: int
+    checked_id: int
+    rendered_at: float
     html: str
 
 
 @dataclass(slots=True)
 class Audience:
-    """The viewers of one page of one run (or of none), in one language."""
+    """A channel: the viewers of one page of one run (or of none), in one language, and the fragments they share."""
 
     page: str
     run: str
     language: str
     viewers: int = 0
-    parts: dict[str, Fragment] = field(default_factory=dict)
+    fragments: dict[str, Fragment] = field(default_factory=dict)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def wake(self) -> None:
+        """Wake the viewers that wait for a change, and make a new event for the next one."""
         before = self.changed
         self.changed = asyncio.Event()
         before.set()
 
 
 class Live:
-    """Streams for all pages of one console.
+    """The streams of all pages of one console.
 
-    Belongs to one event loop; follows the console only while there are viewers.
+    It belongs to one event loop. A task, the follower, reads the console's events only while there are viewers.
     """
 
     def __init__(self, console: Console, render: Render) -> None:
@@ -74,35 +82,51 @@ class Live:
         self._channels: dict[tuple[str, str, str], Audience] = {}
         self._follower: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
-        self._at = 0  # the newest event known to the channels
+        self._followed_id = 0  # the newest event known to the channels
 
     async def stream(self, page: str, run: str, after: int, language: str = ENGLISH) -> AsyncGenerator[bytes]:
-        """Server-sent events for one viewer, whose page has the state of event `after`.
+        """Yield the server-sent events for one viewer, until the console's changes end.
 
-        Each message has a fragment's name and HTML; `id` is for resuming after a disconnect. The stream ends when the
-        console's changes end.
+        Each message has a fragment's name and HTML. Its `id` is for resuming after a disconnect.
+
+        Args:
+            page: A key of `PAGES`.
+            run: What the page is about: a run's id, a study's name, a query string, or nothing.
+            after: The id of the newest event that the viewer's page reflects.
+            language: The viewer's language.
         """
         loop = asyncio.get_running_loop()
         async with self._join(page, run, language) as channel:
             yield format_sse_event(comment="murmur", retry=RETRY_MS)
+
             after = await self._catch_up(channel, after)
-            sent = {name: part.html for name, part in channel.parts.items() if part.version <= after}
+            viewer_html = {
+                name: fragment.html for name, fragment in channel.fragments.items() if fragment.changed_id <= after
+            }
             ping_at = loop.time() + PING_S
             while self._follower is not None and not self._follower.done():
                 changed = channel.changed  # read before the fragments, so that no change is missed
-                fresh = {name: part for name, part in channel.parts.items() if sent.get(name) != part.html}
+                unsent = {
+                    name: fragment
+                    for name, fragment in channel.fragments.items()
+                    if viewer_html.get(name) != fragment.html
+                }
+
                 messages: list[bytes] = []
-                for i, (name, part) in enumerate(fresh.items(), start=1):
-                    sent[name] = part.html
-                    after = max(after, part.version)
+                for i, (name, fragment) in enumerate(unsent.items(), start=1):
+                    viewer_html[name] = fragment.html
+                    after = max(after, fragment.changed_id)
                     # Only the last message has the id, so that a viewer disconnected in between gets all of them again.
-                    messages.append(_message(name, part.html, str(after) if i == len(fresh) else None))
+                    message_id = str(after) if i == len(unsent) else None
+                    messages.append(_encode_message(name, fragment.html, message_id))
                 if messages:
                     yield b"".join(messages)  # one write to the socket
-                # wait_for in Python 3.11 can swallow the cancellation of a viewer's stream
+
+                # Wait for a change or the next ping. In Python 3.11, wait_for can swallow the stream's cancellation.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(max(0.0, ping_at - loop.time())):
                         await changed.wait()
+
                 if loop.time() >= ping_at:
                     ping_at = loop.time() + PING_S
                     yield format_sse_event(comment="ping")
@@ -110,14 +134,19 @@ class Live:
 
     @contextlib.asynccontextmanager
     async def _join(self, page: str, run: str, language: str) -> AsyncGenerator[Audience, None]:
+        """Count a viewer in the channel of its page during the block, and make sure that the follower runs.
+
+        A channel is removed when its last viewer leaves, and the follower is cancelled when no channel remains.
+        """
         key = (page, run, language)
         channel = self._channels.setdefault(key, Audience(*key))
         channel.viewers += 1
+
         try:
             async with self._starting:
                 if self._follower is None or self._follower.done():
-                    newest = await run_in_threadpool(self._newest)
-                    self._follower = asyncio.create_task(self._follow(newest))
+                    newest_id = await run_in_threadpool(self._newest_event_id)
+                    self._follower = asyncio.create_task(self._follow(newest_id))
             yield channel
         finally:
             channel.viewers -= 1
@@ -127,36 +156,50 @@ class Live:
                 self._follower.cancel()
                 self._follower = None
 
-    def _newest(self) -> int:
-        last = self._console.recent_events(None, 1)
-        return last[-1].id if last else 0
+    def _newest_event_id(self) -> int:
+        events = self._console.recent_events(None, 1)
+        return events[-1].id if events else 0
 
     async def _catch_up(self, channel: Audience, after: int) -> int:
-        """Render what changed since the viewer's page (all if `after` is unknown); returns the new position."""
-        only = channel.run if PAGES[channel.page].one_run else None
-        missed = await run_in_threadpool(self._console.events, after, only, MOST_EVENTS)
-        newest = await run_in_threadpool(self._newest)
-        if after > newest:
-            await self._refresh(channel, None, newest)
+        """Render what has changed since event `after`, which a new viewer's page reflects.
+
+        Everything is rendered if the viewer has missed too many events, or if `after` is beyond the end of the log.
+
+        Returns:
+            `after`, or -1 if the log has no such event, so that the viewer gets every fragment.
+        """
+        run_filter = channel.run if PAGES[channel.page].one_run else None
+        missed = await run_in_threadpool(self._console.events, after, run_filter, MOST_EVENTS)
+        newest_id = await run_in_threadpool(self._newest_event_id)
+
+        if after > newest_id:
+            await self._refresh(channel, None, newest_id)
             return -1
+
         if len(missed) >= MOST_EVENTS:
-            await self._refresh(channel, None, newest)
+            await self._refresh(channel, None, newest_id)
         elif missed:
             await self._refresh(channel, missed, missed[-1].id)
         return after
 
     async def _follow(self, after: int) -> None:
-        self._at = after
+        """Follow the event log from event `after` on, and refresh all channels after each burst of events.
+
+        This is the follower's task. However it ends, it wakes all viewers, whose streams then end too.
+        """
+        self._followed_id = after
         try:
-            async for newest in self._console.changes(after):
+            async for announced_id in self._console.changes(after):
                 await asyncio.sleep(COALESCE_S)
                 events = await run_in_threadpool(self._console.events, after, None, MOST_EVENTS)
+
                 too_many = len(events) >= MOST_EVENTS
                 if too_many:
-                    after = max(newest, await run_in_threadpool(self._newest))
+                    after = max(announced_id, await run_in_threadpool(self._newest_event_id))
                 elif events:
                     after = events[-1].id
-                self._at = after
+                self._followed_id = after
+
                 for channel in list(self._channels.values()):
                     try:
                         await self._refresh(channel, None if too_many else events, after)
@@ -172,42 +215,51 @@ class Live:
             for channel in self._channels.values():
                 channel.wake()
 
-    async def _refresh(self, channel: Audience, events: Iterable[EventView] | None, newest: int) -> None:
-        """Render what the events made stale (None: everything), unless it was already done for `newest`."""
+    async def _refresh(self, channel: Audience, events: Iterable[EventView] | None, newest_id: int) -> None:
+        """Render the fragments that the events make stale, or all if `events` is None.
+
+        Fragments that were already rendered for the event `newest_id` are skipped.
+        """
         page = PAGES[channel.page]
         if events is None:
             stale = list(page.fragments)
         else:
-            stale = page.stale(e for e in events if not page.one_run or e.run == channel.run)
+            stale = page.stale(event for event in events if not page.one_run or event.run == channel.run)
+
         async with channel.lock:
-            await self._draw(channel, [n for n in stale if not self._knows(channel, n, newest)], newest)
+            names = [name for name in stale if not self._is_current(channel, name, newest_id)]
+            await self._render_fragments(channel, names, newest_id)
 
     async def _refresh_timed(self, channel: Audience) -> None:
         """Render fragments that change with time, unless another viewer's ping has just done so."""
         async with channel.lock:
-            since = asyncio.get_running_loop().time() - PING_S / 2
+            cutoff = asyncio.get_running_loop().time() - PING_S / 2
             names = [
-                n for n in PAGES[channel.page].timed if n not in channel.parts or channel.parts[n].drawn_at < since
+                name
+                for name in PAGES[channel.page].timed
+                if name not in channel.fragments or channel.fragments[name].rendered_at < cutoff
             ]
-            await self._draw(channel, names, self._at)
+            await self._render_fragments(channel, names, self._followed_id)
 
     @staticmethod
-    def _knows(channel: Audience, name: str, newest: int) -> bool:
-        return name in channel.parts and channel.parts[name].checked >= newest
+    def _is_current(channel: Audience, name: str, newest_id: int) -> bool:
+        return name in channel.fragments and channel.fragments[name].checked_id >= newest_id
 
-    async def _draw(self, channel: Audience, names: list[str], newest: int) -> None:
+    async def _render_fragments(self, channel: Audience, names: list[str], newest_id: int) -> None:
+        """Render these fragments as of the event `newest_id`, store them in the channel and wake its viewers."""
         if not names:
             return
-        drawn = await run_in_threadpool(self._render, channel.page, channel.run, names, channel.language)
+
+        html_by_name = await run_in_threadpool(self._render, channel.page, channel.run, names, channel.language)
         now = asyncio.get_running_loop().time()
-        for name, html in drawn.items():
-            old = channel.parts.get(name)
-            version = old.version if old and old.html == html else newest
-            channel.parts[name] = Fragment(version, newest, now, html)
+        for name, html in html_by_name.items():
+            previous = channel.fragments.get(name)
+            changed_id = previous.changed_id if previous and previous.html == html else newest_id
+            channel.fragments[name] = Fragment(changed_id=changed_id, checked_id=newest_id, rendered_at=now, html=html)
         channel.wake()
 
 
 @lru_cache(maxsize=64)
-def _message(name: str, html: str, id: str | None) -> bytes:
-    """A fragment as an event, encoded once for all its viewers."""
+def _encode_message(name: str, html: str, id: str | None) -> bytes:
+    """Encode a fragment as a server-sent event, once for all its viewers."""
     return format_sse_event(event=name, data_str=html, id=id)

@@ -18,10 +18,10 @@ from murmur.protocol.system import toml
 from ..text.form_errors import corrected
 from ..text.labels import heading
 
-OPEN = ("basic",)  # sections that are initially open
+OPEN_SECTIONS = ("basic",)  # sections that are initially open
 # Empty at first, and kept even with their default value: a Flower app has its own for those that a recipe leaves out.
-OF_APPS = ("train.lr", "train.epochs", "train.batch_size")
-TITLES = {
+FLOWER_APP_SETTINGS = ("train.lr", "train.epochs", "train.batch_size")
+SECTION_TITLES = {
     "": "Run",
     "cohort": "Clients",
     "strategy": "Strategy",
@@ -35,7 +35,7 @@ TITLES = {
 }
 
 
-NAMES = {  # labels of settings with abbreviated names
+FIELD_TITLES = {  # labels of settings with abbreviated names
     "strategy.name": "Algorithm",
     "sha256": "Algorithm SHA-256",
     "lr": "Learning rate",
@@ -64,10 +64,15 @@ NAMES = {  # labels of settings with abbreviated names
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Field:
-    """A setting. `kind` is text, number, choice, list or toml; `default` and `choices` are as displayed.
+    """The form's field for one setting of a recipe.
 
-    raw: the input is used as text; otherwise it is parsed as TOML, so that 24 is a number and {momentum = 0.9} a table.
-    Lists of words are separated by commas.
+    Attributes:
+        path: The keys that lead to the setting, such as ("train", "lr").
+        kind: text, number, choice, list or toml. The words of a list are separated by commas.
+        default: The default value as it is displayed.
+        choices: The allowed values as they are displayed; empty if any value can be entered.
+        raw: Whether the input is used as text. Otherwise it is parsed as TOML, so that 24 is a number and
+            {momentum = 0.9} a table.
     """
 
     path: tuple[str, ...]
@@ -81,11 +86,11 @@ class Field:
     @property
     def unset(self) -> str:
         """The content of the field if the recipe leaves it out."""
-        return "" if self.key in OF_APPS else self.default
+        return "" if self.key in FLOWER_APP_SETTINGS else self.default
 
     @property
     def title(self) -> str:
-        return NAMES.get(self.key) or NAMES.get(self.name) or heading(self.name)
+        return FIELD_TITLES.get(self.key) or FIELD_TITLES.get(self.name) or heading(self.name)
 
     @property
     def key(self) -> str:
@@ -106,7 +111,7 @@ class FormSection:
     fields: tuple[Field, ...]
 
 
-BASIC = (
+BASIC_SETTINGS = (
     "name",
     "task",
     "description",
@@ -138,101 +143,150 @@ PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their 
 
 @cache
 def arranged() -> tuple[FormSection, ...]:
-    """The form's sections: the basic settings first, then all others."""
-    basic = {f.key: f for s in sections() for f in s.fields if f.key in BASIC}
-    first = FormSection(key="basic", title="Basic settings", help="", fields=tuple(basic[key] for key in BASIC))
-    others = (replace(s, fields=tuple(f for f in s.fields if f.key not in basic)) for s in sections())
-    return (first, *(s for s in others if s.fields))
+    """Return the sections as the form shows them: the basic settings first, then all others."""
+    basic = {field.key: field for section in sections() for field in section.fields if field.key in BASIC_SETTINGS}
+    form_sections = [
+        FormSection(key="basic", title="Basic settings", help="", fields=tuple(basic[key] for key in BASIC_SETTINGS))
+    ]
+    for section in sections():
+        other_fields = tuple(field for field in section.fields if field.key not in basic)
+        if other_fields:
+            form_sections.append(replace(section, fields=other_fields))
+    return tuple(form_sections)
 
 
 @cache
 def sections() -> tuple[FormSection, ...]:
-    """The sections of the form, in the order of the recipe."""
+    """Return a section for each table of a recipe, in the order of the recipe."""
     schema = Recipe.model_json_schema()
-    return tuple(_sections(schema, schema["$defs"], ()))
+    return tuple(_make_sections(schema, schema["$defs"], ()))
 
 
-def _sections(table: Mapping[str, Any], defs: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[FormSection]:
+def _make_sections(table: Mapping[str, Any], defs: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[FormSection]:
+    """Yield the section for one table of a recipe, followed by the sections of the tables inside it.
+
+    Args:
+        table: The table's JSON schema.
+        defs: The schemas of all tables by name, to which a property can refer with "$ref".
+        path: The keys that lead to the table; empty for the recipe itself.
+    """
     fields: list[Field] = []
-    inner: list[tuple[str, Mapping[str, Any]]] = []
-    for name, said in table["properties"].items():
-        if "$ref" in said:
-            inner.append((name, defs[said["$ref"].rpartition("/")[2]]))
+    subtables: list[tuple[str, Mapping[str, Any]]] = []
+    for name, schema in table["properties"].items():
+        if "$ref" in schema:
+            definition_name = schema["$ref"].rpartition("/")[2]
+            subtables.append((name, defs[definition_name]))
         else:
-            fields.append(_field((*path, name), said, required=name in table.get("required", ())))
+            fields.append(_make_field((*path, name), schema, required=name in table.get("required", ())))
+
     key = ".".join(path)
-    title = TITLES.get(key, key)
-    about = table.get("description", "").partition("\n")[0].removeprefix(f"{title}: ") if path else ""
-    yield FormSection(key=key, title=title, help=about[:1].upper() + about[1:], fields=tuple(fields))
-    for name, below in inner:
-        yield from _sections(below, defs, (*path, name))
+    title = SECTION_TITLES.get(key, key)
+    help_text = ""
+    if path:
+        first_line = table.get("description", "").partition("\n")[0]
+        help_text = first_line.removeprefix(f"{title}: ")
+    yield FormSection(key=key, title=title, help=help_text[:1].upper() + help_text[1:], fields=tuple(fields))
+
+    for name, subtable in subtables:
+        yield from _make_sections(subtable, defs, (*path, name))
 
 
-def _field(path: tuple[str, ...], said: Mapping[str, Any], *, required: bool) -> Field:
-    kind = said.get("type")
-    values = said.get("enum", [True, False] if said.get("type") == "boolean" else [])
-    raw = kind == "string"
-    if kind == "array":
-        return Field(path=path, help=said.get("description", ""), kind="list", default=", ".join(said["default"]))
-    default = said.get("default", {} if kind == "object" else "")
+def _make_field(path: tuple[str, ...], schema: Mapping[str, Any], *, required: bool) -> Field:
+    """Return the form's field for one setting, with the kind of input that fits the setting's JSON schema."""
+    json_type = schema.get("type")
+    help_text = schema.get("description", "")
+    if json_type == "array":
+        return Field(path=path, help=help_text, kind="list", default=", ".join(schema["default"]))
+
+    choices = schema.get("enum", [True, False] if json_type == "boolean" else [])
+    is_string = json_type == "string"
+    if choices:
+        kind = "choice"
+    elif is_string:
+        kind = "text"
+    elif json_type in ("integer", "number"):
+        kind = "number"
+    else:
+        kind = "toml"
+
+    default = schema.get("default", {} if json_type == "object" else "")
     return Field(
         path=path,
-        help=said.get("description", ""),
-        kind="choice" if values else "text" if raw else "number" if kind in ("integer", "number") else "toml",
-        default="" if default == "" else _shown(default, raw=raw),
-        choices=tuple(_shown(v, raw=raw) for v in values),
-        raw=raw,
+        help=help_text,
+        kind=kind,
+        default="" if default == "" else _format_value(default, raw=is_string),
+        choices=tuple(_format_value(choice, raw=is_string) for choice in choices),
+        raw=is_string,
         required=required,
     )
 
 
-def _shown(value: Any, *, raw: bool) -> str:
+def _format_value(value: Any, *, raw: bool) -> str:
+    """Return a value as a field shows it: as plain text if `raw`, otherwise as TOML."""
     return str(value) if raw else toml.value(value)
 
 
 def filled(values: Mapping[str, Any]) -> dict[str, str]:
-    """The content of each field for a recipe's values, which may be incomplete."""
-    found: dict[str, str] = {}
-    for field in _fields():
-        at: Any = values
+    """Return the text of each field, by its dotted key, for a recipe's values, which may be incomplete."""
+    texts: dict[str, str] = {}
+    for field in _all_fields():
+        value: Any = values
         for name in field.path:
-            at = at.get(name) if isinstance(at, Mapping) else None
-        if at is None:
-            found[field.key] = field.unset
+            value = value.get(name) if isinstance(value, Mapping) else None
+
+        if value is None:
+            texts[field.key] = field.unset
+        elif field.kind == "list":
+            texts[field.key] = ", ".join(value)
         else:
-            found[field.key] = ", ".join(at) if field.kind == "list" else _shown(at, raw=field.raw)
-    return found
+            texts[field.key] = _format_value(value, raw=field.raw)
+    return texts
 
 
-def values_of(given: Mapping[str, str]) -> dict[str, Any]:
-    """A recipe's values from the form data, without empty fields and defaults."""
+def values_of(texts: Mapping[str, str]) -> dict[str, Any]:
+    """Return a recipe's nested values from the texts of the form's fields, without empty fields and defaults."""
     values: dict[str, Any] = {}
-    for field in _fields():
-        text = given.get(field.key, "").strip()
+    for field in _all_fields():
+        text = texts.get(field.key, "").strip()
         if not text or text == field.unset:
             continue
+
         table = values
         for name in field.path[:-1]:
             table = table.setdefault(name, {})
-        words = [word.strip() for word in text.split(",") if word.strip()]
-        table[field.name] = words if field.kind == "list" else text if field.raw else _read(text)
+
+        if field.kind == "list":
+            table[field.name] = [word.strip() for word in text.split(",") if word.strip()]
+        elif field.raw:
+            table[field.name] = text
+        else:
+            table[field.name] = _parse_value(text)
     return values
 
 
-def _read(text: str) -> Any:
-    """A value parsed as TOML; invalid TOML stays text, which the recipe's validation then reports."""
+def _parse_value(text: str) -> Any:
+    """Parse a field's text as a TOML value.
+
+    Invalid TOML stays text, which the recipe's validation then reports. Only words with commas between them become a
+    list.
+    """
     try:
-        read = toml.parse(f"value = {text}")
-        toml.value(read)  # recipes have no dates
+        document = toml.parse(f"value = {text}")
+        toml.value(document)  # raises for dates, which recipes don't have
     except (ValueError, RecursionError, OperatorError):
-        return [t.strip() for t in text.split(",")] if "," in text and "=" not in text else text
-    return read["value"] if len(read) == 1 else text
+        if "," in text and "=" not in text:
+            return [word.strip() for word in text.split(",")]
+        return text
+
+    # With a line break, the text could have defined further keys.
+    return document["value"] if len(document) == 1 else text
 
 
 def of_toml(text: str) -> dict[str, Any]:
-    """The values of a recipe's text, like `load_recipe` for a file.
+    """Return the values of a recipe's text, as `load_recipe` does for a file.
 
-    Raises ValueError with the position of invalid TOML.
+    Raises:
+        ValueError: The text is not valid TOML. The message has the position.
     """
     values = toml.parse(text)
     values.pop("tune", None)
@@ -240,38 +294,46 @@ def of_toml(text: str) -> dict[str, Any]:
 
 
 def as_toml(values: Mapping[str, Any]) -> str:
-    """A recipe's text with the settings that differ from their defaults."""
+    """Return a recipe's text with these values, which are the settings that differ from their defaults."""
     return toml.document(values) if values else ""
 
 
 def checked(values: dict[str, Any]) -> tuple[Recipe | None, list[Mistake]]:
-    """The recipe, or all errors in these values."""
+    """Validate a recipe's values. Return the recipe and no mistakes, or None and all mistakes."""
     try:
         return Recipe.model_validate(values), []
     except ValidationError as error:
         return None, mistakes(error, Recipe)
 
 
-def by_field(found: Iterable[Mistake]) -> dict[str, list[str]]:
-    """Errors by the field where they are shown; "" for those that belong to none.
+def by_field(all_mistakes: Iterable[Mistake]) -> dict[str, list[str]]:
+    """Return the messages of mistakes by the key of the field where they are shown; "" for those that belong to none.
 
-    An error about several settings is shown at the first one that its message names.
+    A mistake about several settings is shown at the first one that its message names.
     """
-    keys = {f.key for f in _fields()}
-    said: dict[str, list[str]] = {}
-    for mistake in found:
-        said.setdefault(_place(mistake, keys), []).append(corrected(mistake.said))
-    return said
+    keys = {field.key for field in _all_fields()}
+    messages: dict[str, list[str]] = {}
+    for mistake in all_mistakes:
+        messages.setdefault(_field_key_of(mistake, keys), []).append(corrected(mistake.said))
+    return messages
 
 
-def _place(mistake: Mistake, keys: set[str]) -> str:
-    for length in range(len(mistake.path), 0, -1):  # pydantic appends the type to the path if a value has several types
-        if (key := ".".join(mistake.path[:length])) in keys:
+def _field_key_of(mistake: Mistake, keys: set[str]) -> str:
+    """Return the key of the field where a mistake is shown, or "" if it belongs to none of `keys`."""
+    # Try shorter paths too, because pydantic appends the type to the path if a value has several types.
+    for length in range(len(mistake.path), 0, -1):
+        key = ".".join(mistake.path[:length])
+        if key in keys:
             return key
-    words = re.findall(r"[a-z_]+(?:\.[a-z_]+)*", mistake.said)
-    return next((key for word in words for key in (word, f"{mistake.key}.{word}") if "." in key and key in keys), "")
+
+    # Take the first setting that the message names, by its dotted key or by its name in the mistake's table.
+    for word in re.findall(r"[a-z_]+(?:\.[a-z_]+)*", mistake.said):
+        for key in (word, f"{mistake.key}.{word}"):
+            if "." in key and key in keys:
+                return key
+    return ""
 
 
 @cache
-def _fields() -> tuple[Field, ...]:
-    return tuple(f for s in sections() for f in s.fields)
+def _all_fields() -> tuple[Field, ...]:
+    return tuple(field for section in sections() for field in section.fields)

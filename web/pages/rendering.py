@@ -42,7 +42,7 @@ _ADDRESS = re.compile(r"""(\s(?:(?:href|src|action|formaction|data-live)="|conte
 
 @cache
 def asset(name: str) -> str:
-    """Address of a static file that changes with its content, so that browsers can cache it permanently."""
+    """Return an address for a static file that changes with its content, so that browsers can cache it permanently."""
     return f"/static/{name}?v={_digest(name)}"
 
 
@@ -56,26 +56,36 @@ class Static(StaticFiles):
 
     async def get_response(self, path: str, scope: Scope) -> Response:
         response = await super().get_response(path, scope)
-        asked = scope.get("query_string", b"").decode("latin-1")
-        current = response.status_code == 200 and asked == f"v={_digest(path)}"
-        response.headers["cache-control"] = "public, max-age=31536000, immutable" if current else "no-cache"
+        query = scope.get("query_string", b"").decode("latin-1")
+        has_current_digest = response.status_code == 200 and query == f"v={_digest(path)}"
+        response.headers["cache-control"] = "public, max-age=31536000, immutable" if has_current_digest else "no-cache"
         return response
 
 
 def coded(text: str) -> Markup:
     """Format text between backticks as code."""
+    parts = text.split("`")  # every second part was between backticks
     return Markup("").join(
-        Markup("<code>{}</code>").format(part) if i % 2 else escape(part) for i, part in enumerate(text.split("`"))
+        Markup("<code>{}</code>").format(part) if i % 2 else escape(part) for i, part in enumerate(parts)
     )
 
 
+def _booleans_as_yes_no(text: str) -> str:
+    """Replace "true" and "false" before a colon by Yes and No, which the form shows as the choices of a setting."""
+    return re.sub(r"\b(true|false)(?=[:：])", lambda match: _("Yes") if match[0] == "true" else _("No"), text)
+
+
 def static_app() -> Static:
-    """Mount this at /static."""
+    """Return the application that serves the static files. Mount it at /static."""
     return Static(directory=STATIC)
 
 
 class _Templates(Environment):
-    """Compiles a template once. Jinja would in every thread that asks meanwhile, as after a restart."""
+    """A Jinja environment that compiles each template only once.
+
+    Without the lock, every thread that asks for a template while it is compiled would compile it too, as after a
+    restart.
+    """
 
     _loading = threading.RLock()
 
@@ -85,7 +95,10 @@ class _Templates(Environment):
 
 
 def environment() -> Environment:
-    """Jinja's environment with automatic escaping, and errors for undefined names."""
+    """Return a Jinja environment with the functions and filters that the templates use.
+
+    It escapes values automatically, and raises for undefined names.
+    """
     env = _Templates(
         loader=FileSystemLoader(HERE / "templates"),
         autoescape=True,
@@ -94,10 +107,11 @@ def environment() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    names: dict[str, Any] = env.globals  # Jinja's type annotation only lists its own entries
+
+    template_globals: dict[str, Any] = env.globals  # Jinja's type annotation only lists its own entries
     filters: dict[str, Any] = env.filters
-    names.update(_=marked, many=many, spoken=spoken, languages=LANGUAGES)
-    names.update(
+    template_globals.update(_=marked, many=many, spoken=spoken, languages=LANGUAGES)
+    template_globals.update(
         version=__version__,
         asset=asset,
         labels=labels,
@@ -116,6 +130,7 @@ def environment() -> Environment:
         left_out=left_out,
         fairness=fairness,
     )
+
     filters.update(
         ago=labels.ago,
         change=labels.change,
@@ -130,13 +145,13 @@ def environment() -> Environment:
         told=told,
         metric=labels.metric,
         coded=coded,
-        yes_no=lambda text: re.sub(r"\b(true|false)(?=[:：])", lambda m: _("Yes") if m[0] == "true" else _("No"), text),
+        yes_no=_booleans_as_yes_no,
     )
     return env
 
 
 class Renderer:
-    """Renders whole pages, and fragments for the live stream.
+    """The renderer of whole pages, and of fragments for the live stream.
 
     Templates write addresses as if Murmur were at the root of its host; this adds `prefix`, the public URL's path.
     """
@@ -147,14 +162,22 @@ class Renderer:
         self._env = environment()
 
     def page(self, template: str, **values: Any) -> str:
+        """Render a template with these values."""
         return self._prefixed(self._env.get_template(template).render(**values))
 
     def fragments(self, page: str, run: str, names: Sequence[str], language: str = ENGLISH) -> dict[str, str]:
-        """HTML of some fragments of a page in a language, all from one reading of the console."""
+        """Render the named fragments of a page in a language, all from one reading of the console.
+
+        `run` says what the page is about: a run's id, a study's name, a query string, or nothing.
+        """
         macros = self._env.get_template(PAGES[page].macros).module
         with speaking(language):
             board = PAGES[page].read(self._console, run)
-            return {name: self._prefixed(str(Markup(getattr(macros, name)(board)))) for name in names}
+            html_by_name: dict[str, str] = {}
+            for name in names:
+                macro = getattr(macros, name)
+                html_by_name[name] = self._prefixed(str(Markup(macro(board))))
+            return html_by_name
 
     def _prefixed(self, html: str) -> str:
         return _ADDRESS.sub(rf"\g<1>{self._prefix}", html) if self._prefix else html

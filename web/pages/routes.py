@@ -49,7 +49,7 @@ from .studies import DICTIONARY_BYTES, StudyPages
 KEPT_EVERY = 10  # of the versions whose files are deleted from the run page, every tenth stays
 NO_STORE = {"cache-control": "no-store"}
 SIGNED_OUT = b"event: signed-out\ndata: -\n\n"  # the last message of a live page's stream
-MOST_ID = (1 << 63) - 1  # the range of SQL integers
+MAX_ID = (1 << 63) - 1  # the range of SQL integers
 Cursor = Annotated[str, Query(max_length=400)]
 Search = Annotated[str, Query(max_length=64)]
 PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
@@ -59,87 +59,115 @@ CLIENT_NAME: TypeAdapter[str] = TypeAdapter(Name)
 
 
 def pages(console: Console, *, secure_cookies: bool, session_s: float = SESSION_S) -> APIRouter:
-    """All pages for one console, to be included without a prefix; also mount `static_app()` at /static.
+    """Return a router with all pages for one console.
 
-    secure_cookies: true with HTTPS; browsers then send the session only over HTTPS. session_s: lifetime of a session.
+    Include it without a prefix, and also mount `static_app()` at /static.
+
+    Args:
+        console: The coordinator's service.
+        secure_cookies: True with HTTPS. Browsers then send the session only over HTTPS.
+        session_s: The lifetime of a session.
     """
     return Pages(console, secure_cookies=secure_cookies, session_s=session_s).router
 
 
 class Pages:
-    """The routes with their shared objects: the console, its renderer, the live streams and the cookie."""
+    """The routes with their shared objects: the console, its renderer, the live streams and the cookie.
+
+    Args:
+        console: The coordinator's service.
+        secure_cookies: True with HTTPS. Browsers then send the session only over HTTPS.
+        session_s: The lifetime of a session.
+        prefix: The path of the public URL.
+    """
 
     def __init__(
         self, console: Console, *, secure_cookies: bool, session_s: float = SESSION_S, prefix: str = ""
     ) -> None:
-        """prefix: the path of the public URL."""
         self.console = console
-        self.manual = ""  # its address
+        self.manual = ""  # the address of the manual, which the coordinator sets
         self.renderer = Renderer(console, prefix)
         self.live = Live(console, self.renderer.fragments)
         self.listing = Listing(console, self._html, self._live_page)
         self.starting = Starting(console, self._html)
-        self.studies = StudyPages(console, self._html, self._live_now)
+        self.studies = StudyPages(console, self._html, self._read_live_page)
         self.cookie = SessionCookie(secure=secure_cookies, lifetime_s=session_s, path=prefix)
         self.router = APIRouter(route_class=self._route_class(), include_in_schema=False)
         self._add_routes()
 
     def _add_routes(self) -> None:
+        """Add every route to the router, with the right that it needs; None if it is open or checks the session itself.
+
+        The first match wins, so a fixed path such as /runs/new must come before /runs/{id}.
+        """
+
         def add(path: str, endpoint: Callable[..., Any], right: Right | None, method: str = "GET") -> None:
             dependencies = [Depends(self.needs(right))] if right else []
             self.router.add_api_route(path, endpoint, methods=[method], dependencies=dependencies, response_model=None)
 
-        viewer = Right.READ
-        admin = Right.ADMINISTER
-        starter = Right.START
-        steerer = Right.STEER
+        read = Right.READ
+        administer = Right.ADMINISTER
+        start = Right.START
+        steer = Right.STEER
+
         for path, endpoint, method in SignInPage(self.console, self._html, self.cookie).routes():
             add(path, endpoint, None, method)
         add("/language", self.choose_language, None, "POST")
-        add("/", self.overview, viewer)
+        add("/", self.overview, read)
         add("/live", self.stream, None)
-        add("/runs", self.listing.runs, viewer)
-        add("/runs/compare", self.listing.comparison, viewer)
-        add("/runs/new", self.starting.form, starter)
-        add("/runs/new", self.starting.submit, starter, "POST")
-        add("/runs/{id}", self.run, viewer)
-        add("/runs/{id}/rounds", self.rounds, viewer)
-        add("/runs/{id}/rounds/{n:int}", self.round, viewer)
-        add("/runs/{id}/metrics.csv", self.metrics, viewer)
-        add("/runs/{id}/manifests.jsonl", self.manifests, viewer)
-        add("/runs/{id}/rounds/{n:int}/manifest.json", self.manifest, viewer)
-        add("/runs/{id}/stop", self.stop, steerer, "POST")
-        add("/runs/{id}/pause", self.pause, steerer, "POST")
-        add("/runs/{id}/resume", self.resume, steerer, "POST")
-        add("/runs/{id}/prune", self.prune, admin, "POST")
-        add("/runs/{id}/delete", self.delete, admin, "POST")
-        add("/clients", self.clients, viewer)
-        add("/clients/{id}", self.client, viewer)
-        add("/clients/{id}/approve", self.approve, admin, "POST")
-        add("/clients/{id}/suspend", self.suspend, admin, "POST")
-        add("/clients/{id}/reinstate", self.reinstate, admin, "POST")
-        add("/clients/{id}/revoke", self.revoke, admin, "POST")
-        add("/clients/{id}/describe", self.describe_client, admin, "POST")
-        add("/runs/{id}/describe", self.describe_run, steerer, "POST")
-        add("/runs/{id}/model", self.newest_model, viewer)
-        add("/alerts/dismiss", self.dismiss_alerts, admin, "POST")
-        add("/invitations", self.invite, admin, "POST")
-        add("/invitations/{name}/withdraw", self.withdraw_invitation, admin, "POST")
-        add("/runs/{id}/versions/{n:int}/evaluate", models.Registry(self.console, self._html).evaluate, starter, "POST")
+
+        add("/runs", self.listing.runs, read)
+        add("/runs/compare", self.listing.comparison, read)
+        add("/runs/new", self.starting.form, start)
+        add("/runs/new", self.starting.submit, start, "POST")
+        add("/runs/{id}", self.run, read)
+        add("/runs/{id}/rounds", self.rounds, read)
+        add("/runs/{id}/rounds/{n:int}", self.round, read)
+        add("/runs/{id}/metrics.csv", self.metrics, read)
+        add("/runs/{id}/manifests.jsonl", self.manifests, read)
+        add("/runs/{id}/rounds/{n:int}/manifest.json", self.manifest, read)
+        add("/runs/{id}/stop", self.stop, steer, "POST")
+        add("/runs/{id}/pause", self.pause, steer, "POST")
+        add("/runs/{id}/resume", self.resume, steer, "POST")
+        add("/runs/{id}/prune", self.prune, administer, "POST")
+        add("/runs/{id}/delete", self.delete, administer, "POST")
+
+        add("/clients", self.clients, read)
+        add("/clients/{id}", self.client, read)
+        add("/clients/{id}/approve", self.approve, administer, "POST")
+        add("/clients/{id}/suspend", self.suspend, administer, "POST")
+        add("/clients/{id}/reinstate", self.reinstate, administer, "POST")
+        add("/clients/{id}/revoke", self.revoke, administer, "POST")
+        add("/clients/{id}/describe", self.describe_client, administer, "POST")
+
+        add("/runs/{id}/describe", self.describe_run, steer, "POST")
+        add("/runs/{id}/model", self.newest_model, read)
+        add("/alerts/dismiss", self.dismiss_alerts, administer, "POST")
+
+        add("/invitations", self.invite, administer, "POST")
+        add("/invitations/{name}/withdraw", self.withdraw_invitation, administer, "POST")
+
+        add("/runs/{id}/versions/{n:int}/evaluate", models.Registry(self.console, self._html).evaluate, start, "POST")
         for path, endpoint, method in models.routes(self.console, self._html):
-            add(path, endpoint, admin if method == "POST" else viewer, method)
-        add("/privacy", self.privacy, viewer)
-        settings = SettingsPage(self.console, self._html), NotificationsPage(self.console, self._html)
-        for page in (AuditPage(self.console, self._live_now), *settings, self.studies):
+            add(path, endpoint, administer if method == "POST" else read, method)
+
+        add("/privacy", self.privacy, read)
+        settings_pages = (SettingsPage(self.console, self._html), NotificationsPage(self.console, self._html))
+        for page in (AuditPage(self.console, self._read_live_page), *settings_pages, self.studies):
             for path, endpoint, right, method in page.routes():
                 add(path, endpoint, right, method)
-        add("/models", self.models, viewer)
-        add("/models/{sha256}.safetensors", self.download, viewer)
+
+        add("/models", self.models, read)
+        add("/models/{sha256}.safetensors", self.download, read)
 
     # Authentication
 
     def signed_in(self, request: Request) -> Account:
-        """The account of the request's session; raises NotAuthenticated."""
+        """Return the account of the request's session, and store it in `request.state.account`.
+
+        Raises:
+            NotAuthenticated: The request has no valid session.
+        """
         token = self.cookie.read(request)
         account = self.console.account(token) if token else None
         if account is None:
@@ -148,102 +176,129 @@ class Pages:
         return account
 
     def needs(self, right: Right) -> Callable[[Request], Account]:
-        """A route's dependency: the signed-in account, if it has the right."""
+        """Return a dependency for a route that gives the signed-in account, and raises unless it has the right."""
 
         def check(request: Request) -> Account:
             account = self.signed_in(request)
             authorize(self.console, account, right, request.path_params)
             return account
 
+        # The right stays readable on the dependency, so that the routes can be listed with their rights.
         check.right = right  # pyright: ignore[reportFunctionMemberAccess]
         return check
 
     def _route_class(self) -> type[APIRoute]:
+        """Return the class of the pages' routes, which wraps every endpoint in what all pages need.
+
+        It sets the viewer's language, checks a form's origin and size, answers errors with a page, and forbids caching
+        unless the endpoint has decided otherwise.
+        """
         site = self
 
         class PageRoute(APIRoute):
-            """Checks a form's origin before reading it, and responds to errors with a page."""
+            """A route that checks a form's origin before reading it, and responds to errors with a page."""
 
             def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-                handle = super().get_route_handler()
+                """Wrap FastAPI's handler, so that it runs in the viewer's language and errors become pages."""
+                call_endpoint = super().get_route_handler()
 
-                async def answer(request: Request) -> Response:
+                async def handle_in_language(request: Request) -> Response:
                     with speaking(language_of(request)):
-                        return await answer_in_words(request)
+                        return await handle_with_error_pages(request)
 
-                async def answer_in_words(request: Request) -> Response:
+                async def handle_with_error_pages(request: Request) -> Response:
+                    """Check a form, call the endpoint, and answer an error with the sign-in or an error page."""
                     try:
                         if request.method == "POST":
-                            check_form(
-                                request.headers, DICTIONARY_BYTES if request.url.path == "/studies" else MAX_FORM_BYTES
-                            )
-                        response = await handle(request)
+                            uploads_dictionary = request.url.path == "/studies"
+                            check_form(request.headers, DICTIONARY_BYTES if uploads_dictionary else MAX_FORM_BYTES)
+                        response = await call_endpoint(request)
                     except NotAuthenticated:
                         response = await run_in_threadpool(site._ask_to_sign_in, request)
                     except MurmurError as error:
-                        response = await run_in_threadpool(site._problem, request, error)
+                        response = await run_in_threadpool(site._render_problem, request, error)
                     except RequestValidationError as error:
-                        said = BadRequest(in_one_line([e | {"loc": e["loc"][-1:]} for e in error.errors()]))
-                        response = await run_in_threadpool(site._problem, request, said)
+                        # Name each field without the part of the request that it was in, such as "query".
+                        field_errors = [details | {"loc": details["loc"][-1:]} for details in error.errors()]
+                        bad_request = BadRequest(in_one_line(field_errors))
+                        response = await run_in_threadpool(site._render_problem, request, bad_request)
+
                     response.headers.setdefault("cache-control", "no-store")
                     return response
 
-                return answer
+                return handle_in_language
 
         return PageRoute
 
     def _ask_to_sign_in(self, request: Request) -> Response:
-        """Redirect to sign-in.
+        """Redirect to the sign-in page, which returns to the requested page unless a form was sent.
 
-        A link on another site comes without the strict cookie, so first repeat the request from here.
+        A link on another site comes without the strict cookie, so the browser first repeats that request from here.
         """
         target = address(request)
         if request.method != "GET":
             target = "/"
         elif request.headers.get("sec-fetch-site") == "cross-site":
             return self._html(request, "onward.html", target=target)
-        return RedirectResponse("/login" + (f"?next={quote(target, safe='')}" if target != "/" else ""), 303)
 
-    def _problem(self, request: Request, error: MurmurError) -> Response:
-        return with_retry(self._html(request, "problem.html", error.status, error=error, title=_(error.title)), error)
+        query = f"?next={quote(target, safe='')}" if target != "/" else ""
+        return RedirectResponse("/login" + query, 303)
+
+    def _render_problem(self, request: Request, error: MurmurError) -> Response:
+        response = self._html(request, "problem.html", error.status, error=error, title=_(error.title))
+        return with_retry(response, error)
 
     def unknown(self, request: Request) -> Response:
-        """The page for an address that has none."""
+        """Return the 404 page for an address that no route matches."""
         with speaking(language_of(request)):
             request.state.account = self.console.account(self.cookie.read(request) or "")
-            return self._problem(request, NotFound(_("There is no page {path}.", path=request.url.path[:200])))
+            return self._render_problem(request, NotFound(_("There is no page {path}.", path=request.url.path[:200])))
 
     def _html(self, request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:
+        """Render a template as a response, with the values that every page needs in addition to `values`."""
         account = getattr(request.state, "account", None)
-        return HTMLResponse(
-            self.renderer.page(
-                template,
-                account=account,
-                manual=self.manual,
-                path=request.url.path,
-                again=address(request) if request.method == "GET" else "",
-                now=self.console.now(),
-                **values,
-            ),
-            status,
+        html = self.renderer.page(
+            template,
+            account=account,
+            manual=self.manual,
+            path=request.url.path,
+            again=address(request) if request.method == "GET" else "",  # where to return after a change of language
+            now=self.console.now(),
+            **values,
         )
+        return HTMLResponse(html, status)
 
-    def _live_page(self, request: Request, name: str, template: str, board: Any, at: int, **values: Any) -> Response:
-        run = values.get("run_id", "")
-        live = f"/live?page={name}" + (f"&run={quote(run, safe='')}" if run else "")
-        return self._html(request, template, b=board, live=live, at=at, **values)
+    def _live_page(
+        self, request: Request, name: str, template: str, board: Any, event_id: int, **values: Any
+    ) -> Response:
+        """Render a page that then follows the live stream.
 
-    def _live_now(self, request: Request, name: str, template: str, about: str = "", **values: Any) -> Response:
-        """A live page without a run, with its current content. about: the name of its study, if it has one."""
-        at = self._at()
-        return self._live_page(
-            request, name, template, content.PAGES[name].read(self.console, about), at, run_id=about, **values
-        )
+        Args:
+            request: The request to answer.
+            name: The page's key in `content.PAGES`.
+            template: The page's template.
+            board: The content of the page's fragments.
+            event_id: The newest event before the board was read. The stream continues after it.
+            values: Further values for the template. `run_id` tells the stream what the page is about.
+        """
+        stream_url = f"/live?page={name}"
+        if subject := values.get("run_id", ""):
+            stream_url += f"&run={quote(subject, safe='')}"
+        return self._html(request, template, b=board, live=stream_url, at=event_id, **values)
 
-    def _at(self) -> int:
-        """The newest event, read before a page's content, so that later changes are sent again instead of missed."""
-        last = self.console.recent_events(None, 1)
-        return last[-1].id if last else 0
+    def _read_live_page(self, request: Request, name: str, template: str, study: str = "", **values: Any) -> Response:
+        """Read and render a live page that is not about a run. `study` is the name of its study, if it has one."""
+        event_id = self._newest_event_id()
+        board = content.PAGES[name].read(self.console, study)
+        return self._live_page(request, name, template, board, event_id, run_id=study, **values)
+
+    def _newest_event_id(self) -> int:
+        """Return the id of the newest event, or 0 if there is none.
+
+        Read it before a page's content, so that later changes are sent again instead of missed.
+        """
+        events = self.console.recent_events(None, 1)
+        return events[-1].id if events else 0
 
     def choose_language(
         self,
@@ -255,28 +310,35 @@ class Pages:
     # Pages
 
     def overview(self, request: Request) -> Response:
-        return self._live_now(request, "overview", "overview.html")
+        return self._read_live_page(request, "overview", "overview.html")
 
     def run(
         self, request: Request, id: str, scale: Literal["linear", "log"] | None = None, details: bool = False
     ) -> Response:
-        at = self._at()
-        log = scale == "log"
-        board = content.run(self.console, id, log_scale=log)
-        if board.run.recipe.run_kind is RunKind.EVALUATION and not (details or scale):
+        event_id = self._newest_event_id()
+        log_scale = scale == "log"
+        board = content.run(self.console, id, log_scale=log_scale)
+
+        # Evaluations and analyses have their own pages, unless the address asks for the details of their rounds.
+        wants_details = details or scale
+        if board.run.recipe.run_kind is RunKind.EVALUATION and not wants_details:
             if board.run.state == "finished":
                 return models.Registry(self.console, self._html).evaluation(request, id)
-            return self._live_page(request, "run", "evaluation.html", board, at, run_id=id, shown=None)
-        if study_results.is_study_run(board.run) and not (details or scale):
+            return self._live_page(request, "run", "evaluation.html", board, event_id, run_id=id, shown=None)
+        if study_results.is_study_run(board.run) and not wants_details:
             answer = study_results.answer(self.console, board.run)
-            return self._live_page(request, "run", "study_run.html", board, at, run_id=id, answer=answer)
-        return self._live_page(request, "run-log" if log else "run", "run.html", board, at, run_id=id)
+            return self._live_page(request, "run", "study_run.html", board, event_id, run_id=id, answer=answer)
+
+        return self._live_page(request, "run-log" if log_scale else "run", "run.html", board, event_id, run_id=id)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
         current = self.console.run(id, rounds=0).current
         total = current.n if current else 0
-        before = total - (page - 1) * content.PAGE_ROWS + 1
-        detail = self.console.run(id, rounds=content.PAGE_ROWS if before > 1 else 0, before=before)
+
+        # The first page has the newest rounds, so pages count back from the current round.
+        newest_on_page = total - (page - 1) * content.PAGE_ROWS
+        row_count = content.PAGE_ROWS if newest_on_page > 0 else 0
+        detail = self.console.run(id, rounds=row_count, before=newest_on_page + 1)
         return self._html(
             request,
             "rounds.html",
@@ -289,16 +351,18 @@ class Pages:
 
     def round(self, request: Request, id: str, n: int) -> Response:
         """One round with its timeline."""
-        if not 0 < n <= MOST_ID:
+        if not 0 < n <= MAX_ID:
             raise NotFound(_("Run {run} has no round {n}.", run=id, n=n))
         return self._html(request, "round.html", run=self.console.run(id, rounds=0).run, r=self.console.round(id, n))
 
     def metrics(self, request: Request, id: str) -> Response:
         """The run's metrics by version as CSV, one row per value."""
         text = io.StringIO()
-        rows = csv.writer(text)
-        rows.writerow(("version", "metric", "value", "count"))
-        rows.writerows((m.version, m.name, repr(m.value), m.count) for m in self.console.metrics(id))
+        writer = csv.writer(text)
+        writer.writerow(("version", "metric", "value", "count"))
+        writer.writerows(
+            (metric.version, metric.name, repr(metric.value), metric.count) for metric in self.console.metrics(id)
+        )
         return Response(text.getvalue(), media_type="text/csv", headers={"content-disposition": "attachment"})
 
     def manifests(self, id: str) -> Response:
@@ -308,49 +372,61 @@ class Pages:
 
     def manifest(self, id: str, n: int) -> Response:
         """One round's manifest, byte for byte as its hash in the next one requires."""
-        if n > MOST_ID:
+        if n > MAX_ID:
             raise NotFound(_("Run {run} has no round {n}.", run=id, n=n))
         headers = {"content-disposition": "attachment"}
         return Response(self.console.manifest(id, n), media_type="application/json", headers=headers)
 
     def clients(self, request: Request) -> Response:
-        at = self._at()
+        event_id = self._newest_event_id()
         board = content.clients(self.console, request.url.query)
         values: dict[str, Any] = {"run_id": board.address(), "invited": None, "problem": ""}
-        return self._live_page(request, "clients", "clients.html", board, at, **values)
+        return self._live_page(request, "clients", "clients.html", board, event_id, **values)
 
     def client(self, request: Request, id: str) -> Response:
         clients = self.console.clients()
-        client = next((c for c in clients if c.id == id), None)
+        client = next((candidate for candidate in clients if candidate.id == id), None)
         if client is None:
             raise NotFound(_("There is no client {client}.", client=id))
-        tables = [(study.name, site) for study in self.console.studies() for site in site_statuses([client], study)]
+
+        # The page shows the state of the client's table for each study that it takes part in.
+        statuses = [
+            (study.name, status) for study in self.console.studies() for status in site_statuses([client], study)
+        ]
+        client_studies = client.info.get("studies", ())
+        tables = [(name, status, status.why(words=_)) for name, status in statuses if name in client_studies]
         return self._html(
             request,
             "client.html",
             client=client,
-            tables=[(name, site, site.why(words=_)) for name, site in tables if name in client.info.get("studies", ())],
+            tables=tables,
             history=self.console.client_history(id),
             differing=differing_tasks(clients),
         )
 
     def newest_model(self, id: str) -> Response:
         """The file of a run's newest version at the time of the request."""
-        for v in self.console.versions(id, most=1):
-            return FileResponse(self.console.version_file(v.sha256), filename=f"{v.run_name}-v{v.n}.safetensors")
-        raise NotFound(_("No versions yet."))
+        versions = self.console.versions(id, most=1)
+        if not versions:
+            raise NotFound(_("No versions yet."))
+
+        newest = versions[0]
+        filename = f"{newest.run_name}-v{newest.n}.safetensors"
+        return FileResponse(self.console.version_file(newest.sha256), filename=filename)
 
     def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
-        at = self._at()
+        event_id = self._newest_event_id()
         board = content.models(self.console, run, page, name.strip())
+
         runs = self.console.run_page(RunQuery()).runs
-        if run:
-            runs = (*self.console.some_runs([run]), *(r for r in runs if r.id != run))
-        values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": content.PAGE_ROWS}
-        values["search"] = name
+        if run:  # list the selected run first, even if it is not among the newest
+            other_runs = [other for other in runs if other.id != run]
+            runs = (*self.console.some_runs([run]), *other_runs)
+
+        values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": content.PAGE_ROWS, "search": name}
         if page > 1 or name:  # only the first page of all models is live
-            return self._html(request, "models.html", b=board, live="", at=at, **values)
-        return self._live_page(request, "models", "models.html", board, at, **values)
+            return self._html(request, "models.html", b=board, live="", at=event_id, **values)
+        return self._live_page(request, "models", "models.html", board, event_id, **values)
 
     def download(self, sha256: str) -> Response:
         """The file of a version by its hash; links to it suggest a readable file name."""
@@ -402,10 +478,12 @@ class Pages:
         return RedirectResponse(f"/clients/{quote(id, safe='')}", 303)
 
     def describe_run(self, request: Request, id: str, description: Text = "", tags: Text = "") -> Response:
-        words = {"description": description.strip(), "tags": tags.replace(",", " ").split()}
-        recipe, mistakes = recipe_form.checked({"name": "run", "task": "task", **words})
+        # Validate both fields by the rules of a recipe, with placeholders for its required settings.
+        fields = {"description": description.strip(), "tags": tags.replace(",", " ").split()}
+        recipe, mistakes = recipe_form.checked({"name": "run", "task": "task", **fields})
         if recipe is None:
             raise BadRequest("; ".join(map(str, mistakes)))
+
         self.console.describe_run(id, recipe.description, recipe.tags, request.state.account.name)
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
 
@@ -422,25 +500,34 @@ class Pages:
         contact: Line = "",
     ) -> Response:
         """The clients page with the new join string, which is not stored and can't be shown again."""
+        admin_name = request.state.account.name
+        is_study = any(study.name == task for study in self.console.studies())  # `task` may name either
+
         invited = None
         problem = ""
-        by = request.state.account.name
-        message: dict[str, str] = {}
-        study = any(study.name == task for study in self.console.studies())
+        instructions: dict[str, str] = {}  # for the invited site
         try:
-            options = ("--study" if study else "--task", CLIENT_NAME.validate_python(task)) if task else ()
-            invited = self.console.invite(CLIENT_NAME.validate_python(name), by)
+            enroll_options: tuple[str, ...] = ()
+            if task:
+                enroll_options = ("--study" if is_study else "--task", CLIENT_NAME.validate_python(task))
+
+            invited = self.console.invite(CLIENT_NAME.validate_python(name), admin_name)
             if display_name or contact:
-                self.console.describe_client(name, Profile(display_name=display_name, contact=contact), by)
-            message = {"command": enroll_command(invited.join, name, *options), "next": "map" if study else "check"}
-            message["folder"] = b64(zipped_folder(invited, task if study else ""))
+                self.console.describe_client(name, Profile(display_name=display_name, contact=contact), admin_name)
+
+            instructions["command"] = enroll_command(invited.join, name, *enroll_options)
+            instructions["next"] = "map" if is_study else "check"
+            instructions["folder"] = b64(zipped_folder(invited, task if is_study else ""))
         except ValidationError:
             problem = _(
                 "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."
             )
         except Conflict as error:
             problem = told(error.detail)
-        return self._live_now(request, "clients", "clients.html", invited=invited, problem=problem, **message)
+
+        return self._read_live_page(
+            request, "clients", "clients.html", invited=invited, problem=problem, **instructions
+        )
 
     def withdraw_invitation(self, request: Request, name: str) -> Response:
         self.console.withdraw_invitation(name, request.state.account.name)
@@ -450,7 +537,7 @@ class Pages:
         if after or before or page > 1:  # only the first page is live
             board = content.privacy(self.console, "", after=after, before=before, page=page)
             return self._html(request, "privacy.html", b=board)
-        return self._live_now(request, "privacy", "privacy.html")
+        return self._read_live_page(request, "privacy", "privacy.html")
 
     # Live updates
 
@@ -459,29 +546,49 @@ class Pages:
         request: Request,
         page: str,
         run: str = "",
-        after: Annotated[int, Query(ge=0, le=MOST_ID)] = 0,
+        after: Annotated[int, Query(ge=0, le=MAX_ID)] = 0,
         last_event_id: Annotated[str, Header()] = "",
     ) -> Response:
+        # This is the stream of server-sent events that keeps an open page up to date.
         try:
             self.signed_in(request)
         except NotAuthenticated:  # an EventSource can't read a status, so send a message
             return StreamingResponse(iter((SIGNED_OUT,)), media_type="text/event-stream")
+
         if page not in content.PAGES:
             raise NotFound(_("There is no live page {page}.", page=page))
-        if content.PAGES[page].one_run or (run and page == "models"):
-            self.console.run(run, rounds=0)
-        elif page == "study":
-            self.console.study(run)
-        elif page == "runs":
-            run = run_table.choice(run).address
-        elif page == "clients":
-            run = content.clients(self.console, run).address()
-        else:
-            run = ""
-        start = min(int(last_event_id), MOST_ID) if last_event_id.isdecimal() and len(last_event_id) < 20 else after
+        subject = self._stream_subject(page, run)
+
+        # A browser that reconnects sends the id of the last message that it got.
+        start_id = after
+        if last_event_id.isdecimal() and len(last_event_id) < 20:
+            start_id = min(int(last_event_id), MAX_ID)
+
         token = self.cookie.read(request) or ""
+        messages = self.live.stream(page, subject, start_id, spoken())
         return StreamingResponse(
-            self.console.while_valid(token, self.live.stream(page, run, start, spoken()), SIGNED_OUT),
+            self.console.while_valid(token, messages, SIGNED_OUT),  # the stream ends with the session
             media_type="text/event-stream",
             headers={"cache-control": "no-store", "x-accel-buffering": "no"},
         )
+
+    def _stream_subject(self, page: str, subject: str) -> str:
+        """Check what a live page is about, and return it in a normal form, so that equal pages share their renderings.
+
+        Depending on the page, `subject` is a run's id, a study's name or a query string. Other pages have none.
+
+        Raises:
+            NotFound: There is no such run or study.
+            BadRequest: The query string of the list of runs is invalid.
+        """
+        if content.PAGES[page].one_run or (subject and page == "models"):
+            self.console.run(subject, rounds=0)
+            return subject
+        if page == "study":
+            self.console.study(subject)
+            return subject
+        if page == "runs":
+            return run_table.choice(subject).address
+        if page == "clients":
+            return content.clients(self.console, subject).address()
+        return ""

@@ -20,14 +20,14 @@ from ..text import labels
 from ..text.language import _
 from . import recipe_form
 
-MOST_COLUMNS = 12
-KEYS = {"name": "search", "model": "name"}  # names in the address, where they differ from those of a query
-CHOSEN = ("name", "model", "state", "task", "sort", "after", "before")
+MAX_COLUMNS = 12
+URL_PARAMETERS = ("name", "model", "state", "task", "sort", "after", "before")
+QUERY_FIELDS = {"name": "search", "model": "name"}  # the field of `RunQuery` for a parameter, where their names differ
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RunColumn:
-    """A column that somebody chose: a setting such as `train.lr`, `metric.NAME` or `best.NAME`."""
+    """A column that the viewer can choose: a setting such as `train.lr`, `metric.NAME` or `best.NAME`."""
 
     key: str
     title: str
@@ -35,6 +35,7 @@ class RunColumn:
 
     @property
     def measured(self) -> bool:
+        """Whether it shows a metric rather than a setting."""
         return self.key.startswith((METRIC, BEST))
 
     @property
@@ -45,7 +46,7 @@ class RunColumn:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Choice:
-    """What is listed, in which order, and with which columns; `address` is that part of the page's URL."""
+    """Which runs are listed in which order, and the keys of the chosen columns."""
 
     query: RunQuery
     keys: tuple[str, ...] = ()
@@ -56,51 +57,61 @@ class Choice:
 
     @property
     def address(self) -> str:
+        """The query string of the page with this choice."""
         return self.changed()
 
     def changed(self, **values: str) -> str:
-        """The address with other values; every change but a cursor leads to the first page."""
-        now = {name: str(getattr(self.query, KEYS.get(name, name))) for name in CHOSEN}
+        """Return the query string with these parameters changed. Every change but a cursor leads to the first page."""
+        parameters = {name: str(getattr(self.query, QUERY_FIELDS.get(name, name))) for name in URL_PARAMETERS}
         if values:
-            now |= {"after": "", "before": ""}
-        now |= values
-        if now["sort"] == RunQuery().sort:
-            now["sort"] = ""
-        return urlencode([*((k, v) for k, v in now.items() if v), *(("column", key) for key in self.keys)])
+            parameters |= {"after": "", "before": ""}
+        parameters |= values
+        if parameters["sort"] == RunQuery().sort:  # the default order needs no parameter
+            parameters["sort"] = ""
+
+        pairs = [(name, value) for name, value in parameters.items() if value]
+        pairs += [("column", key) for key in self.keys]
+        return urlencode(pairs)
 
     def sorted_by(self, column: str) -> str:
-        """How a column's title says its order to screen readers; empty if the list isn't sorted by it."""
+        """Return a column's order for screen readers (`aria-sort`), or "" if the list isn't sorted by it."""
         if self.query.sort.removeprefix("-") != column.removeprefix("-"):
             return ""
         return "descending" if self.query.sort.startswith("-") else "ascending"
 
     def resorted(self, column: str) -> str:
-        """The address that sorts by a column: in its usual order first, then reversed."""
-        other = column.removeprefix("-") if column.startswith("-") else f"-{column}"
-        return self.changed(sort=other if self.query.sort == column else column)
+        """Return the query string that sorts by a column: in its usual order first, then reversed."""
+        reversed_order = column.removeprefix("-") if column.startswith("-") else f"-{column}"
+        return self.changed(sort=reversed_order if self.query.sort == column else column)
 
 
 def choice(address: str) -> Choice:
-    """What a page's query string asks for. Raises BadRequest."""
-    values: dict[str, Any] = {}
-    keys: list[str] = []
+    """Parse the query string of the list of runs. Unknown parameters and columns are ignored.
+
+    Raises:
+        BadRequest: A filter or the order has an invalid value.
+    """
+    query_fields: dict[str, Any] = {}
+    column_keys: list[str] = []
     for name, value in parse_qsl(address[:4000]):
         if name == "column":
-            keys.append(value)
-        elif name in CHOSEN:
-            values[KEYS.get(name, name)] = value
+            column_keys.append(value)
+        elif name in URL_PARAMETERS:
+            query_fields[QUERY_FIELDS.get(name, name)] = value
+
     try:
-        query = RunQuery(**values)
+        query = RunQuery(**query_fields)
     except ValidationError as error:
-        wrong = ", ".join(str(e["loc"][0]) for e in error.errors())
-        raise BadRequest(_("This list can't be shown: {name} has an unknown value.", name=wrong)) from None
-    known = {f.key for s in recipe_form.sections() for f in s.fields}
-    chosen = (key for key in dict.fromkeys(keys) if key in known or key.startswith((METRIC, BEST)))
-    return Choice(query=query, keys=tuple(chosen)[:MOST_COLUMNS])
+        invalid = ", ".join(str(details["loc"][0]) for details in error.errors())
+        raise BadRequest(_("This list can't be shown: {name} has an unknown value.", name=invalid)) from None
+
+    settings = {field.key for section in recipe_form.sections() for field in section.fields}
+    valid_keys = [key for key in dict.fromkeys(column_keys) if key in settings or key.startswith((METRIC, BEST))]
+    return Choice(query=query, keys=tuple(valid_keys[:MAX_COLUMNS]))
 
 
 def columns(chosen: Choice, runs: Sequence[RunView]) -> list[RunColumn]:
-    """The chosen columns; without a choice, the best value and the newest ones of the runs' main metrics."""
+    """Return the chosen columns. The default is the first main metric's best value, and each one's newest value."""
     keys = list(chosen.keys)
     if not keys:
         names = summary.main_metrics(name for run in runs for name in run.latest) or ["accuracy"]
@@ -109,24 +120,36 @@ def columns(chosen: Choice, runs: Sequence[RunView]) -> list[RunColumn]:
 
 
 def column(key: str, directions: Mapping[str, Direction] | None = None) -> RunColumn:
+    """Return the column with this key. That of a metric sorts the best runs first.
+
+    `directions` says which metrics should rise or fall, where recipes state it.
+    """
     if not key.startswith((METRIC, BEST)):
         return RunColumn(key=key, title=key)
+
     kind, _dot, name = key.partition(".")
     title = labels.metric(name)
     sort = key if lower_is_better(name, directions) else f"-{key}"
-    return RunColumn(key=key, title=_("Best {metric}", metric=title.lower()) if kind == "best" else title, sort=sort)
+    if kind == "best":
+        title = _("Best {metric}", metric=title.lower())
+    return RunColumn(key=key, title=title, sort=sort)
 
 
-def cells(run: RunView, wanted: Sequence[RunColumn]) -> list[tuple[str, str]]:
-    """The text of each column for a run, and a smaller text below it."""
-    filled = recipe_form.filled(run.recipe.model_dump(mode="json")) if any(not c.measured for c in wanted) else {}
-    found: list[tuple[str, str]] = []
-    for c in wanted:
-        kind, _dot, name = c.key.partition(".")
-        if not c.measured:
-            found.append((filled.get(c.key, "–"), ""))
-        elif kind == "best" and (best := run.best.get(name)):
-            found.append((labels.number(best.value), _("version {n}", n=best.version)))
+def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, str]]:
+    """Return a run's cell in each column, as its text and a smaller text below it."""
+    settings: dict[str, str] = {}
+    if any(not column.measured for column in table_columns):
+        settings = recipe_form.filled(run.recipe.model_dump(mode="json"))
+
+    row: list[tuple[str, str]] = []
+    for column in table_columns:
+        kind, _dot, metric = column.key.partition(".")
+        if not column.measured:
+            row.append((settings.get(column.key, "–"), ""))
+        elif kind == "best" and metric in run.best:
+            best = run.best[metric]
+            row.append((labels.number(best.value), _("version {n}", n=best.version)))
         else:
-            found.append((labels.number(run.latest.get(name) if kind == "metric" else None), ""))
-    return found
+            value = run.latest.get(metric) if kind == "metric" else None
+            row.append((labels.number(value), ""))
+    return row

@@ -18,11 +18,11 @@ from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
 
-OFFERED = 60  # newest runs that can be selected for comparison
+RUNS_OFFERED = 60  # newest runs that can be selected for comparison
 
 
 class Listing:
-    """The routes about several runs. html, live_page: render a template, the second one with live updates."""
+    """The routes about several runs. `html` renders a template, and `live_page` one with live updates."""
 
     def __init__(self, console: Console, html: Callable[..., Response], live_page: Callable[..., Response]) -> None:
         self._console = console
@@ -31,22 +31,28 @@ class Listing:
 
     def runs(self, request: Request) -> Response:
         """A page of the runs that its address asks for, live."""
-        last = self._console.recent_events(None, 1)
+        # Read the newest event before the content, so that later changes are sent again instead of missed.
+        newest_events = self._console.recent_events(None, 1)
+        event_id = newest_events[-1].id if newest_events else 0
         board = content.runs(self._console, request.url.query)
+
+        # The columns that the viewer can choose from, in groups with a title.
         metrics = self._console.run_metrics()
+        metric_columns = [run_table.column(f"{prefix}{name}") for name in metrics for prefix in (METRIC, BEST)]
+        column_groups = [(_("Metrics"), metric_columns)]
+        for section in recipe_form.sections():
+            column_groups.append((section.title, [run_table.column(field.key) for field in section.fields]))
+
         return self._live_page(
             request,
             "runs",
             "runs.html",
             board,
-            last[-1].id if last else 0,
+            event_id,
             run_id=board.choice.address,
             tasks=self._console.run_tasks(),
             states=labels.RUN,
-            groups=[
-                (_("Metrics"), [run_table.column(f"{kind}{name}") for name in metrics for kind in (METRIC, BEST)]),
-                *((s.title, [run_table.column(f.key) for f in s.fields]) for s in recipe_form.sections()),
-            ],
+            groups=column_groups,
             most=compare.MOST,
         )
 
@@ -58,30 +64,37 @@ class Listing:
         scale: Literal["linear", "log"] = "linear",
     ) -> Response:
         """The selected runs in common charts; without any, only the list to choose from."""
-        chosen = list(dict.fromkeys(id or ()))[: compare.MOST]
-        details = [self._whole(one) for one in chosen]
-        versions = [self._console.versions(one) for one in chosen]
-        runs = compare.compared(details, versions, [self._console.all_rounds(one) for one in chosen])
-        names = compare.names(runs)
-        newest = self._console.run_page(RunQuery(limit=OFFERED)).runs
+        run_ids = list(dict.fromkeys(id or ()))[: compare.MOST]
+        details = [self._read_with_all_metrics(run_id) for run_id in run_ids]
+        versions = [self._console.versions(run_id) for run_id in run_ids]
+        rounds = [self._console.all_rounds(run_id) for run_id in run_ids]
+        runs = compare.compared(details, versions, rounds)
+        metrics = compare.names(runs)
+
+        # The list to choose from has the selected runs first.
+        newest_runs = self._console.run_page(RunQuery(limit=RUNS_OFFERED)).runs
+        offered = [detail.run for detail in details] + [run for run in newest_runs if run.id not in run_ids]
+
+        charts = [(metric, compare.chart(runs, metric, by, log=scale == "log")) for metric in metrics]
+        costs = [(metric, compare.costs(runs, metric)) for metric in metrics[:2]]
         return self._html(
             request,
             "compare.html",
             runs=runs,
-            charts=[(name, compare.chart(runs, name, by, log=scale == "log")) for name in names],
-            costs=[(name, found) for name in names[:2] if (found := compare.costs(runs, name))],
-            left_out=compare.left_out(runs, names[0]) if names else {},
+            charts=charts,
+            costs=[(metric, metric_costs) for metric, metric_costs in costs if metric_costs],
+            left_out=compare.left_out(runs, metrics[0]) if metrics else {},
             differing=compare.differing(runs),
-            offered=[d.run for d in details] + [r for r in newest if r.id not in chosen],
+            offered=offered,
             by=by,
             scale=scale,
             axes=compare.AXES,
             most=compare.MOST,
             too_many=len(id or ()) > compare.MOST,
-            query="&".join(f"id={quote(one, safe='')}" for one in chosen),
+            query="&".join(f"id={quote(run_id, safe='')}" for run_id in run_ids),
         )
 
-    def _whole(self, run: str) -> RunDetail:
-        """A run with all its metrics but no rounds."""
+    def _read_with_all_metrics(self, run: str) -> RunDetail:
+        """Return a run with all its metrics but no rounds."""
         detail = self._console.run(run, rounds=0)
         return detail.model_copy(update={"metrics": tuple(self._console.metrics(run))})

@@ -19,17 +19,18 @@ from ..security import base_url, caller, with_retry
 from ..text.language import _, many
 from ..text.reasons import told
 
-DAYS = (7, 30, 90, 365)  # choices for a token's lifetime
+TOKEN_DAYS = (7, 30, 90, 365)  # choices for a token's lifetime
 
 
 class SettingsPage:
-    """html: renders a template for a request."""
+    """The routes of the settings. `html` renders a template for a request."""
 
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
         self._console = console
         self._html = html
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], Right, str]]:
+        """Yield each route's path, endpoint, required right and method."""
         yield "/settings", self.page, Right.READ, "GET"
         yield "/settings/password", self.password, Right.CREDENTIAL, "POST"
         yield "/settings/tokens", self.make_token, Right.CREDENTIAL, "POST"
@@ -44,30 +45,43 @@ class SettingsPage:
         yield "/settings/users/{user}/remove", self.remove_user, Right.ADMINISTER, "POST"
 
     def page(self, request: Request) -> Response:
-        return self._page(request)
+        return self._render(request)
 
-    def _page(self, request: Request, *, status: int = 200, **said: Any) -> Response:
-        """said: secrets that are shown once (`made`, `welcome`), or errors by form."""
+    def _render(self, request: Request, *, status: int = 200, **outcome: Any) -> Response:
+        """Render the settings page. An admin sees the tokens and sessions of all accounts, others only their own.
+
+        Args:
+            request: The request of a signed-in account.
+            status: The HTTP status.
+            outcome: What the page reports about the last action. `made` is a new token and `welcome` a sign-in link,
+                both shown only once. `wrong` has errors by form, and `done` is a confirmation. `changed` says that the
+                password was changed, and comes with `own_tokens`, the number of API tokens that still work.
+        """
         account: Account = request.state.account
-        everybody = account.may("ADMINISTER")
-        held = self._console.credentials(None if everybody else account.name)
-        values: dict[str, Any] = {"made": None, "welcome": None, "wrong": {}, "done": "", "changed": False} | said
+        is_admin = account.may("ADMINISTER")
+        credentials = self._console.credentials(None if is_admin else account.name)
         policy = self._console.sign_in_policy()
+        no_outcome: dict[str, Any] = {"made": None, "welcome": None, "wrong": {}, "done": "", "changed": False}
+
+        # A new token can't have more rights than its account, or live longer than the policy allows.
+        token_roles = ROLES[: ROLES.index(account.role) + 1]
+        token_days = sorted({min(days, policy.token_days or days) for days in TOKEN_DAYS})
+
         return self._html(
             request,
             "settings.html",
             status,
             users=self._console.users(),
-            tokens=[c for c in held if c.kind == "api"],
-            sessions=[c for c in held if c.kind == "session"],
+            tokens=[credential for credential in credentials if credential.kind == "api"],
+            sessions=[credential for credential in credentials if credential.kind == "session"],
             roles=ROLES,
-            lesser=ROLES[: ROLES.index(account.role) + 1],
-            days=sorted({min(days, policy.token_days or days) for days in DAYS}),
+            lesser=token_roles,
+            days=token_days,
             policy=policy,
             passwords=self._console.sign_in_ways()[0],
-            everybody=everybody,
+            everybody=is_admin,
             operator=account.id == OPERATOR,
-            **values,
+            **(no_outcome | outcome),
         )
 
     def make_token(
@@ -79,13 +93,13 @@ class SettingsPage:
     ) -> Response:
         """The page with the new token, which is not stored and can't be shown again."""
         account: Account = request.state.account
-        made = self._console.make_token(account, label=name.strip(), days=days, role=role)
-        return self._page(request, made=made)
+        new_token = self._console.make_token(account, label=name.strip(), days=days, role=role)
+        return self._render(request, made=new_token)
 
     def withdraw_tokens(self, request: Request) -> Response:
         """Revoke all of one's own API tokens."""
-        n = self._console.withdraw_tokens(request.state.account)
-        return self._page(request, done=_("{tokens} revoked.", tokens=many(n, "API token")))
+        revoked_count = self._console.withdraw_tokens(request.state.account)
+        return self._render(request, done=_("{tokens} revoked.", tokens=many(revoked_count, "API token")))
 
     def withdraw(self, request: Request, credential: str) -> Response:
         self._console.withdraw(credential, request.state.account.name)
@@ -102,9 +116,10 @@ class SettingsPage:
             self._console.set_password(account, password, before, caller(request))
         except MurmurError as error:
             status = 400 if isinstance(error, NotAuthenticated) else error.status  # the session is still valid
-            return with_retry(self._page(request, status=status, wrong={"password": told(error.detail)}), error)
-        tokens = sum(c.kind == "api" for c in self._console.credentials(account.name))
-        return self._page(request, changed=True, own_tokens=tokens)
+            return with_retry(self._render(request, status=status, wrong={"password": told(error.detail)}), error)
+
+        token_count = sum(credential.kind == "api" for credential in self._console.credentials(account.name))
+        return self._render(request, changed=True, own_tokens=token_count)
 
     def add_user(
         self, request: Request, name: Annotated[str, Form(max_length=64)], role: Annotated[Role, Form()]
@@ -113,20 +128,21 @@ class SettingsPage:
         try:
             name, token = self._console.add_user(name, role, request.state.account.name)
         except MurmurError as error:
-            return self._page(request, status=error.status, wrong={"user": told(error.detail)})
-        return self._with_link(request, name, token)
+            return self._render(request, status=error.status, wrong={"user": told(error.detail)})
+        return self._render_with_link(request, name, token)
 
     def new_link(self, request: Request, user: str) -> Response:
-        return self._with_link(request, user, self._console.new_link(user, request.state.account.name))
+        return self._render_with_link(request, user, self._console.new_link(user, request.state.account.name))
 
-    def _with_link(self, request: Request, name: str, token: str) -> Response:
-        return self._page(request, welcome={"name": name, "link": f"{base_url(request)}/login?link={token}"})
+    def _render_with_link(self, request: Request, name: str, token: str) -> Response:
+        return self._render(request, welcome={"name": name, "link": f"{base_url(request)}/login?link={token}"})
 
     def remove_second_factor(self, request: Request, code: Annotated[str, Form(max_length=64)]) -> Response:
         try:
             self._console.remove_second_factor(request.state.account, code, caller(request))
         except MurmurError as error:
-            return with_retry(self._page(request, status=error.status, wrong={"factor": told(error.detail)}), error)
+            return with_retry(self._render(request, status=error.status, wrong={"factor": told(error.detail)}), error)
+
         required = self._console.sign_in_policy().second_factor
         return RedirectResponse("/login/code?next=/settings" if required else "/settings", 303)
 
@@ -138,8 +154,8 @@ class SettingsPage:
         try:
             self._console.set_sign_in_policy(policy, request.state.account)
         except MurmurError as error:
-            return self._page(request, status=error.status, wrong={"policy": told(error.detail)})
-        return self._page(request, done=_("The sign-in policy was saved."))
+            return self._render(request, status=error.status, wrong={"policy": told(error.detail)})
+        return self._render(request, done=_("The sign-in policy was saved."))
 
     def set_role(self, request: Request, user: str, role: Annotated[Role, Form()]) -> Response:
         self._console.set_role(user, role, request.state.account.name)

@@ -21,21 +21,27 @@ from ..text.language import _
 from ..text.reasons import told
 
 CALLBACK = "/login/callback"
-PROVIDER_S = 15 * 60  # to sign in at the provider
+PROVIDER_SIGN_IN_S = 15 * 60  # the time that a person has to sign in at the provider
 Next = Annotated[str, Form(max_length=2000)]
 
 
 class SignInPage:
-    """html: renders a template for a request."""
+    """The routes for signing in and out. `html` renders a template for a request, and `cookie` holds the session.
+
+    Throughout, `next` is the page to open after signing in.
+    """
 
     def __init__(self, console: Console, html: Callable[..., Response], cookie: SessionCookie) -> None:
         self._console = console
         self._html = html
         self._cookie = cookie
         path = cookie.path.rstrip("/")
-        self._state = SessionCookie(secure=cookie.secure, name="murmur-state", lifetime_s=PROVIDER_S, path=path)
+        self._state_cookie = SessionCookie(
+            secure=cookie.secure, name="murmur-state", lifetime_s=PROVIDER_SIGN_IN_S, path=path
+        )
 
     def routes(self) -> Iterator[tuple[str, Callable[..., Any], str]]:
+        """Yield each route's path, endpoint and method. None of them needs a right."""
         yield "/login", self.page, "GET"
         yield "/login", self.login, "POST"
         yield "/login/provider", self.to_provider, "GET"  # not a form: its policy forbids redirects to other hosts
@@ -50,16 +56,19 @@ class SignInPage:
         Opening a link has no effect, because mail scanners and other sites may open it.
         """
         if not link:
-            return self._form(request, next)
-        found = self._console.link_account(link, caller(request))
-        if found is None:
-            return self._bad_link(request)
+            return self._render_form(request, next)
+
+        link_account = self._console.link_account(link, caller(request))
+        if link_account is None:
+            return self._render_bad_link(request)
+
         token = self._cookie.read(request)
-        current = self._console.account(token) if token else None
-        if current is not None and current.id == found.id:
+        current_account = self._console.account(token) if token else None
+        if current_account is not None and current_account.id == link_account.id:
             return RedirectResponse(local_path(next), 303)
-        before = current.name if current else ""
-        return self._form(request, next, whom=found.name, link=link, before=before)
+
+        current_name = current_account.name if current_account else ""
+        return self._render_form(request, next, whom=link_account.name, link=link, before=current_name)
 
     def login(
         self,
@@ -72,81 +81,100 @@ class SignInPage:
         """Sign in with name and password, or with a one-time link; ends the browser's previous session."""
         if link:
             token = self._console.redeem(link, caller(request))
-            return self._bad_link(request) if token is None else self._signed_in(request, token, next)
+            if token is None:
+                return self._render_bad_link(request)
+            return self._start_session(request, token, next)
+
         if not user or not password:
             raise BadRequest(_("Enter your name and password."))
         try:
             token = self._console.login(user, password, caller(request))
         except (TooManyTries, Unavailable) as error:
-            return with_retry(self._form(request, next, told(error.detail), error.status), error)
+            return with_retry(self._render_form(request, next, told(error.detail), error.status), error)
         if token is None:
-            return self._form(request, next, _("Name or password is wrong."), 401)
-        return self._signed_in(request, token, next)
+            return self._render_form(request, next, _("Name or password is wrong."), 401)
+
+        return self._start_session(request, token, next)
 
     def to_provider(self, request: Request, next: str = "/") -> Response:
         secret = secrets.token_urlsafe(32)
         try:
             response = RedirectResponse(self._console.provider_address(secret), 303)
         except Unavailable as error:
-            return self._form(request, next, told(error.detail), error.status)
+            return self._render_form(request, next, told(error.detail), error.status)
+
         # a strict cookie would not come back with the provider's redirect
-        self._state.put(response, f"{secret}.{quote(next, safe='')}", samesite="lax")
+        self._state_cookie.put(response, f"{secret}.{quote(next, safe='')}", samesite="lax")
         return response
 
     def from_provider(self, request: Request) -> Response:
         """Continue with a page: after a redirect from another site, the browser would not send the strict cookie."""
-        secret, _dot, next = unquote(self._state.read(request) or "").partition(".")
+        secret, _dot, next = unquote(self._state_cookie.read(request) or "").partition(".")
         try:
             token = self._console.provider_login(secret, request.query_params, caller(request))
         except (NotAuthenticated, Unavailable) as error:
-            return self._form(request, next, told(error.detail), error.status)
-        response = self._html(request, "onward.html", target=self._target(token, next))
+            return self._render_form(request, next, told(error.detail), error.status)
+
+        response = self._html(request, "onward.html", target=self._page_after_sign_in(token, next))
         self._cookie.put(response, token)
-        self._state.clear(response)
+        self._state_cookie.clear(response)
         return response
 
     def code_page(self, request: Request, next: str = "/") -> Response:
         """Ask for the second factor, or set it up."""
-        return self._challenge(request, next)
+        return self._render_challenge(request, next)
 
     def enter_code(self, request: Request, code: Annotated[str, Form(max_length=64)], next: Next = "/") -> Response:
         try:
-            token, codes = self._console.enter_code(self._cookie.read(request) or "", code, caller(request))
+            token, recovery_codes = self._console.enter_code(self._cookie.read(request) or "", code, caller(request))
         except (BadRequest, TooManyTries, Unavailable) as error:
-            return with_retry(self._challenge(request, next, told(error.detail), error.status), error)
-        if codes:
-            response = self._html(request, "second_factor.html", codes=codes, next=local_path(next))
+            return with_retry(self._render_challenge(request, next, told(error.detail), error.status), error)
+
+        if recovery_codes:
+            response = self._html(request, "second_factor.html", codes=recovery_codes, next=local_path(next))
         else:
             response = RedirectResponse(local_path(next), 303)
         self._cookie.put(response, token)
         return response
 
-    def _challenge(self, request: Request, next: str, problem: str = "", status: int = 200) -> Response:
+    def _render_challenge(self, request: Request, next: str, problem: str = "", status: int = 200) -> Response:
+        """Render the page that asks for the second factor or sets it up. If neither is due, redirect to `next`."""
         challenge = self._console.challenge(self._cookie.read(request) or "")
         if challenge is None:
             return RedirectResponse(local_path(next), 303)
+
         qr = Markup(segno.make(challenge.uri).svg_inline(scale=4, light="#fff")) if challenge.uri else ""
         values = {"challenge": challenge, "qr": qr, "problem": problem, "codes": ()}
         return self._html(request, "second_factor.html", status, next=local_path(next), **values)
 
-    def _form(self, request: Request, next: str, problem: str = "", status: int = 200, **link: str) -> Response:
+    def _render_form(
+        self, request: Request, next: str, problem: str = "", status: int = 200, **link_values: str
+    ) -> Response:
+        """Render the sign-in page.
+
+        For a one-time link, `link_values` has the `link`, the account that it signs in (`whom`), and the account that
+        is signed in now (`before`).
+        """
         passwords, provider = self._console.sign_in_ways()
-        values = {"passwords": passwords, "provider": provider, "problem": problem, "whom": ""} | link
+        values = {"passwords": passwords, "provider": provider, "problem": problem, "whom": ""} | link_values
         return self._html(request, "login.html", status, next=local_path(next), **values)
 
-    def _target(self, token: str, next: str) -> str:
-        """The page after a sign-in: `next`, or first the second factor."""
-        return local_path(next) if self._console.account(token) else f"/login/code?next={quote(next, safe='')}"
+    def _page_after_sign_in(self, token: str, next: str) -> str:
+        """Return the page to open after a sign-in: `next`, or first the second factor if the session still needs it."""
+        if self._console.account(token):
+            return local_path(next)
+        return f"/login/code?next={quote(next, safe='')}"
 
-    def _signed_in(self, request: Request, token: str, next: str) -> Response:
-        if before := self._cookie.read(request):
-            self._console.logout(before)
-        response = RedirectResponse(self._target(token, next), 303)
+    def _start_session(self, request: Request, token: str, next: str) -> Response:
+        """End the browser's previous session, give it the new session's token, and redirect it."""
+        if previous_token := self._cookie.read(request):
+            self._console.logout(previous_token)
+        response = RedirectResponse(self._page_after_sign_in(token, next), 303)
         self._cookie.put(response, token)
         return response
 
-    def _bad_link(self, request: Request) -> Response:
-        return self._form(request, "/", _("This sign-in link was used or replaced, or has expired."), 401)
+    def _render_bad_link(self, request: Request) -> Response:
+        return self._render_form(request, "/", _("This sign-in link was used or replaced, or has expired."), 401)
 
     def logout(self, request: Request) -> Response:
         token = self._cookie.read(request)

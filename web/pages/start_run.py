@@ -22,23 +22,35 @@ from ..console import Console
 from ..text.language import _
 from . import recipe_form
 
-SITES, MOST_BOXES = "cohort.clients", 100  # with more clients, their names are typed
-MOST_MODELS = 60  # in the list of initial models; others are selected by hash
+SITES_KEY = "cohort.clients"
+MAX_CHECKBOXES = 100  # with more clients, their names are typed
+MAX_MODELS = 60  # in the list of initial models; others are selected by hash
 
 
-async def fields_of(request: Request) -> dict[str, str]:
-    """The form data, with one value per field; the chosen sites are joined by commas."""
-    async with request.form(max_files=0, max_fields=300 + MOST_BOXES) as form:
+async def read_fields(request: Request) -> dict[str, str]:
+    """Return the form data with one value per field. The chosen sites are joined by commas."""
+    async with request.form(max_files=0, max_fields=300 + MAX_CHECKBOXES) as form:
         fields = {name: value for name, value in form.items() if isinstance(value, str)}
-        return fields | ({SITES: ", ".join(map(str, form.getlist(SITES)))} if SITES in fields else {})
+        if SITES_KEY in fields:
+            fields[SITES_KEY] = ", ".join(map(str, form.getlist(SITES_KEY)))
+        return fields
 
 
-Fields = Annotated[dict[str, str], Depends(fields_of)]
+Fields = Annotated[dict[str, str], Depends(read_fields)]
 
 
 @dataclass(kw_only=True, slots=True)
 class Draft:
-    """A run before its start: the fields or the text, errors, and the estimate."""
+    """A run before its start, as the page shows it.
+
+    Attributes:
+        fields: The texts of the form's fields, by the dotted keys of their settings.
+        text: The recipe as TOML; None if it is edited as a form.
+        model: The SHA-256 of the initial model; empty if a site will create one.
+        wrong: Error messages by field; under "" those that belong to no field.
+        estimate: What the run would cost, once the draft has been checked without errors.
+        recipe: The recipe, once it has been validated.
+    """
 
     fields: Mapping[str, str] = field(default_factory=dict[str, str])
     text: str | None = None
@@ -53,7 +65,7 @@ class Draft:
 
 
 class Starting:
-    """The two routes of the page. html: renders a template with a status."""
+    """The two routes of the page. `html` renders a template with a status."""
 
     def __init__(self, console: Console, html: Callable[..., Response]) -> None:
         self._console = console
@@ -68,46 +80,61 @@ class Starting:
             values = run.recipe.model_dump(mode="json") | run.model_dump(include={"description", "tags"})
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
-            first = [v.sha256 for v in self._console.versions(source, n=0) if not v.deleted]
-            model = first[0] if first else ""
-        known = {f.key for s in recipe_form.sections() for f in s.fields}
-        changes = {key: value for key, value in request.query_params.items() if key in known}  # train.lr=0.01
+            initial_hashes = [version.sha256 for version in self._console.versions(source, n=0) if not version.deleted]
+            model = initial_hashes[0] if initial_hashes else ""
+
+        # The address can change settings, as in ?train.lr=0.01.
+        settings = {field.key for section in recipe_form.sections() for field in section.fields}
+        changes = {key: value for key, value in request.query_params.items() if key in settings}
         fields = recipe_form.filled(values) | changes
-        if not fields["task"] and len(tasks := self._tasks()) == 1:
-            (fields["task"],) = tasks
+
+        if not fields["task"]:
+            tasks = list(self._count_online_by_task())
+            if len(tasks) == 1:
+                fields["task"] = tasks[0]
+
         values = recipe_form.values_of(fields)
         draft = Draft(fields=fields, model=model, text=recipe_form.as_toml(values) if text else None)
-        return self._page(request, draft)
+        return self._render(request, draft)
 
     def submit(self, request: Request, given: Fields) -> Response:
         """Check, estimate or start the run; or switch between form and text."""
-        draft, values = self._draft(given)
-        action = given.get("action", "check")
+        draft, values = self._read_draft(given)
+        action = given.get("action", "check")  # the button that was pressed: check, start, text or fields
+
+        # Any values can be shown as text, but only a valid recipe can be shown as fields.
         if action == "text" and values is not None:
-            return self._page(request, Draft(fields=given, text=recipe_form.as_toml(values), model=draft.model))
+            return self._render(request, Draft(fields=given, text=recipe_form.as_toml(values), model=draft.model))
         if values is not None:
             self._check(draft, values)
         if action == "fields" and draft.recipe is not None:
             assert values is not None
-            return self._page(request, Draft(fields=recipe_form.filled(values), model=draft.model))
-        if draft.recipe is None or draft.wrong:
-            return self._page(request, draft, 422)
-        if action == "start":
-            try:
-                who: Account = request.state.account
-                run = self._console.start_run(draft.recipe, draft.model or None, by=who.name, owner=who.id)
-                return RedirectResponse(f"/runs/{quote(run, safe='')}", 303)
-            except MurmurError as error:
-                draft.wrong, draft.estimate = _by_field(error), None
-                return self._page(request, draft, error.status if error.status < 500 else 422)
-        return self._page(request, draft)
+            return self._render(request, Draft(fields=recipe_form.filled(values), model=draft.model))
 
-    def _draft(self, given: Mapping[str, str]) -> tuple[Draft, dict[str, Any] | None]:
-        """The input, and a recipe's values from it; None if the text is not valid TOML."""
-        model = given.get("sha256", "").strip().lower() or given.get("model", "")
-        if "recipe" not in given:
-            return Draft(fields=given, model=model), recipe_form.values_of(given)
-        text = given["recipe"].replace("\r\n", "\n")
+        if draft.recipe is None or draft.wrong:
+            return self._render(request, draft, 422)
+        if action != "start":
+            return self._render(request, draft)
+
+        try:
+            account: Account = request.state.account
+            run = self._console.start_run(draft.recipe, draft.model or None, by=account.name, owner=account.id)
+            return RedirectResponse(f"/runs/{quote(run, safe='')}", 303)
+        except MurmurError as error:
+            draft.wrong = _error_by_field(error)
+            draft.estimate = None
+            return self._render(request, draft, error.status if error.status < 500 else 422)
+
+    def _read_draft(self, fields: Mapping[str, str]) -> tuple[Draft, dict[str, Any] | None]:
+        """Return the submitted form as a draft, and the recipe's values in it.
+
+        The values are None if the recipe was entered as text that is not valid TOML. The draft then has the error.
+        """
+        model = fields.get("sha256", "").strip().lower() or fields.get("model", "")
+        if "recipe" not in fields:
+            return Draft(fields=fields, model=model), recipe_form.values_of(fields)
+
+        text = fields["recipe"].replace("\r\n", "\n")
         draft = Draft(text=text, model=model)
         try:
             return draft, recipe_form.of_toml(text)
@@ -116,31 +143,38 @@ class Starting:
             return draft, None
 
     def _check(self, draft: Draft, values: dict[str, Any]) -> None:
-        """Add the recipe and its estimate, or the errors."""
-        draft.recipe, found = recipe_form.checked(values)
-        draft.wrong = recipe_form.by_field(found)
+        """Validate a recipe's values and the draft's initial model, and store the recipe and any errors in the draft.
+
+        Without errors, the draft also gets the run's estimate.
+        """
+        draft.recipe, mistakes = recipe_form.checked(values)
+        draft.wrong = recipe_form.by_field(mistakes)
         if draft.model and not DIGEST.fullmatch(draft.model):
-            draft.wrong.setdefault("model", []).append(
-                _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
-            )
-        if draft.recipe and draft.recipe.task in self._studies() and not draft.recipe.strategy.custom:
+            message = _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
+            draft.wrong.setdefault("model", []).append(message)
+        if draft.recipe and draft.recipe.task in self._study_names() and not draft.recipe.strategy.custom:
             draft.wrong["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
         if draft.recipe is None or draft.wrong:
             return
+
         try:
             draft.estimate = self._console.estimate(draft.recipe, draft.model or None)
+        except NotFound:
+            message = _("No model with this SHA-256 is stored here ({hash}…).", hash=draft.model[:12])
+            draft.wrong = {"model": [message]}
         except MurmurError as error:
-            if isinstance(error, NotFound):
-                draft.wrong = {
-                    "model": [_("No model with this SHA-256 is stored here ({hash}…).", hash=draft.model[:12])]
-                }
-            else:
-                draft.wrong = _by_field(error)
+            draft.wrong = _error_by_field(error)
 
-    def _page(self, request: Request, draft: Draft, status: int = 200) -> Response:
-        models = self._models()
-        clients = [c for c in self._console.clients() if c.state == "active"]
-        chosen = draft.fields.get(SITES, "").replace(",", " ").split()
+    def _render(self, request: Request, draft: Draft, status: int = 200) -> Response:
+        """Render the page with a draft, and with the initial models, tasks and sites to choose from."""
+        models = self._initial_models()
+        is_model_listed = draft.model in {version.sha256 for version in models}
+
+        # Sites are chosen with checkboxes, unless there are too many or the draft names one that would have no box.
+        clients = [client for client in self._console.clients() if client.state == "active"]
+        chosen = draft.fields.get(SITES_KEY, "").replace(",", " ").split()
+        use_checkboxes = len(clients) <= MAX_CHECKBOXES and set(chosen) <= {client.id for client in clients}
+
         return self._html(
             request,
             "start.html",
@@ -149,42 +183,57 @@ class Starting:
             sections=recipe_form.arranged(),
             presets=[(name, urlencode(changes)) for name, changes in recipe_form.PRESETS.items()],
             models=models,
-            other=draft.model if draft.model not in {v.sha256 for v in models} else "",
-            tasks=self._tasks(),
+            other="" if is_model_listed else draft.model,
+            tasks=self._count_online_by_task(),
             chosen=chosen,
-            boxes=clients if len(clients) <= MOST_BOXES and {*chosen} <= {c.id for c in clients} else [],
-            flower=any(c.info.get("defaults") for c in clients),
-            open=[s.key for s in recipe_form.arranged() if _is_open(s, draft)],
+            boxes=clients if use_checkboxes else [],
+            flower=any(client.info.get("defaults") for client in clients),
+            open=[section.key for section in recipe_form.arranged() if _is_open(section, draft)],
         )
 
-    def _tasks(self) -> dict[str, int]:
-        """The tasks that sites offer, with the number of their clients that are online."""
-        clients = [c for c in self._console.clients() if c.state == "active"]
-        names = sorted({task for c in clients for task in c.info.get("tasks", ())} - self._studies())
-        return {task: sum(c.online and task in c.info.get("tasks", ()) for c in clients) for task in names}
+    def _count_online_by_task(self) -> dict[str, int]:
+        """Return the tasks that sites offer, without studies, each with the number of its clients that are online."""
+        clients = [client for client in self._console.clients() if client.state == "active"]
+        offered = {task for client in clients for task in client.info.get("tasks", ())}
 
-    def _studies(self) -> set[str]:
+        online_counts: dict[str, int] = {}
+        for task in sorted(offered - self._study_names()):
+            online_counts[task] = sum(client.online and task in client.info.get("tasks", ()) for client in clients)
+        return online_counts
+
+    def _study_names(self) -> set[str]:
         return {study for client in self._console.clients() for study in client.info.get("studies", ())}
 
-    def _models(self) -> list[VersionView]:
-        """Possible initial models: the newest version and the initial model of each run."""
-        newest: dict[str, VersionView] = {}
-        first: dict[str, VersionView] = {}
-        for v in self._console.first_and_newest(MOST_MODELS):
-            if v.run not in newest:
-                newest[v.run] = v
-            if v.n == 0:
-                first[v.run] = v
-        unique = {v.sha256: v for run, v in newest.items() for v in (v, first.get(run, v)) if not v.deleted}
-        return list(unique.values())[:MOST_MODELS]
+    def _initial_models(self) -> list[VersionView]:
+        """Return the versions that a run can start from: the newest one and the initial model of each recent run.
+
+        Each file is listed once, and deleted files are left out.
+        """
+        newest_by_run: dict[str, VersionView] = {}
+        initial_by_run: dict[str, VersionView] = {}
+        for version in self._console.first_and_newest(MAX_MODELS):  # newest first
+            if version.run not in newest_by_run:
+                newest_by_run[version.run] = version
+            if version.n == 0:
+                initial_by_run[version.run] = version
+
+        by_hash: dict[str, VersionView] = {}
+        for run, newest in newest_by_run.items():
+            for version in (newest, initial_by_run.get(run, newest)):
+                if not version.deleted:
+                    by_hash[version.sha256] = version
+        return list(by_hash.values())[:MAX_MODELS]
 
 
-def _by_field(error: MurmurError) -> dict[str, list[str]]:
+def _error_by_field(error: MurmurError) -> dict[str, list[str]]:
+    """Return an error's message by the field of the setting that it is about."""
     key = str(error.facts.get("key", ""))
-    return recipe_form.by_field([Mistake((key,) if key else (), error.detail)])
+    path = (key,) if key else ()
+    return recipe_form.by_field([Mistake(path, error.detail)])
 
 
 def _is_open(section: recipe_form.FormSection, draft: Draft) -> bool:
-    """Whether a section is initially open: common ones, and those with changes or errors."""
-    changed = any(draft.fields.get(f.key, f.default) != f.default for f in section.fields)
-    return section.key in recipe_form.OPEN or changed or any(f.key in draft.wrong for f in section.fields)
+    """Return whether a section is initially open, as common ones and those with changes or errors are."""
+    has_changes = any(draft.fields.get(field.key, field.default) != field.default for field in section.fields)
+    has_errors = any(field.key in draft.wrong for field in section.fields)
+    return section.key in recipe_form.OPEN_SECTIONS or has_changes or has_errors

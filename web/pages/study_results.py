@@ -38,8 +38,15 @@ class StudyBoard:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Described:
-    """A column's statistics or curve."""
+class Tile:
+    """A column's statistics or curve, as a small card on the page.
+
+    Attributes:
+        name: The heading.
+        lines: The text below the chart.
+        bars: The chart.
+        by_outcome: The number of rows by category and outcome; None where a count is suppressed.
+    """
 
     name: str
     lines: list[str]
@@ -49,18 +56,28 @@ class Described:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Answer:
-    """A result for a page. narrow: its forest plot for phones. tiles: histograms or curves. files: by name."""
+    """A result, prepared for a page.
+
+    Attributes:
+        html: Its tables and figures.
+        narrow: Its forest plot for phones; empty if it has none.
+        tiles: A histogram or curve for each column.
+        outcome: The name of the study's outcome column.
+        curves: Whether the tiles are the curves of a risk model.
+        files: The contents of the files to download, by name.
+    """
 
     title: str
     html: Markup
     narrow: Markup = field(default_factory=Markup)
-    tiles: Sequence[Described] = ()
+    tiles: Sequence[Tile] = ()
     outcome: str = ""
     curves: bool = False
     files: Mapping[str, bytes] = field(default_factory=dict[str, bytes])
 
 
 def board(console: Console, name: str) -> StudyBoard:
+    """Read the live parts of a study's page."""
     study = console.study(name)
     sites = site_statuses(console.clients(), study)
     return StudyBoard(now=console.now(), study=study, sites=sites, runs=analyses(console, name))
@@ -72,100 +89,145 @@ def is_study_run(run: RunView) -> bool:
 
 
 def question(run: RunView) -> str:
-    """What a run asks, in the reader's language."""
+    """Return what a run asks, in the reader's language."""
     strategy = run.recipe.strategy
     text = question_text(strategy.name, strategy.options, _)
     return _("{question}, with site effects", question=text) if strategy.options.get("site_effects") else text
 
 
 def analyses(console: Console, study: str) -> list[RunView]:
-    """All runs of a study's analyses, the newest first."""
+    """Return all runs of a study's analyses, the newest first."""
     pages = [console.run_page(RunQuery(task=study, limit=MOST))]
-    while after := pages[-1].after:
-        pages.append(console.run_page(RunQuery(task=study, limit=MOST, after=after)))
+    while pages[-1].after:
+        pages.append(console.run_page(RunQuery(task=study, limit=MOST, after=pages[-1].after)))
     return [run for page in pages for run in page.runs if is_study_run(run)]
 
 
 def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[tuple[RunView, Result | None]]:
-    """The finished runs. None stands for a result that was deleted, or that this release can't read."""
+    """Yield each finished run with its result, which includes the current warnings about its sites' columns.
+
+    None stands for a result that was deleted, or that this release of Murmur can't read.
+    """
     sites = site_statuses(console.clients(), console.study(study))
     for run in runs:
-        if run.state == "finished":
-            try:
-                result = stored(console.version_file(console.versions(run.id, most=1)[0].sha256))
-            except (MurmurError, LookupError):
-                yield run, None
-            else:
-                cohort = run.recipe.cohort.clients
-                yield run, result.with_checks([site for site in sites if site.site in cohort], cohort)
+        if run.state != "finished":
+            continue
+
+        try:
+            last_version = console.versions(run.id, most=1)[0]
+            result = stored(console.version_file(last_version.sha256))
+        except (MurmurError, LookupError):
+            yield run, None
+        else:
+            cohort = run.recipe.cohort.clients
+            cohort_sites = [site for site in sites if site.site in cohort]
+            yield run, result.with_checks(cohort_sites, cohort)
 
 
 def stored(path: Path) -> Result:
-    """The result in a version's file. Raises OperatorError if it has none."""
+    """Read the result in a version's file. Raises OperatorError if it has none."""
     return read_result(map_file(path, read_layout(path)))
 
 
 def answer(console: Console, run: RunView) -> Answer | None:
-    """None unless the run is a finished analysis."""
-    finished = results(console, run.recipe.task, [run]) if is_study_run(run) else ()
+    """Return a run's result for its page, or None unless the run is a finished analysis."""
+    if not is_study_run(run):
+        return None
+    finished = results(console, run.recipe.task, [run])
     return next((shown(result) for _run, result in finished), None)
 
 
 def shown(result: Result | None) -> Answer:
+    """Render a result for a page, with its files to download.
+
+    None stands for a result that was deleted or can't be read, and gives a note that says so.
+    """
     if result is None:
-        why = _("This result was deleted, or is from a later release of Murmur. The report leaves it out.")
-        return Answer(title=_("Result"), html=Markup('<p class="note warn">{}</p>').format(why))
-    curves = _curves(result) if isinstance(result, RiskFit) else []
+        note = _("This result was deleted, or is from a later release of Murmur. The report leaves it out.")
+        return Answer(title=_("Result"), html=Markup('<p class="note warn">{}</p>').format(note))
+
+    curves = _curve_tiles(result) if isinstance(result, RiskFit) else []
+    title = section(result).title
+    html = result_html(result)
+    narrow_plot = forest(result, headed=False, shape=NARROW) if isinstance(result, Fit) else Markup()
+    tiles = _statistics_tiles(result) if isinstance(result, Summary) and result.kind == "statistics" else curves
+
+    # A report numbers the files of its results, which a single result doesn't need.
+    files = {name.removeprefix("1-"): file for name, file in report_files(result.study, [result]).items()}
     return Answer(
-        title=section(result).title,
-        html=result_html(result),
-        narrow=forest(result, headed=False, shape=NARROW) if isinstance(result, Fit) else Markup(),
-        tiles=_described(result) if isinstance(result, Summary) and result.kind == "statistics" else curves,
+        title=title,
+        html=html,
+        narrow=narrow_plot,
+        tiles=tiles,
         outcome=result.dictionary.get("outcome", ""),
         curves=bool(curves),
-        files={name.removeprefix("1-"): file for name, file in report_files(result.study, [result]).items()},
+        files=files,
     )
 
 
 def download(files: Mapping[str, bytes], name: str, prefix: str) -> Response:
-    """Raises NotFound."""
+    """Return one of the files as a download, with `prefix` before its name. Raises NotFound for an unknown name."""
     if name not in files:
         raise NotFound(_("There is no file {name}.", name=name[:200]))
     headers = {"content-disposition": f'attachment; filename="{prefix}-{name}"'}
     return Response(files[name], media_type="application/octet-stream", headers=headers)
 
 
-def _described(summary: Summary) -> list[Described]:
-    tiles: list[Described] = []
+def _statistics_tiles(summary: Summary) -> list[Tile]:
+    """Return a tile for each column of descriptive statistics, with a bar chart and a few lines of text.
+
+    A categorical column gets its counts, and a continuous one its histogram, moments and quartiles. A suppressed column
+    only gets a note.
+    """
+    tiles: list[Tile] = []
     for name, column in summary.columns.items():
         heading = summary.heading(name)
         if column.hidden:
-            tiles.append(Described(name=heading, lines=[_("hidden: too few sites know it")]))
+            tiles.append(Tile(name=heading, lines=[_("hidden: too few sites know it")]))
             continue
+
+        lines: list[str] = []
+        suppressed_text = _("hidden")
         if column.counts:
-            bars = [(summary.label(name, code), n) for code, n in column.counts.items()]
-            hidden = _("hidden")
-            lines = [", ".join(f"{label} {column.count_text(n, hidden)}" for label, n in bars)]
+            bars = [(summary.label(name, code), count) for code, count in column.counts.items()]
+            lines.append(", ".join(f"{label} {column.count_text(count, suppressed_text)}" for label, count in bars))
         else:
-            (low, high) = summary.dictionary["columns"][name]["range"]
-            size = len(column.histogram)
-            edges = [f"{float(f'{low + (high - low) * n / size:.3g}'):g}" for n in range(size + 1)]
-            bars = [*zip(map(" – ".join, pairwise(edges)), column.histogram, strict=True)]
-            mean, deviation = column.moment_texts
-            moments = _("Mean {mean}, standard deviation {deviation}", mean=mean, deviation=deviation)
-            lines = [moments] if column.mean is not None else []
-            lines += [_("Quartiles") + " " + ", ".join(f"{q:g}" for q in column.quartiles)] if column.quartiles else []
-        lines.append(_("Missing") + " " + column.missing_text(summary.rows, _("hidden")))
+            low, high = summary.dictionary["columns"][name]["range"]
+            bars = list(zip(_bin_labels(low, high, len(column.histogram)), column.histogram, strict=True))
+            mean, standard_deviation = column.moment_texts
+            if column.mean is not None:
+                lines.append(_("Mean {mean}, standard deviation {deviation}", mean=mean, deviation=standard_deviation))
+            if column.quartiles:
+                lines.append(_("Quartiles") + " " + ", ".join(f"{quartile:g}" for quartile in column.quartiles))
+        lines.append(_("Missing") + " " + column.missing_text(summary.rows, suppressed_text))
+
         picture = histogram(bars, label=_("Distribution of {name}", name=heading))
-        tiles.append(Described(name=heading, lines=lines, bars=picture, by_outcome=summary.labelled_by_outcome(name)))
+        tiles.append(Tile(name=heading, lines=lines, bars=picture, by_outcome=summary.labelled_by_outcome(name)))
     return tiles
 
 
-def _curves(result: RiskFit) -> list[Described]:
-    reach = max([0.1, *(abs(effect) for points in result.curves.values() for _bin, effect in points)])
-    tiles: list[Described] = []
+def _bin_labels(low: float, high: float, bin_count: int) -> list[str]:
+    """Return labels such as "20 – 30" for equal bins from `low` to `high`, with three significant digits."""
+    edge_texts: list[str] = []
+    for n in range(bin_count + 1):
+        edge = low + (high - low) * n / bin_count
+        rounded = float(f"{edge:.3g}")  # formatted again below, so that 1230 is not shown as 1.23e+03
+        edge_texts.append(f"{rounded:g}")
+    return [" – ".join(ends) for ends in pairwise(edge_texts)]
+
+
+def _curve_tiles(result: RiskFit) -> list[Tile]:
+    """Return a tile for each column of a risk model, with a bar for the effect of each bin on the log-odds.
+
+    All tiles have the same scale. The effect of a missing value is a line of text instead of a bar.
+    """
+    effect_sizes = [abs(effect) for points in result.curves.values() for _bin, effect in points]
+    reach = max([0.1, *effect_sizes])
+
+    tiles: list[Tile] = []
     for name, points in result.curves.items():
         lines = [_("Missing") + f": {effect:+.2f}" for label, effect in points if label == "missing"]
-        bars = histogram([point for point in points if point[0] != "missing"], label=result.heading(name), reach=reach)
-        tiles.append(Described(name=result.heading(name), lines=lines, bars=bars))
+        bins = [(label, effect) for label, effect in points if label != "missing"]
+        bars = histogram(bins, label=result.heading(name), reach=reach)
+        tiles.append(Tile(name=result.heading(name), lines=lines, bars=bars))
     return tiles
