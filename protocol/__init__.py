@@ -1,4 +1,4 @@
 """What agents and the coordinator share: messages, recipes, tensor files, errors. Imports no other part of Murmur."""
 
 PROTOCOL_VERSION = 1
-"""Stated by both sides in the header `Murmur-Protocol`; a peer that states another is refused, never guessed at."""
+"""Both sides state this in the header `Murmur-Protocol`. A peer that states another version is refused."""

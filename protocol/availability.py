@@ -14,33 +14,43 @@ from .messages import Assignment, Message, Ref, Text
 from .reasons import Reason, Why, read
 
 ROUTE = "/v1/availability"
-REPEAT_S = 30.0  # between two equal reports
-MOST_RUNS = 1000  # in one report
+REPEAT_S = 30.0  # time between two equal reports
+MOST_RUNS = 1000  # maximum number of runs in one report
 Decision = Literal["waiting", "approved", "denied"]
 _UNAPPROVED = {"waiting": Why.AWAITS_APPROVAL, "denied": Why.DENIED_AT_SITE}
 
 
 class Wait(Message):
-    """A cause as a code. detail: for `hours`, when they begin; otherwise the error, as far as the site shares it."""
+    """Why a site is not working, as a code.
+
+    Attributes:
+        detail: For the code `hours`, when they begin. Otherwise the error, as far as the site shares it.
+    """
 
     code: Literal["stopped", "shut_down", "hours", "busy", "data", "file"]
     detail: Text = ""
 
     @property
     def why(self) -> Reason:
+        """The cause as a reason that pages can translate."""
         if self.code == "hours":
             return Why.OUTSIDE_HOURS(time=self.detail)
         if self.code == "file":
             return Why.FILE_MISSING(why=self.detail)
         if self.code == "data":
-            return Why.DATA_UNFIT(problems=read(self.detail).values.get("problems", self.detail))
-        return {"stopped": Why.STOPPED_BY_STAFF, "shut_down": Why.AGENT_SHUT_DOWN, "busy": Why.BUSY}[self.code]()
+            problems = read(self.detail).values.get("problems", self.detail)
+            return Why.DATA_UNFIT(problems=problems)
+        without_detail = {"stopped": Why.STOPPED_BY_STAFF, "shut_down": Why.AGENT_SHUT_DOWN, "busy": Why.BUSY}
+        return without_detail[self.code]()
 
 
 class Availability(Message):
-    """What keeps a site from all runs, and from single ones.
+    """What keeps a site from all runs, and from individual ones.
 
-    decisions: the site's answers to the requests of runs; None if it takes part without approval.
+    Attributes:
+        site: What keeps it from all runs, if anything does.
+        runs: What keeps it from individual runs, by run.
+        decisions: The site's answers to the requests of runs; None if it takes part without approval.
     """
 
     site: Wait | None = None
@@ -53,28 +63,49 @@ class Availability(Message):
         return self.site is not None and self.site.code != "hours"
 
     def why(self, run: str) -> Reason | None:
-        """Why the site does not work on this run now; of several causes, the one that needs a person first."""
+        """Return why the site does not work on this run now, or None if nothing keeps it from the run.
+
+        Of several causes, the one that needs a person's action comes first.
+        """
         if self.site and self.absent:
             return self.site.why
+
         decision = "approved" if self.decisions is None else self.decisions.get(run, "waiting")
         if decision != "approved":
             return _UNAPPROVED[decision]()
+
         wait = self.runs.get(run)
-        wait = wait if wait and wait.code != "busy" else self.site or wait
+        if not wait or wait.code == "busy":
+            wait = self.site or wait  # the site's hours matter more than being busy
         return wait.why if wait else None
 
     def causes(self, *, busy: bool = False) -> dict[str, Reason]:
-        """The causes by run, and that of the whole site under "". busy: also those that only last for a job."""
+        """Return why the site is not working, by run. The key "" has the cause that concerns the whole site.
+
+        A missing approval takes precedence over a run's other cause.
+
+        Args:
+            busy: Whether to include "busy with another run", which only lasts for a job.
+        """
         causes = {"": self.site.why} if self.site else {}
-        busy = busy and not self.site  # jobs that wait for the site's hours don't keep it busy
-        causes |= {run: wait.why for run, wait in self.runs.items() if busy or wait.code != "busy"}
-        return causes | {run: _UNAPPROVED[d]() for run, d in (self.decisions or {}).items() if d != "approved"}
+
+        include_busy = busy and not self.site  # jobs that wait for the site's hours don't keep it busy
+        for run, wait in self.runs.items():
+            if include_busy or wait.code != "busy":
+                causes[run] = wait.why
+
+        for run, decision in (self.decisions or {}).items():
+            if decision != "approved":
+                causes[run] = _UNAPPROVED[decision]()
+        return causes
 
 
 class OpenRuns(Message):
-    """The answer to a site that approves runs: all that it could take part in, and those that it has not seen yet.
+    """The answer to a site that approves runs.
 
-    requests: each has the terms of its run's current round, and is no work.
+    Attributes:
+        runs: All runs that the site could take part in.
+        requests: The runs that it has not seen yet. Each has the terms of its run's current round, and is not work.
     """
 
     runs: tuple[Ref, ...] = ()

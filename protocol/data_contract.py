@@ -7,22 +7,26 @@ from collections.abc import Mapping
 from .errors import ContractViolated
 from .reasons import Why
 
-NAMED = 5  # problems in one message; the rest are counted
+MAX_LISTED_PROBLEMS = 5  # in one message; the rest are only counted
 
 
 def refuse_data(problems: Mapping[str, str]) -> None:
     """Raise ContractViolated if there are problems.
 
-    problems: the violated rule, which leaves the site, for example "chol: outside 1 to 20"; and what only the site
-    may read of it, for example the numbers of the rows, or "". A rule must not quote data.
+    The error has two messages: a detailed one for the site's staff, and a public one with only the rules.
+
+    Args:
+        problems: The details by violated rule. A rule, for example "chol: outside 1 to 20", leaves the site and must
+            not quote data. Its details, for example the numbers of the rows, stay at the site and may be empty.
     """
     if not problems:
         return
-    named = list(problems.items())[:NAMED]
-    more = f"; {len(problems) - NAMED} more" if len(problems) > NAMED else ""
-    public = "; ".join(rule for rule, _ in named)
-    local = "; ".join(f"{rule}: {detail}" if detail else rule for rule, detail in named)
+
+    listed = list(problems.items())[:MAX_LISTED_PROBLEMS]
+    remainder = f"; {len(problems) - MAX_LISTED_PROBLEMS} more" if len(problems) > MAX_LISTED_PROBLEMS else ""
+    public = "; ".join(rule for rule, _ in listed)
+    local = "; ".join(f"{rule}: {detail}" if detail else rule for rule, detail in listed)
     raise ContractViolated(
-        Why.CONTRACT_VIOLATED(problems=local + more),
-        public=Why.CONTRACT_VIOLATED(problems=public + more),
+        Why.CONTRACT_VIOLATED(problems=local + remainder),
+        public=Why.CONTRACT_VIOLATED(problems=public + remainder),
     )

@@ -34,7 +34,15 @@ _MARKERS = re.compile(r"\n[ \t]*[~^][ ~^]*(?=\n|$)")  # the lines with which Pyt
 
 
 class MurmurError(Exception):
-    """Base class of all errors of Murmur."""
+    """Base class of all errors of Murmur.
+
+    Attributes:
+        code: The stable name of the error on the wire.
+        status: Its HTTP status.
+        title: A short description of this kind of error.
+        detail: The message; the title if none was given.
+        facts: Further values for the problem document, from the constructor's keyword arguments.
+    """
 
     code: ClassVar[str] = "error"
     status: ClassVar[int] = 500
@@ -56,7 +64,7 @@ class MurmurError(Exception):
         return self
 
     def problem(self) -> dict[str, Any]:
-        """The RFC 9457 problem document of this error."""
+        """Return the RFC 9457 problem document of this error."""
         return {
             "type": f"urn:murmur:error:{self.code}",
             "title": self.title,
@@ -140,7 +148,7 @@ class BadRequest(PeerError):
 
 
 class TooManyTries(PeerError):
-    """Too many attempts; nothing was checked. retry_after_s: whole seconds until the next attempt is allowed."""
+    """Too many attempts; nothing was checked. The fact `retry_after_s` has the whole seconds until the next one."""
 
     code = "too_many_tries"
     status = 429
@@ -181,7 +189,7 @@ class OperatorError(MurmurError):
 
 
 class ContractViolated(OperatorError):
-    """A site trains nothing on such data. facts: `public`, what the coordinator may read: the rules, no values."""
+    """A site trains nothing on such data. The fact `public` is for the coordinator: the rules, without values."""
 
     code = "contract_violated"
     title = "The site's data can't be used"
@@ -205,7 +213,7 @@ class Unavailable(MurmurError):
 
 
 class StorageFull(Unavailable):
-    """Nothing was stored, and existing data is intact. Facts: `free_bytes` and `needed_bytes`."""
+    """Nothing was stored, and existing data is intact. Its facts are `free_bytes` and `needed_bytes`."""
 
     code = "storage_full"
     status = 507
@@ -224,29 +232,38 @@ class IllegalTransition(InternalError):
 
 
 def without_markers(text: str) -> str:
-    """A traceback without its lines of ~ and ^, which are useless once it is truncated or wrapped."""
+    """Remove a traceback's lines of ~ and ^, which are useless once it is truncated or wrapped."""
     return _MARKERS.sub("", text)
 
 
-def _tree(base: type[MurmurError]) -> dict[str, type[MurmurError]]:
-    """The classes by code. A subclass without a code of its own does not replace its parent."""
+def _classes_by_code(base: type[MurmurError]) -> dict[str, type[MurmurError]]:
+    """Return a class and all its subclasses by code. A subclass that inherits its code does not replace its parent."""
     classes: dict[str, type[MurmurError]] = {}
     for child in base.__subclasses__():
-        classes |= _tree(child)
+        classes |= _classes_by_code(child)
     return classes | {base.code: base}
 
 
 def from_problem(document: dict[str, Any]) -> MurmurError:
-    """The error that a problem document describes. Unknown codes become the class for their status."""
-    known = _tree(MurmurError)
-    given = document.get("status")
-    status = given if isinstance(given, int) else 500
-    kind = known.get(str(document.get("code")), PeerError if 400 <= status < 500 else InternalError)
+    """Rebuild the error that a problem document describes: the inverse of `MurmurError.problem`.
+
+    An unknown code, as from a later release, becomes a PeerError if its status is 4xx, and otherwise an InternalError.
+    """
+    status = document.get("status")
+    if not isinstance(status, int):
+        status = 500
+    fallback_class = PeerError if 400 <= status < 500 else InternalError
+    error_class = _classes_by_code(MurmurError).get(str(document.get("code")), fallback_class)
+
     detail = document.get("detail", "")
-    detail = detail if isinstance(detail, str) else str(detail)  # str() would remove the code of a `Reason`
-    if kind is PrivacyRefusal:
+    if not isinstance(detail, str):  # calling str() on a `Reason` would remove its code
+        detail = str(detail)
+
+    if error_class is PrivacyRefusal:
         return PrivacyRefusal(str(document.get("reason", "unknown")), detail)
-    reserved = {"type", "title", "status", "detail", "code"}
-    error = kind.__new__(kind)  # constructors may take other arguments than the problem document has
-    MurmurError.__init__(error, detail, **{k: v for k, v in document.items() if k not in reserved})
+
+    standard_keys = {"type", "title", "status", "detail", "code"}
+    facts = {key: value for key, value in document.items() if key not in standard_keys}
+    error = error_class.__new__(error_class)  # constructors may take other arguments than the problem document has
+    MurmurError.__init__(error, detail, **facts)
     return error

@@ -1,4 +1,4 @@
-"""What a regression reports beside its estimates: tests, differences between sites, and how well it predicts."""
+"""What a regression reports besides its estimates: tests, differences between sites, and how well it predicts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class JointTest(_Values):
     Attributes:
         term: What is tested.
         chi2: The statistic, with `df` degrees of freedom.
-        p: Its p-value. A linear regression with the model's errors uses the F test of `chi2 / df`.
+        p: Its p-value. A linear regression with model-based standard errors uses the F test of `chi2 / df`.
     """
 
     term: str
@@ -26,6 +26,8 @@ class JointTest(_Values):
 
 class Heterogeneity(_Values):
     """How a coefficient differs between the sites' own fits, by DerSimonian and Laird's method.
+
+    Source: DerSimonian and Laird 1986, "Meta-analysis in clinical trials".
 
     Attributes:
         term: The estimate's `term`.

@@ -29,7 +29,12 @@ _HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,252})")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Join:
-    """A parsed join string. ca: None for plain HTTP on loopback; SYSTEM to trust the machine's own CAs."""
+    """A parsed join string.
+
+    Attributes:
+        ca: The SHA-256 of the CA's certificate; SYSTEM to trust the machine's own CAs; None for plain HTTP on loopback.
+        path: The path of the coordinator's public URL, if it has one.
+    """
 
     token: str
     host: str
@@ -61,66 +66,101 @@ class Join:
 
 
 def format_join(*, token: str, host: str, port: int, ca: str | None, path: str = "") -> str:
-    """The join string of an invitation; raises OperatorError for invalid parts."""
+    """Return the join string of an invitation. Raise OperatorError if a part is invalid."""
     text = str(Join(token=token, host=host, port=port, ca=ca, path=path))
     parse_join(text)
     return text
 
 
 def enroll_command(join: str, name: str, *options: str) -> str:
-    """What an invited organization runs. options: of `murmur client enroll`."""
+    """Return the command that an invited organization runs, with further options of `murmur client enroll`."""
     return f"murmur client enroll '{join}' {shlex.join(('--name', name, *options))}"
 
 
 def parse_join(text: str) -> Join:
-    """Parse a join string. Raises OperatorError with the reason, which never contains the token."""
+    """Parse a join string such as murmur://TOKEN@host:port?ca=FINGERPRINT.
+
+    People copy it by hand, so each error says which part is wrong.
+
+    Raises:
+        OperatorError: The text is not a valid join string. The message never contains the token.
+    """
     text = text.strip()
-    if stray := [c for c in dict.fromkeys(text) if not c.isascii() or c in "\"'`<>"]:
-        named = ", ".join(f"{c} ({unicodedata.name(c, f'U+{ord(c):04X}').lower()})" for c in stray[:5])
-        raise OperatorError(f"the join string has characters that don't belong to it: {named}. Remove them")
+    _refuse_stray_characters(text)
     if not text.startswith(("murmur://", "murmur+http://")):
         raise OperatorError("this is not an invitation: it starts with murmur:// (or, on one machine, murmur+http://)")
+
     try:
         parts = urlsplit(text)
-        token, host, port = parts.username or "", parts.hostname or "", parts.port
+        token = parts.username or ""
+        host = parts.hostname or ""
+        port = parts.port
         query = parse_qs(parts.query, strict_parsing=bool(parts.query), keep_blank_values=True)
     except ValueError:
         raise OperatorError("the invitation's host, port or ca is invalid: copy all of it") from None
+    path = parts.path.removesuffix("/")
+
     if not TOKEN.fullmatch(token) or parts.password is not None:
         raise OperatorError("the invitation has no valid token before the @: copy all of it")
     if not host or not (is_address(host) or _HOST.fullmatch(host)):
         raise OperatorError("the invitation has no host after the @")
     if not port:
         raise OperatorError(f"the invitation has no port after the host {host}")
-    if not PREFIX.fullmatch(path := parts.path.removesuffix("/")) or parts.fragment:
+    if not PREFIX.fullmatch(path) or parts.fragment:
         raise OperatorError(f"the invitation has extra characters after {host}:{port}")
+
     if parts.scheme == "murmur+http":
-        if query:
-            raise OperatorError("an invitation for plain HTTP has no ca; for TLS it starts with murmur://")
-        if not is_loopback(host):
-            raise OperatorError(
-                f"plain HTTP to {host} would show every request to the network: only 127.0.0.1, ::1 and localhost "
-                "are allowed. Ask for a join string that begins with murmur://"
-            )
+        _check_plain_http(host, query)
         return Join(token=token, host=host, port=port, ca=None, path=path)
-    fingerprints = query.pop("ca", [])
-    if len(fingerprints) != 1 or not (fingerprints[0] == SYSTEM or DIGEST.fullmatch(fingerprints[0])) or query:
-        raise OperatorError("the invitation must end with ?ca= and 64 hex digits: copy all of it")
-    return Join(token=token, host=host, port=port, ca=fingerprints[0], path=path)
+    return Join(token=token, host=host, port=port, ca=_read_ca(query), path=path)
+
+
+def _refuse_stray_characters(text: str) -> None:
+    """Raise OperatorError for quotes, angle brackets and non-ASCII characters, and name the first five."""
+    stray = [char for char in dict.fromkeys(text) if not char.isascii() or char in "\"'`<>"]
+    if stray:
+        listed = ", ".join(map(_describe_character, stray[:5]))
+        raise OperatorError(f"the join string has characters that don't belong to it: {listed}. Remove them")
+
+
+def _describe_character(char: str) -> str:
+    name = unicodedata.name(char, f"U+{ord(char):04X}")
+    return f"{char} ({name.lower()})"
+
+
+def _check_plain_http(host: str, query: dict[str, list[str]]) -> None:
+    """Raise OperatorError unless an invitation without TLS has no query and stays on this machine."""
+    if query:
+        raise OperatorError("an invitation for plain HTTP has no ca; for TLS it starts with murmur://")
+    if not is_loopback(host):
+        raise OperatorError(
+            f"plain HTTP to {host} would show every request to the network: only 127.0.0.1, ::1 and localhost "
+            "are allowed. Ask for a join string that begins with murmur://"
+        )
+
+
+def _read_ca(query: dict[str, list[str]]) -> str:
+    """Return the CA's fingerprint or SYSTEM. Raise OperatorError unless that is the query's only value."""
+    if query.keys() == {"ca"} and len(query["ca"]) == 1:
+        ca = query["ca"][0]
+        if ca == SYSTEM or DIGEST.fullmatch(ca):
+            return ca
+    raise OperatorError("the invitation must end with ?ca= and 64 hex digits: copy all of it")
 
 
 def route(path: str) -> str:
-    """The path of an agent's request without the path of the coordinator's public URL."""
-    return path[max(path.find("/v1/"), 0) :]
+    """Return the path of an agent's request without the path of the coordinator's public URL."""
+    start = path.find("/v1/")
+    return path[start:] if start >= 0 else path
 
 
 def without_credentials(url: str) -> str:
-    """A URL for logs and pages: without user name and password."""
+    """Return a URL without user name and password, for logs and pages."""
     return re.sub(r"//[^/?#]*@", "//", url, count=1)
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host name or address is this machine; does no DNS lookup."""
+    """Return whether a host name or address is this machine, without a DNS lookup."""
     if host == "localhost":
         return True
     try:
@@ -130,11 +170,14 @@ def is_loopback(host: str) -> bool:
 
 
 def is_protected(url: str) -> bool:
-    """Whether requests to this URL use TLS or stay on this machine."""
-    return url.startswith("https://") or (url.startswith("http://") and is_loopback(urlsplit(url).hostname or ""))
+    """Return whether requests to this URL use TLS or stay on this machine."""
+    if url.startswith("https://"):
+        return True
+    return url.startswith("http://") and is_loopback(urlsplit(url).hostname or "")
 
 
 def is_address(host: str) -> bool:
+    """Return whether a host is an IP address without a zone."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -20,13 +20,17 @@ class Need(NamedTuple):
 
 
 def worker_bytes(recipe: Recipe, model: Layout) -> int:
-    """The most memory that the worker usually needs for a round of this model."""
-    whole = need.per_parameter * model.float_numel if (need := whole_model_need(recipe)) else 0
-    return WORKER_BYTES + whole + PER_MASKED_INTEGER * model.integer_numel * recipe.secure.on
+    """Return the most memory that the worker usually needs for a round of this model."""
+    total_bytes = WORKER_BYTES
+    if need := whole_model_need(recipe):
+        total_bytes += need.per_parameter * model.float_numel
+    if recipe.secure.on:
+        total_bytes += PER_MASKED_INTEGER * model.integer_numel
+    return total_bytes
 
 
 def whole_model_need(recipe: Recipe) -> Need | None:
-    """Why the worker holds a whole model, and how much it needs; None if it sums and steps piece by piece."""
+    """Return why the worker holds a whole model, and at what cost; None if it sums and steps piece by piece."""
     strategy = recipe.strategy
     if strategy.custom:
         return Need(f'strategy.name = "{strategy.name}"', 48)  # measured with FedAdam as a file
@@ -36,4 +40,6 @@ def whole_model_need(recipe: Recipe) -> Need | None:
         return Need(f'strategy.server = "{strategy.server}"', 28)
     if recipe.secure.groups:
         return Need(f"secure.groups = {recipe.secure.groups}", 16)
-    return Need(f'strategy.combine = "{strategy.combine}"', 9) if strategy.combine != "mean" else None
+    if strategy.combine != "mean":
+        return Need(f'strategy.combine = "{strategy.combine}"', 9)
+    return None

@@ -11,10 +11,10 @@ from .errors import OperatorError
 
 Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
-Sites = tuple[str, ...]  # that measured a version, sorted; empty if they are unknown or too many
+Sites = tuple[str, ...]  # the sites that measured a version, sorted; empty if they are unknown or too many
 VALIDATION = "validation."  # before the name of a metric that is measured on validation data instead of test data
-MOST_SITES = 100  # among more, one site hardly matters, and no two rounds have the same
-_FEWEST_SITES = 3  # behind a difference of two counts
+MAX_LISTED_SITES = 100  # among more, one site hardly matters, and no two rounds have the same sites
+_MIN_DIFFERING_SITES = 3  # minimum number of sites behind the difference of two counts
 
 # Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae, but not neg_loss.
 _LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy|perplexity|ppl|brier|wer|cer")
@@ -22,15 +22,15 @@ _LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy
 _HIGHER = re.compile(r"acc|accuracy|auc|auroc|f1|dice|iou|precision|recall|sensitivity|specificity|r2")
 
 
-def add_metrics(totals: Totals, more: Mapping[str, tuple[float, float]]) -> None:
-    """Add the metrics of a client or group. A metric that only some report is the mean of these."""
-    for name, (total, count) in more.items():
-        before = totals.get(name, (0.0, 0.0))
-        totals[name] = (before[0] + total, before[1] + count)
+def add_metrics(totals: Totals, metrics: Mapping[str, tuple[float, float]]) -> None:
+    """Add the metrics of a client or group to `totals`. A metric that only some report is the mean of these."""
+    for name, (total, count) in metrics.items():
+        earlier_total, earlier_count = totals.get(name, (0.0, 0.0))
+        totals[name] = (earlier_total + total, earlier_count + count)
 
 
 def parse_metric(metric: str) -> tuple[str, Direction | None]:
-    """The name and the stated direction of "name", "name:min" or "name:max". Raises OperatorError for other text."""
+    """Split "name", "name:min" or "name:max" into the name and its direction. Raise OperatorError for other text."""
     name, colon, direction = metric.partition(":")
     if name and not colon:
         return name, None
@@ -40,78 +40,112 @@ def parse_metric(metric: str) -> tuple[str, Direction | None]:
 
 
 def lower_is_better(metric: str, directions: Mapping[str, Direction] | None = None) -> bool:
-    """Whether a metric improves when it falls.
+    """Return whether a metric improves when it falls.
 
     Its suffix ":min" or ":max" decides, otherwise its entry in a recipe's `directions`, otherwise its name.
     """
     name, direction = parse_metric(metric) if metric.endswith((":min", ":max")) else (metric, None)
-    if direction := direction or _stated(name, directions or {}):
+    direction = direction or _look_up_direction(name, directions or {})
+    if direction:
         return direction == "min"
-    words = _words(name)
+
+    words = _words_in(name)
     return any(map(_LOWER.fullmatch, words)) and "neg" not in words
 
 
 def is_guessed(metric: str, directions: Mapping[str, Direction] | None = None) -> bool:
-    """Whether a metric counts as rising only because neither its direction nor its name says otherwise."""
+    """Return whether a metric counts as rising only because neither its direction nor its name says otherwise."""
     name, direction = parse_metric(metric)
-    known = any(_LOWER.fullmatch(word) or _HIGHER.fullmatch(word) for word in _words(name))
-    return not (direction or _stated(name, directions or {}) or known)
+    if direction or _look_up_direction(name, directions or {}):
+        return False
+    return not any(_LOWER.fullmatch(word) or _HIGHER.fullmatch(word) for word in _words_in(name))
 
 
 def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:
-    """The task's names of the metrics that are measured on validation data."""
+    """Return the task's names of the metrics that are measured on validation data."""
     return tuple(name.removeprefix(VALIDATION) for name in metrics if name.startswith(VALIDATION))
 
 
 def selecting_metric(metrics: Iterable[str], stop_metric: str) -> str:
-    """The validation metric that selects a run's best version: that of early stopping, or the first; empty without."""
+    """Return the validation metric that selects a run's best version; empty if the run has none.
+
+    It is the metric of early stopping if that is measured on validation data, and otherwise the first one.
+    """
     names = on_validation(metrics)
-    wanted = stop_metric.removeprefix(VALIDATION)
-    return VALIDATION + (wanted if wanted in names else names[0]) if names else ""
+    if not names:
+        return ""
+    preferred = stop_metric.removeprefix(VALIDATION)
+    return VALIDATION + (preferred if preferred in names else names[0])
 
 
 def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str, Direction]:
-    """The directions for comparing several runs: for each metric, that of the first run that states one."""
-    return {name: direction for stated in reversed([*of_runs]) for name, direction in stated.items()}
+    """Return the directions for comparing several runs: for each metric, that of the first run that states one."""
+    directions: dict[str, Direction] = {}
+    for run_directions in reversed(list(of_runs)):  # earlier runs overwrite later ones
+        directions.update(run_directions)
+    return directions
 
 
 def listed_sites(clients: Collection[str]) -> Sites:
-    """The clients of a round as the sites of its metrics."""
-    return tuple(sorted(clients)) if len(clients) <= MOST_SITES else ()
+    """Return the clients of a round as the sites of its metrics; none if they are too many to list."""
+    return tuple(sorted(clients)) if len(clients) <= MAX_LISTED_SITES else ()
 
 
 def may_show_counts(sites: Sites, shown: Collection[Sites], *, first: bool) -> bool:
-    """Whether a masked round's numbers of examples, minus those already shown for its task, reveal no site's own.
+    """Return whether a masked round's numbers of examples may be shown without revealing a site's own number.
 
-    Only a run's first metrics may add a group of sites: the counts of many groups can be solved for each site.
+    Subtracting the counts of two groups of sites gives those of the sites in which they differ. Only a run's first
+    metrics may add a group, because the counts of many groups can be solved for each site.
+
+    Args:
+        sites: The round's sites; empty if they are too many to list.
+        shown: The groups of sites whose counts are already shown for this task.
+        first: Whether these are the run's first metrics.
     """
-    return not sites or sites in shown or (first and all(len({*sites} ^ {*other}) >= _FEWEST_SITES for other in shown))
+    if not sites or sites in shown:
+        return True
+    return first and all(len(set(sites) ^ set(other_sites)) >= _MIN_DIFFERING_SITES for other_sites in shown)
 
 
 def usual_sites(sites: Mapping[int, Sites], cohort_size: int) -> Sites:
-    """The sites whose versions compete for the best: those that measured most trained versions, then the most sites.
+    """Return the group of sites whose versions compete for the best, because other sites have other test data.
 
-    sites: by version. Empty if all versions compete, because their sites are unknown or random samples.
+    It is the group that measured the most trained versions. Ties go to the larger group, then to the newer one.
+
+    Args:
+        sites: The sites that measured each version.
+        cohort_size: The recipe's clients per round; 0 for all that are online.
+
+    Returns:
+        The group. It is empty if all versions compete, because their sites are unknown or random samples.
     """
-    if not all(sites.values()) or 0 < cohort_size < len({site for group in sites.values() for site in group}):
+    if not all(sites.values()):
         return ()
-    trained = Counter(group for version, group in sites.items() if version)
+    all_sites = {site for group in sites.values() for site in group}
+    if 0 < cohort_size < len(all_sites):  # each round has a random sample of the sites
+        return ()
+
+    trained_versions = Counter(group for version, group in sites.items() if version)  # version 0 is untrained
     newest_first = (sites[version] for version in sorted(sites, reverse=True))
-    return max(newest_first, key=lambda group: (trained[group], len(group)), default=())
+    return max(newest_first, key=lambda group: (trained_versions[group], len(group)), default=())
 
 
 def like_newest(
     values: Sequence[tuple[int, float]], sites: Mapping[int, Sites], cohort_size: int
 ) -> Sequence[tuple[int, float]]:
-    """The (version, value) pairs that can be compared with the last one, because the same sites measured them."""
+    """Return the (version, value) pairs that can be compared with the last one: those that the same sites measured.
+
+    If the sites are unknown or random samples, all pairs are returned. `usual_sites` explains the other arguments.
+    """
     if not values or not usual_sites(sites, cohort_size):
         return values
-    return [pair for pair in values if sites[pair[0]] == sites[values[-1][0]]]
+    newest_version, _ = values[-1]
+    return [(version, value) for version, value in values if sites[version] == sites[newest_version]]
 
 
-def _stated(name: str, directions: Mapping[str, Direction]) -> Direction | None:
+def _look_up_direction(name: str, directions: Mapping[str, Direction]) -> Direction | None:
     return directions.get(name) or directions.get(name.removeprefix(VALIDATION))
 
 
-def _words(name: str) -> set[str]:
+def _words_in(name: str) -> set[str]:
     return set(re.split(r"[_.-]", name.lower()))

@@ -10,7 +10,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
-PATTERNS = {  # of values that people type; pydantic's message is the regular expression
+# Advice for values that people type, by a part of their pattern. Pydantic's message only quotes the pattern.
+PATTERNS = {
     "[a-z0-9][a-z0-9_.-]{0,63}": (
         "use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit"
     ),
@@ -18,11 +19,18 @@ PATTERNS = {  # of values that people type; pydantic's message is the regular ex
     "[A-Za-z]{1,32}": "use the name of a class in torch.optim, such as SGD or AdamW",
     "https?://": "use an address that starts with http:// or https:// and has no spaces",
 }
+_TABLE_HEADER = re.compile(r"\s*\[+\s*([^\]]+?)\s*\]")  # [table] or [[table]] in TOML
+_ASSIGNMENT = re.compile(r"\s*([\w.\-\"']+)\s*=")  # key = or dotted.key = in TOML
 
 
 @dataclass(frozen=True, slots=True)
 class Mistake:
-    """One error. path: the tables and the key; empty for errors of the whole."""
+    """One validation error.
+
+    Attributes:
+        path: The tables and the key that it concerns; empty if it concerns the whole.
+        said: The message.
+    """
 
     path: tuple[str, ...]
     said: str
@@ -36,65 +44,83 @@ class Mistake:
 
 
 def mistakes(error: ValidationError, model: type[BaseModel]) -> list[Mistake]:
-    """All errors in values for this model, in the order of the model's fields."""
-    return [_mistake(found["loc"], found["type"], explain(found), model) for found in error.errors()]
+    """Return all errors in the values for this model, in the order of the model's fields."""
+    return [_to_mistake(details["loc"], details["type"], explain(details), model) for details in error.errors()]
 
 
 def in_one_line(errors: Sequence[Any], most: int = 5) -> str:
-    """The first validation errors of a request, as one line."""
-    said = ((".".join(map(str, e["loc"])) or "body", explain(e)) for e in errors[:most])
-    return "; ".join(f"{where.removeprefix('body.')}: {what}" for where, what in said)
+    """Return a request's validation errors as one line, up to `most` of them."""
+    messages: list[str] = []
+    for error in errors[:most]:
+        location = ".".join(map(str, error["loc"])) or "body"
+        messages.append(f"{location.removeprefix('body.')}: {explain(error)}")
+    return "; ".join(messages)
 
 
 def explain(error: Mapping[str, Any]) -> str:
-    """The message of one of pydantic's errors."""
+    """Return a readable message for one of pydantic's errors."""
     pattern = error.get("ctx", {}).get("pattern", "")
-    rule = next((rule for part, rule in PATTERNS.items() if part in pattern), None)
-    return rule or error["msg"].removeprefix("Value error, ")
+    for pattern_part, advice in PATTERNS.items():
+        if pattern_part in pattern:
+            return advice
+    return error["msg"].removeprefix("Value error, ")
 
 
-def _mistake(loc: tuple[str | int, ...], kind: str, message: str, model: type[BaseModel]) -> Mistake:
-    path = tuple(map(str, loc))
-    if kind == "extra_forbidden":
-        *tables, key = path
-        known = [name for name, field in _section(model, tables).model_fields.items() if not field.exclude]
-        near = difflib.get_close_matches(key, known, n=1)
-        return Mistake(
-            path, "there is no such key; " + (f"{near[0]!r} is near" if near else f"there are {', '.join(known)}")
-        )
-    return Mistake(path, message)
+def _to_mistake(location: tuple[str | int, ...], error_type: str, message: str, model: type[BaseModel]) -> Mistake:
+    """Return one of pydantic's errors as a mistake. For an unknown key, suggest a similar one or list them all."""
+    path = tuple(map(str, location))
+    if error_type != "extra_forbidden":
+        return Mistake(path, message)
+
+    *tables, key = path
+    fields = _model_of_table(model, tables).model_fields
+    known_keys = [name for name, field in fields.items() if not field.exclude]
+    similar_keys = difflib.get_close_matches(key, known_keys, n=1)
+    hint = f"{similar_keys[0]!r} is near" if similar_keys else f"there are {', '.join(known_keys)}"
+    return Mistake(path, f"there is no such key; {hint}")
 
 
-def _section(model: type[BaseModel], tables: list[str]) -> type[BaseModel]:
-    """The model of a table; for a mapping, the model of its values."""
+def _model_of_table(model: type[BaseModel], tables: list[str]) -> type[BaseModel]:
+    """Return the model of the nested table with this path; for a mapping, the model of its values."""
     for table in tables:
         field = model.model_fields.get(table)
         if field is not None:
-            model = next(_models(field.annotation), model)
+            model = next(_models_in(field.annotation), model)
     return model
 
 
-def _models(annotation: Any) -> Iterator[type[BaseModel]]:
+def _models_in(annotation: Any) -> Iterator[type[BaseModel]]:
+    """Yield the pydantic models that occur in a type annotation."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for inner in get_args(annotation):
-        yield from _models(inner)
+        yield from _models_in(inner)
 
 
 def line_of(text: str, path: tuple[str, ...]) -> int | None:
-    """The line, from 1, of a key in a TOML text, or of the nearest table above it."""
+    """Return the number of the line in a TOML text that sets a key, counted from 1.
+
+    If no line sets it, return that of the innermost table that would contain it, or None if there is none either.
+
+    Args:
+        text: The TOML text.
+        path: The key's tables and its name, such as ("train", "lr").
+    """
     table: tuple[str, ...] = ()
-    best = 0
-    found = None
+    best_depth = 0
+    best_line = None
     for number, line in enumerate(text.splitlines(), 1):
-        if header := re.match(r"\s*\[+\s*([^\]]+?)\s*\]", line):
+        if header := _TABLE_HEADER.match(line):
             table = tuple(part.strip().strip("\"'") for part in header[1].split("."))
-            here = table
-        elif key := re.match(r"\s*([\w.\-\"']+)\s*=", line):
-            here = (*table, *(part.strip("\"'") for part in key[1].split(".")))
+            line_path = table
+        elif assignment := _ASSIGNMENT.match(line):
+            key_parts = [part.strip("\"'") for part in assignment[1].split(".")]
+            line_path = (*table, *key_parts)
         else:
             continue
-        if len(here) > best and here == path[: len(here)]:
-            best = len(here)
-            found = number
-    return found
+
+        depth = len(line_path)
+        if depth > best_depth and line_path == path[:depth]:
+            best_depth = depth
+            best_line = number
+    return best_line

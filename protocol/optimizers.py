@@ -40,26 +40,36 @@ REFUSED = {
 
 
 def check_optimizer(name: str, options: Iterable[str], key: str) -> None:
-    """Raise OperatorError for an unknown optimizer or option, with suggestions. key: of the recipe, for the message."""
+    """Raise OperatorError for an unknown optimizer or option, with suggestions.
+
+    Args:
+        name: The name of a class in torch.optim.
+        options: The names of its options.
+        key: The recipe's key that names the optimizer, for the message.
+    """
     if name not in OPTIMIZERS:
         raise OperatorError(f"{key}: {why_unusable(name, OPTIMIZERS)}")
     if unknown := sorted({*options} - {*OPTIMIZERS[name]}):
-        known = near(unknown[0], sorted(OPTIMIZERS[name]))
-        raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{known}")
+        hint = near(unknown[0], sorted(OPTIMIZERS[name]))
+        raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{hint}")
 
 
 def why_unusable(name: str, known: Iterable[str]) -> str:
-    """The message for an optimizer that is not among the known ones, with the remedy."""
+    """Return the message for an optimizer that is not among the known ones, with the remedy."""
     if name in REFUSED:
         return f"a recipe can't use torch.optim.{name}: {REFUSED[name]}"
     return f"torch.optim has no {name!r} that can be used here{near(name, known)}"
 
 
 def near(word: str, known: Iterable[str]) -> str:
-    """The end of a message about an unknown word: similar known ones, or all of them."""
+    """Return the end of a message about an unknown word: up to three similar known words, or else all of them."""
     known = list(known)
-    folded = {k.lower(): k for k in known}
-    found = [folded[k] for k in difflib.get_close_matches(word.lower(), folded, n=3)]
-    if found or not known:
-        return f"; did you mean {' or '.join(found)}?" if found else ""
+    if not known:
+        return ""
+
+    by_lowercase = {name.lower(): name for name in known}
+    matches = difflib.get_close_matches(word.lower(), by_lowercase, n=3)
+    if matches:
+        suggestions = " or ".join(by_lowercase[match] for match in matches)
+        return f"; did you mean {suggestions}?"
     return f"; there are {', '.join(known)}"

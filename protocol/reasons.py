@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 from typing import Any, Self
 
 Value = str | int | float
-HIDDEN = "…"  # what agents of earlier releases send in place of a value
+REDACTED = "…"  # what agents of earlier releases send in place of a value
 
 
 @unique
@@ -217,10 +217,11 @@ class Why(Enum):
     SECRET_SAMPLE = "who was sampled stays secret, also from those who are sampled"
 
     def __call__(self, **values: Value) -> Reason:
-        """The reason with these values; without any, in its wording of `WITHOUT_VALUES` if it has one."""
+        """Return the reason with these values."""
         return Reason(fill(self.template(values), values), self, values)
 
     def template(self, values: Mapping[str, Value]) -> str:
+        """Return the English template. If there are no values, prefer the wording in `WITHOUT_VALUES`."""
         return self.value if values else WITHOUT_VALUES.get(self, self.value)
 
 
@@ -283,11 +284,21 @@ EARLIER = {
     "it covers the models; the cohort's metrics and who took part are shown as they are": Why.MODELS_ONLY,
     "sampling is not counted in its favour": Why.NO_AMPLIFICATION,
 }
-NESTED = ("why", "what")
-DEPTH = 4  # of nested reasons that are recognized in a text, which may come from anyone
-_FIELD = re.compile(r"\{(\w+)(!r)?\}")
-_ANY = dict.fromkeys(("why", "problems", "time"), ".*")
-_SHAPES = _ANY | {"error": "[a-z]+(?:_[a-z]+)+", "refusal": r"\w+", "n": r"[\d…]+"}
+_NESTED_FIELDS = ("why", "what")  # their values may be reasons themselves
+DEPTH = 4  # how deeply nested reasons are recognized in a text, which may come from anyone
+_FIELD = re.compile(r"\{(\w+)(!r)?\}")  # a field of a template: its name, and "!r" if the value is quoted
+
+# The regular expressions that the values of fields match in a reason's text.
+_VALUE_PATTERNS = {
+    "why": ".*",
+    "problems": ".*",
+    "time": ".*",
+    "error": "[a-z]+(?:_[a-z]+)+",
+    "refusal": r"\w+",
+    "n": r"[\d…]+",
+}
+_DEFAULT_VALUE_PATTERN = "[^:]+?"
+_QUOTED_VALUE_PATTERN = rf"(?<=')[^'\\]*(?=')|{REDACTED}"
 
 
 class Reason(str):
@@ -304,12 +315,17 @@ class Reason(str):
 
     @property
     def data(self) -> dict[str, Any] | None:
-        """Code and values as JSON; nested reasons that have a code are such objects too."""
-        values = {name: v.data or v if isinstance(v, Reason) else v for name, v in self.values.items()}
-        return {"code": self.code.name.lower(), "values": values} if self.code else None
+        """The code and values as JSON; None without a code. Nested reasons that have a code are such objects too."""
+        if not self.code:
+            return None
+        values: dict[str, Any] = dict(self.values)
+        for name, value in self.values.items():
+            if isinstance(value, Reason) and value.code:
+                values[name] = value.data
+        return {"code": self.code.name.lower(), "values": values}
 
     def chain(self) -> Iterator[Reason]:
-        """This reason, then those within it."""
+        """Yield this reason, then those within it."""
         yield self
         for value in self.values.values():
             if isinstance(value, Reason):
@@ -317,51 +333,85 @@ class Reason(str):
 
 
 def fill(template: str, values: Mapping[str, Value]) -> str:
-    """A template, in any language, with its values."""
-    return template.format_map({name: f"{v:g}" if isinstance(v, float) else v for name, v in values.items()})
+    """Fill a template, in any language, with its values."""
+    texts = {name: f"{value:g}" if isinstance(value, float) else value for name, value in values.items()}
+    return template.format_map(texts)
 
 
 def stored(text: str) -> dict[str, Any]:
-    """The two fields of a reason in a row, an event or a view."""
+    """Return the two fields that store a reason in a row, an event or a view."""
     return {"reason": text, "reason_data": read(text).data}
 
 
 def read(text: str, data: Mapping[str, Any] | None = None) -> Reason:
-    """A reason from its stored data; or else from its text, as in older rows and in messages of agents."""
+    """Return a reason with its code and values.
+
+    They come from its stored `data`, or else from parsing its text, as in older rows and in messages of agents.
+    """
     if data:
         with suppress(KeyError):  # a code or a template of another release
-            reason = _load(data)
+            reason = _from_data(data)
             return Reason(text, reason.code, reason.values)
     return text if isinstance(text, Reason) else _parse(text, DEPTH)
 
 
-def _load(data: Mapping[str, Any]) -> Reason:
-    values: Mapping[str, Any] = data["values"]
-    return Why[data["code"].upper()](**{n: v if isinstance(v, Value) else _load(v) for n, v in values.items()})
+def _from_data(data: Mapping[str, Any]) -> Reason:
+    """Rebuild a reason from its `data`. Raise KeyError if its code is unknown or its template needs other values."""
+    stored_values: Mapping[str, Any] = data["values"]
+    code = Why[data["code"].upper()]
+    values = {name: value if isinstance(value, Value) else _from_data(value) for name, value in stored_values.items()}
+    return code(**values)
 
 
 @lru_cache(maxsize=1024)
 def _parse(text: str, depth: int) -> Reason:
-    for pattern, code in _patterns() if depth else ():
-        if match := pattern.fullmatch(text):
-            values = {name: _parse(v, depth - 1) if name in NESTED else v for name, v in match.groupdict().items()}
-            hidden = code in WITHOUT_VALUES and {*values.values()} <= {HIDDEN}
-            return Reason(text, code, {} if hidden else values)
+    """Recover a reason's code and values from its English text, by the first wording that matches.
+
+    The reason has no code if none matches. `depth` is the number of levels of nested reasons that may still be parsed.
+    """
+    if not depth:
+        return Reason(text)
+
+    for pattern, code in _wording_patterns():
+        match = pattern.fullmatch(text)
+        if not match:
+            continue
+        values = {
+            name: _parse(value, depth - 1) if name in _NESTED_FIELDS else value
+            for name, value in match.groupdict().items()
+        }
+        redacted = code in WITHOUT_VALUES and all(value == REDACTED for value in values.values())
+        return Reason(text, code, {} if redacted else values)
     return Reason(text)
 
 
 @cache
-def _patterns() -> list[tuple[re.Pattern[str], Why]]:
-    """A pattern for every wording. An error's code in front decides first, then the longest fixed text."""
-    wordings = {code.value: code for code in Why} | {text: code for code, text in WITHOUT_VALUES.items()} | EARLIER
-    ordered = sorted(wordings, key=lambda text: (wordings[text] is not Why.SITE_FAILED, -len(_FIELD.sub("", text))))
-    return [(re.compile(_pattern(text), re.DOTALL), wordings[text]) for text in ordered]
+def _wording_patterns() -> list[tuple[re.Pattern[str], Why]]:
+    """Return a pattern for every current and earlier wording, with its code, in the order in which to try them.
+
+    An error's code in front of a text decides first. Then the wording with the longest fixed text does.
+    """
+    code_by_template = {code.value: code for code in Why}
+    code_by_template |= {template: code for code, template in WITHOUT_VALUES.items()}
+    code_by_template |= EARLIER
+
+    def rank(template: str) -> tuple[bool, int]:
+        fixed_text = _FIELD.sub("", template)
+        return code_by_template[template] is not Why.SITE_FAILED, -len(fixed_text)
+
+    templates = sorted(code_by_template, key=rank)
+    return [(re.compile(_template_pattern(template), re.DOTALL), code_by_template[template]) for template in templates]
 
 
-def _pattern(template: str) -> str:
-    pattern, *fields = _FIELD.split(template)
-    pattern = re.escape(pattern)
-    for name, quoted, after in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
-        shape, quote = (rf"(?<=')[^'\\]*(?=')|{HIDDEN}", "'?") if quoted else (_SHAPES.get(name, "[^:]+?"), "")
-        pattern += f"{quote}(?P<{name}>{shape}){quote}{re.escape(after)}"
+def _template_pattern(template: str) -> str:
+    """Return a regular expression for the texts of a template, with a named group for each field."""
+    # Each field gives three parts: its name, its "!r" or None, and the fixed text that follows it.
+    first_text, *parts = _FIELD.split(template)
+    pattern = re.escape(first_text)
+    for name, quoted, next_text in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
+        if quoted:
+            pattern += f"'?(?P<{name}>{_QUOTED_VALUE_PATTERN})'?"
+        else:
+            pattern += f"(?P<{name}>{_VALUE_PATTERNS.get(name, _DEFAULT_VALUE_PATTERN)})"
+        pattern += re.escape(next_text)
     return pattern

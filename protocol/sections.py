@@ -1,3 +1,3 @@
-"""The documented import path of `recipe_sections`."""
+"""The documented import path of the sections that `recipe_sections` lists."""
 
 from .recipe_sections import *  # noqa: F403

@@ -23,7 +23,7 @@ from .errors import NotAuthenticated, Replayed
 
 LABEL = "murmur"
 TAG = "murmur-1"
-COVERED = ("@method", "@path", "@query", "content-digest")
+COVERED_COMPONENTS = ("@method", "@path", "@query", "content-digest")
 MAX_AGE_S = 300.0  # larger clock differences between organizations are rare, and nonces must be stored this long
 NONCE_BYTES = 16
 # The package's documented name. It is re-exported without an __all__, so the type checker considers it private.
@@ -42,15 +42,25 @@ class Verified:
 def sign(
     method: str, url: str, body: bytes, *, key: Ed25519PrivateKey, keyid: str, created: int, nonce: bytes
 ) -> dict[str, str]:
-    """The headers that sign a request: Content-Digest, Signature-Input and Signature.
+    """Return the headers that sign a request: Content-Digest, Signature-Input and Signature (RFC 9421).
 
-    url: as it is sent, percent-encoded; absolute or only the path.
-    created: seconds since 1970. nonce: at least 16 random bytes, new for every request, also for a repeated one.
+    Args:
+        method: The HTTP method.
+        url: The URL as it is sent, percent-encoded. It may be absolute or only the path.
+        body: The request's body.
+        key: The client's private key.
+        keyid: The name by which the receiver finds the public key.
+        created: The time of signing, in seconds since 1970.
+        nonce: At least 16 random bytes, new for every request, also for a repeated one.
+
+    Raises:
+        ValueError: The nonce is too short.
     """
     if len(nonce) < NONCE_BYTES:
         raise ValueError(f"a nonce of {len(nonce)} bytes, at least {NONCE_BYTES} are needed")
-    request = _Request(method.upper(), _absolute(url), {})
-    signer = HTTPMessageSigner(signature_algorithm=_ED25519, key_resolver=_Keys(private=key))
+
+    request = _Request(method.upper(), _absolute_url(url), {})
+    signer = HTTPMessageSigner(signature_algorithm=_ED25519, key_resolver=_KeyResolver(private=key))
     signer.sign(
         request,
         key_id=keyid,
@@ -59,7 +69,7 @@ def sign(
         label=LABEL,
         tag=TAG,
         include_alg=False,
-        covered_component_ids=COVERED,
+        covered_component_ids=COVERED_COMPONENTS,
         body=body,
     )
     return request.headers
@@ -74,29 +84,40 @@ def verify(
     public_key_of: Callable[[str], bytes | None],
     now: float,
 ) -> Verified:
-    """Who signed this request. The caller must then refuse a (keyid, nonce) seen in the last 300 s.
+    """Check a request's signature (RFC 9421) and return who signed it.
 
-    headers: any mapping whose `items()` gives every field line.
-    public_key_of: returns the 32 bytes of a client's Ed25519 key, or None if it is unknown.
-    now: seconds since 1970.
-    Raises Replayed if the signature is valid but older than MAX_AGE_S, NotAuthenticated for everything else; neither
-    says what was wrong. Exceptions of `public_key_of` are passed on: a database error is not an invalid signature.
+    The caller must then refuse a (keyid, nonce) seen in the last 300 s. No error says what was wrong.
+
+    Args:
+        method: The HTTP method.
+        url: The URL as it was received. It may be absolute or only the path.
+        headers: Any mapping whose `items()` gives every field line.
+        body: The request's body.
+        public_key_of: A function that returns the 32 bytes of a client's Ed25519 key, or None if it is unknown. Its
+            exceptions are passed on, because a database error is not an invalid signature.
+        now: The current time, in seconds since 1970.
+
+    Raises:
+        Replayed: The signature is valid, but older than MAX_AGE_S.
+        NotAuthenticated: Anything else is wrong with it, such as a time more than MAX_AGE_S in the future.
     """
-    request = _Request(method.upper(), _absolute(url), headers)
-    keys = _Keys(public_key_of=public_key_of)
+    request = _Request(method.upper(), _absolute_url(url), headers)
+    keys = _KeyResolver(public_key_of=public_key_of)
     verifier = _Verifier(signature_algorithm=_ED25519, key_resolver=keys)
     try:
-        (found,) = verifier.verify(
-            request, max_age=None, expect_tag=TAG, expect_label=LABEL, require_components=COVERED, body=body
+        (signature,) = verifier.verify(
+            request, max_age=None, expect_tag=TAG, expect_label=LABEL, require_components=COVERED_COMPONENTS, body=body
         )
-        created, nonce = int(found.parameters["created"]), str(found.parameters["nonce"])
-        keyid = str(found.parameters["keyid"])
+        created = int(signature.parameters["created"])
+        nonce = str(signature.parameters["nonce"])
+        keyid = str(signature.parameters["keyid"])
         if len(unb64(nonce)) < NONCE_BYTES or len(nonce) > 128:
             raise NotAuthenticated
     except Exception:  # the library raises many kinds; unknown callers get no details
-        if keys.failure is not None:
-            raise keys.failure from None
+        if keys.lookup_error is not None:
+            raise keys.lookup_error from None
         raise NotAuthenticated from None
+
     if now - created > MAX_AGE_S:
         raise Replayed
     if created - now > MAX_AGE_S:
@@ -104,19 +125,23 @@ def verify(
     return Verified(keyid=keyid, nonce=nonce, created=created)
 
 
-def _absolute(url: str) -> str:
+def _absolute_url(url: str) -> str:
     # The library only parses absolute URLs. Scheme and host are not signed, so any will do.
     return f"http://murmur{url}" if url.startswith("/") else url
 
 
 @dataclass(slots=True)
 class _Request:
+    """The attributes that the signature library expects of a request."""
+
     method: str
     url: str
     headers: Any
 
 
-class _Keys(HTTPSignatureKeyResolver):
+class _KeyResolver(HTTPSignatureKeyResolver):
+    """The source of keys for the signature library. `failure` keeps an exception that looking up a key raised."""
+
     def __init__(
         self,
         *,
@@ -125,7 +150,7 @@ class _Keys(HTTPSignatureKeyResolver):
     ) -> None:
         self._private = private
         self._public_key_of = public_key_of
-        self.failure: Exception | None = None
+        self.lookup_error: Exception | None = None
 
     def resolve_private_key(self, key_id: str) -> Ed25519PrivateKey:
         assert self._private is not None
@@ -133,15 +158,15 @@ class _Keys(HTTPSignatureKeyResolver):
 
     def resolve_public_key(self, key_id: str) -> Ed25519PublicKey | None:
         try:
-            raw = self._public_key_of(key_id)
+            key_bytes = self._public_key_of(key_id)
         except Exception as error:  # the library would report it as an invalid signature
-            self.failure = error
+            self.lookup_error = error
             raise
-        return None if raw is None else Ed25519PublicKey.from_public_bytes(raw)
+        return None if key_bytes is None else Ed25519PublicKey.from_public_bytes(key_bytes)
 
 
 class _Verifier(HTTPMessageVerifier):
-    """Disables the library's own check of the time; `verify` compares `created` with the given clock."""
+    """A verifier without the library's check of the time, because `verify` compares it with the caller's clock."""
 
     def validate_created_and_expires(self, sig_input: object, max_age: object = None) -> None:
         params: Mapping[str, object] = getattr(sig_input, "params", {})

@@ -44,8 +44,9 @@ class Curve(BaseModel, frozen=True):
     @property
     def median(self) -> tuple[float, float | None]:
         """The times between which the median lies. The second is None if it may be after the curve's end."""
-        before = max((point.time for point in self.points if point.bounds[0] > 0.5), default=0.0)
-        return before, next((point.time for point in self.points if point.bounds[1] <= 0.5), None)
+        times_before = [point.time for point in self.points if point.bounds[0] > 0.5]
+        times_after = (point.time for point in self.points if point.bounds[1] <= 0.5)
+        return max(times_before, default=0.0), next(times_after, None)
 
 
 class LogRank(BaseModel, frozen=True):

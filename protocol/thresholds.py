@@ -17,93 +17,144 @@ from bisect import bisect_left
 from functools import lru_cache
 from typing import NamedTuple
 
-COMPLETE = 50  # clients up to which all mask with each other
-MOST = 1000  # largest number of neighbours to try
-PRIVACY, CORRECTNESS = 2.0**-40, 2.0**-20  # probabilities that a round reveals too much, and that it fails
+MAX_COMPLETE_GRAPH = 50  # clients up to which all mask with each other
+MAX_DEGREE = 1000  # largest number of neighbours to try
+PRIVACY = 2.0**-40  # accepted probability that a round reveals too much
+CORRECTNESS = 2.0**-20  # accepted probability that a round fails
 
 
 class MaskGraph(NamedTuple):
-    """degree: number of neighbours, 0 for all clients; threshold: number of shares that unmask."""
+    """Who masks with whom in a round.
+
+    Attributes:
+        degree: The number of each client's neighbours; 0 for all other clients.
+        threshold: The number of shares that reconstruct a secret.
+    """
 
     degree: int
     threshold: int
 
 
 def default_threshold(n: int) -> int:
-    """Number of shares that unmask a secret with n holders: two thirds plus one.
+    """Return the number of shares that reconstruct a secret with n holders: two thirds plus one.
 
-    Secure against a malicious coordinator with c colluding clients while 2t > n + c, so up to (n - 1) // 3 of them. Up
-    to n - t clients may drop out.
+    This threshold t is secure against a malicious coordinator with c colluding clients while 2t > n + c, so for up to
+    (n - 1) // 3 of them. Up to n - t clients may drop out.
     """
     return 2 * n // 3 + 1
 
 
 def holders(n: int, degree: int) -> int:
-    """How many clients hold a share of one client's secrets: its neighbours and itself."""
+    """Return how many of n clients hold a share of one client's secrets: its neighbours and itself."""
     return min(degree + 1, n) if degree else n
 
 
 def fewest(n: int, degree: int, threshold: int, min_clients: int) -> int:
-    """The minimum number of clients, of n, for a round to continue: the same share as t of one client's holders."""
-    return max(min_clients, -(-n * threshold // holders(n, degree)))
+    """Return how many of n clients must remain for a round to continue.
+
+    They are the same share of the cohort as the threshold is of one client's holders, and at least `min_clients`.
+    """
+    proportional = -(-n * threshold // holders(n, degree))  # rounded up
+    return max(min_clients, proportional)
 
 
 @lru_cache(maxsize=256)
 def mask_graph(n: int, corrupt: float, dropout: float) -> MaskGraph:
-    """The graph of n clients: complete up to 50 or if no other is secure, else with the smallest secure degree.
+    """Return the graph of masks with the smallest degree that is secure and tolerates the dropouts.
 
-    corrupt, dropout: the shares of the clients that may collude, and that may drop out.
+    The graph is complete for up to 50 clients, and if no other will do. Degrees are even, because a client has equally
+    many neighbours on either side of the ring.
+
+    Args:
+        n: The number of clients.
+        corrupt: The share of them that may collude with the coordinator.
+        dropout: The share of them that may drop out.
     """
-    for k in range(2, min(n - 1, MOST + 1) if n > COMPLETE else 0, 2):
-        thresholds = range(k // 2 + 1, k + 2)
-        safe = bisect_left(thresholds, True, key=lambda t, k=k: exposure(n, k, t, corrupt) <= PRIVACY)
-        lame = bisect_left(thresholds, True, key=lambda t, k=k: failure(n, k, t, dropout) > CORRECTNESS)
-        if safe < lame:
-            return MaskGraph(k, thresholds[safe])
+    if n > MAX_COMPLETE_GRAPH:
+        for degree in range(2, min(n - 1, MAX_DEGREE + 1), 2):
+            threshold = _lowest_usable_threshold(n, degree, corrupt, dropout)
+            if threshold is not None:
+                return MaskGraph(degree, threshold)
     return MaskGraph(0, default_threshold(n))
 
 
-def exposure(n: int, degree: int, threshold: int, corrupt: float) -> float:
-    """Bound on the probability that a malicious coordinator learns more than the sum of all honest clients.
+def _lowest_usable_threshold(n: int, degree: int, corrupt: float, dropout: float) -> int | None:
+    """Return the lowest threshold with which a round is both private and likely to succeed; None if there is none.
 
-    It may present a roster with the minimum number of clients, including all that collude. Then it needs one of:
-    - both secrets of one honest client: of its k + 1 holders, c' of them corrupt, t - c' honest ones each must reveal
-      one and t - c' others the other, so c' >= 2t - k - 1;
-    - the ring cut in two places. A cut takes h clients in a row of which none is honest and still counted. The honest
+    A higher threshold makes a round more private and more likely to fail, so bisection finds both limits.
+    """
+    thresholds = range(degree // 2 + 1, degree + 2)  # from a majority of a secret's holders to all of them
+    first_private = bisect_left(thresholds, True, key=lambda t: exposure(n, degree, t, corrupt) <= PRIVACY)
+    first_failing = bisect_left(thresholds, True, key=lambda t: failure(n, degree, t, dropout) > CORRECTNESS)
+    return thresholds[first_private] if first_private < first_failing else None
+
+
+def exposure(n: int, degree: int, threshold: int, corrupt: float) -> float:
+    """Return a bound on the probability that a malicious coordinator learns more than the sum of all honest clients.
+
+    The clients are on a ring in random order. Each has k neighbours, h = k / 2 on either side, and t shares reconstruct
+    a secret. The coordinator may present a roster with the minimum number of clients, including all that collude. Then
+    it needs one of:
+
+    - Both secrets of one honest client. Of its k + 1 holders, c of them corrupt, t - c honest ones must reveal one
+      secret and t - c others the other, so c >= 2t - k - 1.
+    - The ring cut in two places. A cut takes h clients in a row of which none is honest and still counted. The honest
       ones among them were dropped with the help of t holders outside the row. At most h + 1 of these and the corrupt
       clients of the row exist, so the row has at least t - h - 1 corrupt ones.
+
+    Args:
+        n: The number of clients.
+        degree: The number of neighbours, k.
+        threshold: The number of shares, t.
+        corrupt: The share of the clients that collude with the coordinator.
     """
-    c = _count(n, corrupt)
-    h = degree // 2
-    there = fewest(n, degree, threshold, 0)
-    if there <= degree + 1:  # the roster is a complete graph
-        return float(2 * threshold <= degree + 1 + c)
-    both = (there - c) * tail(there - 1, c, degree, 2 * threshold - degree - 1)
-    row = there * tail(there, c, h, threshold - h - 1)
-    return both + row * row / 2  # the numbers of corrupt clients in two rows are negatively associated
+    colluders = _share_as_count(n, corrupt)
+    per_side = degree // 2
+    roster_size = fewest(n, degree, threshold, 0)
+    if roster_size <= degree + 1:  # the roster is a complete graph
+        return float(2 * threshold <= degree + 1 + colluders)
+
+    # Union bounds: over the honest clients, and over the places where a row can start.
+    honest = roster_size - colluders
+    both_secrets = honest * tail(roster_size - 1, colluders, degree, 2 * threshold - degree - 1)
+    one_cut = roster_size * tail(roster_size, colluders, per_side, threshold - per_side - 1)
+    return both_secrets + one_cut * one_cut / 2  # the numbers of corrupt clients in two rows are negatively associated
 
 
 def failure(n: int, degree: int, threshold: int, dropout: float) -> float:
-    """Bound on the probability that some client's secret can't be reconstructed, and therefore the sum."""
-    d = _count(n, dropout)
-    stays, leaves = degree + 2 - threshold, degree + 1 - threshold  # number of lost neighbours that is too many
-    return (n - d) * tail(n - 1, d, degree, stays) + (d and d * tail(n - 1, d - 1, degree, leaves))
+    """Return a bound on the probability that some client's secret can't be reconstructed, and therefore the sum.
+
+    It is a union bound over the n clients, of which the share `dropout` drop out. A secret is lost if fewer than
+    `threshold` of its `degree + 1` holders remain.
+    """
+    dropped = _share_as_count(n, dropout)
+
+    # A client that stays holds one share itself, so it can lose one more neighbour than a client that drops out.
+    bound = (n - dropped) * tail(n - 1, dropped, degree, degree + 2 - threshold)
+    if dropped:
+        bound += dropped * tail(n - 1, dropped - 1, degree, degree + 1 - threshold)
+    return bound
 
 
 def tail(n: int, marked: int, drawn: int, least: int) -> float:
-    """P(X >= least) for the number X of marked ones among `drawn` of n, drawn without replacement.
+    """Return P(X >= least), where X counts the marked items among `drawn` of n items, drawn without replacement.
 
-    The terms are summed from the first one; scipy's quantiles of this distribution are wrong for n >= 10^4.
+    This is the upper tail of the hypergeometric distribution. Its terms are summed from the first one, because scipy's
+    quantiles of this distribution are wrong for n >= 10^4.
     """
-    x = max(least, 0, drawn + marked - n)
-    most = min(marked, drawn)
-    if x > most:
+    x = max(least, 0, drawn + marked - n)  # the first possible value in the tail
+    largest_x = min(marked, drawn)
+    if x > largest_x:
         return 0.0
-    if x < (drawn + 1) * (marked + 1) // (n + 2):  # below the mode, the other tail is the smaller one
+
+    mode = (drawn + 1) * (marked + 1) // (n + 2)
+    if x < mode:  # the other tail is the smaller one, so count the unmarked items instead
         return 1.0 - tail(n, n - marked, drawn, drawn - x + 1)
+
+    # `term` is P(X = x). Each term follows from the previous one, until they are too small to change the total.
     term = math.exp(_log_choose(marked, x) + _log_choose(n - marked, drawn - x) - _log_choose(n, drawn))
     total = 0.0
-    while x <= most and term > total * 1e-17:
+    while x <= largest_x and term > total * 1e-17:
         total += term
         term *= (marked - x) * (drawn - x) / ((x + 1) * (n - marked - drawn + x + 1))
         x += 1
@@ -114,5 +165,5 @@ def _log_choose(n: int, k: int) -> float:
     return math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
 
 
-def _count(n: int, share: float) -> int:
+def _share_as_count(n: int, share: float) -> int:
     return math.ceil(round(n * share, 9))  # 0.07 * 100 is 7.000000000000001

@@ -15,55 +15,72 @@ import numpy as np
 from .tensors import Layout, map_file, write_chunks
 
 PIECE = 1 << 20  # elements converted at a time
+_BF16_NAN = 0x7FC0  # the bits of a quiet NaN
 
 Array = np.ndarray[Any, Any]
 
 
 def to_bf16(values: Array) -> Array:
-    """float32 values as bfloat16 bits in uint16.
+    """Round float32 values to bfloat16, and return their bits as uint16.
 
     NaN stays NaN; values that round beyond the largest become infinite.
     """
     bits = np.ascontiguousarray(values, "<f4").view("<u4")
+    # Add just under half of the last kept bit, and one more if that bit is set: this rounds ties to even.
     rounded = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
-    return np.where(np.isnan(values), 0x7FC0, rounded).astype("<u2")
+    return np.where(np.isnan(values), _BF16_NAN, rounded).astype("<u2")
 
 
 def from_bf16(bits: Array) -> Array:
-    """bfloat16 bits in uint16 as float32; the conversion is exact."""
+    """Convert the bits of bfloat16 values, as uint16, to float32. The conversion is exact."""
     return (bits.astype("<u4") << 16).view("<f4")
 
 
 def narrow(update: Path, model: Layout, to: Path) -> None:
-    """Convert a plain update to bfloat16. update: a checked file of `Layout.update()`."""
-    arrays = map_file(update, model.update())
-    wire = model.update("bf16")
+    """Write a copy of a plain update with its float32 tensors as bfloat16, piece by piece to save memory.
 
-    def pieces() -> Iterator[memoryview]:
-        for t in wire.tensors:
-            flat = arrays[t.name].reshape(-1)
+    Args:
+        update: A checked file with the layout `model.update()`.
+        model: The layout of the model.
+        to: The file to write.
+    """
+    arrays = map_file(update, model.update())
+    wire_layout = model.update("bf16")
+
+    def converted_pieces() -> Iterator[memoryview]:
+        for tensor in wire_layout.tensors:
+            flat = arrays[tensor.name].reshape(-1)
             for start in range(0, len(flat), PIECE):
                 piece = flat[start : start + PIECE]
-                yield np.ascontiguousarray(to_bf16(piece) if t.dtype == "BF16" else piece).view(np.uint8).data
+                if tensor.dtype == "BF16":
+                    piece = to_bf16(piece)
+                yield np.ascontiguousarray(piece).view(np.uint8).data
 
     with to.open("wb") as file:
-        write_chunks(file, wire, pieces())
+        write_chunks(file, wire_layout, converted_pieces())
 
 
 def ring_dtype(ring_bits: int) -> np.dtype[Any]:
-    """The words in which a ring is computed: uint32, or uint64 for more than 32 bits."""
+    """Return the type of the words in which a ring is computed: uint32, or uint64 for more than 32 bits."""
     return np.dtype("<u4" if ring_bits <= 32 else "<u8")
 
 
 def pack_ring(words: Array, ring_bits: int) -> Array:
-    """Ring words, (m,) of `ring_dtype`, in upload format: the lowest `ring_bits` of each, (bytes,) uint8."""
+    """Return the bytes to upload, as uint8: the lowest `ring_bits` of each word in a flat array of `ring_dtype`."""
     if ring_bits in (24, 48):
-        return words.view(f"<u{ring_bits // 24}").reshape(-1, 4)[:, :3].reshape(-1).view(np.uint8)
+        # Split each little-endian word into four quarters of 1 or 2 bytes, and drop the highest.
+        quarters = words.view(f"<u{ring_bits // 24}").reshape(-1, 4)
+        return quarters[:, :3].reshape(-1).view(np.uint8)
     return words.astype(np.uint16 if ring_bits == 16 else np.uint32, copy=False).view(np.uint8)
 
 
 def unpack_ring(packed: Array, out: Array) -> Array:
-    """Write words of 24 or 48 bits, (3 m,) uint8 or uint16, to the first m elements of `out`, and return these."""
+    """Expand packed words of 24 or 48 bits into the start of `out`, and return that part of it.
+
+    Args:
+        packed: Three elements for each word, the lowest first: uint8 for 24 bits, uint16 for 48 bits.
+        out: A flat array of `ring_dtype` with space for all words.
+    """
     words = out[: len(packed) // 3]
     quarters = words.view(packed.dtype).reshape(-1, 4)
     quarters[:, :3] = packed.reshape(-1, 3)

@@ -8,11 +8,14 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ..recipe_sections import Name
+from ..recipe_base import Name
 from ..run_kinds import RunKind
 from ..studies import FEWEST_SITES, newly_exposed
 
-MODELS, FINDINGS = ("model", "against"), "findings"  # tensors of bytes: files in its first version, JSON in its last
+# The names of tensors of bytes in an evaluation's run.
+MODELS = ("model", "against")  # in its first version: the models' files
+FINDINGS = "findings"  # in its last version: the result as JSON
+
 Digest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 
 
@@ -43,9 +46,12 @@ class Request(BaseModel):
 
 
 class Question(Request):
-    """groups, named: the sites behind the model's earlier means, and those whose own results are known.
+    """A request, with what is already known about the model's results at the sites.
 
-    private: it was trained with local differential privacy.
+    Attributes:
+        groups: The sites behind each of the model's earlier means.
+        named: The sites whose own results are known.
+        private: Whether the model was trained with local differential privacy.
     """
 
     groups: tuple[tuple[Name, ...], ...] = ()
@@ -53,14 +59,22 @@ class Question(Request):
     private: bool = False
 
     def pooled(self, clients: Collection[str]) -> list[str]:
-        """Those of these clients that add their test data to the sums."""
-        return sorted({*clients} - {*(self.external or ())})
+        """Return those of these clients that add their test data to the sums."""
+        return sorted(set(clients) - set(self.external or ()))
 
     def reveals(self, named: Collection[str] = (), fewest: int = FEWEST_SITES) -> list[str]:
-        """The silent sites that the pooled figures and the results of these sites would show in a group of too few."""
-        earlier = [*self.groups, *([site] for site in self.named)]
-        known = {*self.named, *named}
-        return sorted(newly_exposed(earlier, [self.sites or (), *([site] for site in named)], fewest) - known)
+        """Return the silent sites that subtracting known results could newly isolate in too small a group.
+
+        A site is silent if it reports no results under its own name.
+
+        Args:
+            named: The sites that would report their own results, in addition to the pooled figures.
+            fewest: The minimum number of sites in a group.
+        """
+        earlier_sums = [*self.groups, *([site] for site in self.named)]
+        new_sums = [self.sites or (), *([site] for site in named)]
+        reporting_sites = {*self.named, *named}
+        return sorted(newly_exposed(earlier_sums, new_sums, fewest) - reporting_sites)
 
 
 class _Algorithm(Protocol):
@@ -71,9 +85,9 @@ class _Algorithm(Protocol):
 
 
 def question_of(algorithm: _Algorithm | None) -> Question | None:
-    """The question of a recipe's strategy or an assignment's algorithm; None if that is no evaluation.
+    """Return the question of a recipe's strategy or an assignment's algorithm; None if that is not an evaluation.
 
-    The algorithm of an evaluation has one option, `question`, as JSON.
+    The algorithm of an evaluation has one option, `question`, as JSON. An invalid one also gives None.
     """
     with suppress(ValidationError):
         if algorithm and RunKind.of(algorithm.name) is RunKind.EVALUATION:

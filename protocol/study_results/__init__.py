@@ -38,37 +38,76 @@ __all__ = [
     "read_result",
 ]
 
-RESULT, DICTIONARY = "result", "dictionary"  # tensors of a run's last version: JSON as bytes
+# The names of the tensors in a run's last version that have JSON as bytes.
+RESULT = "result"
+DICTIONARY = "dictionary"
+
+_CLASS_BY_KIND: dict[str, type[Summary | SurvivalCurves | Fit | RiskFit]] = {
+    "statistics": Summary,
+    "table": Summary,
+    "survival": SurvivalCurves,
+    "regression": Fit,
+    **dict.fromkeys(RISK_TITLES, RiskFit),
+}
 
 
 def read_result(version: Mapping[str, Any]) -> Summary | SurvivalCurves | Fit | RiskFit:
-    """The result in a version's tensors, of NumPy or torch. Raises OperatorError if there is none."""
+    """Return the result that a study's run has stored in its last version.
+
+    Args:
+        version: The version's tensors by name, of NumPy or torch.
+
+    Raises:
+        OperatorError: The version has no result, or one that this release can't read.
+    """
     if not {RESULT, DICTIONARY} <= version.keys():
         raise OperatorError("this is not the result of a study, or its run has not finished")
+
     try:
-        stored, dictionary = (json.loads(bytes(version[name].tolist())) for name in (RESULT, DICTIONARY))
-        kinds = {"statistics": Summary, "table": Summary, "survival": SurvivalCurves, "regression": Fit}
-        kind = {**kinds, **dict.fromkeys(RISK_TITLES, RiskFit)}[stored["kind"]]
-        return kind.model_validate({**_implied(stored, dictionary), **stored, "dictionary": dictionary})
+        fields = _decode_json(version[RESULT])
+        dictionary = _decode_json(version[DICTIONARY])
+        result_class = _CLASS_BY_KIND[fields["kind"]]
+        defaults = _fields_of_earlier_releases(fields, dictionary)
+        return result_class.model_validate({**defaults, **fields, "dictionary": dictionary})
     except (ValidationError, LookupError, ValueError):
         raise OperatorError("this release of Murmur can't read the result: upgrade it") from None
 
 
-def _implied(stored: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:
-    """What results of earlier releases computed without saying so. Their event was always the second category."""
-    if stored["kind"] in ("statistics", "table"):
+def _decode_json(tensor: Any) -> Any:
+    return json.loads(bytes(tensor.tolist()))
+
+
+def _fields_of_earlier_releases(fields: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that earlier releases did not store in a result, with the values that they used.
+
+    Their event was always the outcome's second category, and a column's reference level was its first.
+
+    Args:
+        fields: The stored fields of the result. They take precedence over the returned ones.
+        dictionary: The study's dictionary that was stored with it.
+    """
+    if fields["kind"] in ("statistics", "table"):
         return {"quartile_type": 1}
-    if "outcome" in stored:
+    if "outcome" in fields:  # this result lacks nothing
         return {}
+
     columns = dictionary["columns"]
-    outcome = stored.get("formula", "").partition("~")[0].strip()
-    implied: dict[str, Any] = {"outcome": (outcome := outcome or dictionary["outcome"])}
+    formula_outcome = fields.get("formula", "").partition("~")[0].strip()
+    outcome = formula_outcome or dictionary["outcome"]
+    implied: dict[str, Any] = {"outcome": outcome}
+
     if categories := columns[outcome].get("categories"):
         event = categories[1]
-        implied |= {"event": event, "event_label": columns[outcome].get("labels", {}).get(event, event)}
-    if family := stored.get("family"):
+        implied["event"] = event
+        implied["event_label"] = columns[outcome].get("labels", {}).get(event, event)
+
+    if family := fields.get("family"):
         description = FAMILY_DESCRIPTIONS[family]
-        references = {name: c["categories"][0] for name, c in columns.items() if "categories" in c and name != outcome}
-        time = dictionary["time"] if description.timed else None
-        implied |= {"effect": description.effect, "references": references, "time": time}
+        implied["effect"] = description.effect
+        implied["references"] = {
+            name: column["categories"][0]
+            for name, column in columns.items()
+            if "categories" in column and name != outcome
+        }
+        implied["time"] = dictionary["time"] if description.timed else None
     return implied

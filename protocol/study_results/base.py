@@ -12,6 +12,8 @@ from .texts import NOTES, Note
 
 
 class Values(BaseModel):
+    """Base class of the results and their parts, which are immutable."""
+
     model_config = ConfigDict(frozen=True)
 
 
@@ -20,7 +22,7 @@ class Exclusion(Values):
 
     Attributes:
         condition: What the rows had to meet.
-        rows: The number of rows that met the earlier conditions, but not this one; None if it is hidden.
+        rows: The number of rows that met the earlier conditions, but not this one; None if it is suppressed.
     """
 
     condition: str
@@ -37,17 +39,17 @@ class Result(Values):
         site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
         rows: The number of rows that were used.
         where: The condition for rows; empty for all.
-        screened: The number of rows before the condition; None without one, or if it is hidden.
+        screened: The number of rows before the condition; None without one, or if it is suppressed.
         exclusions: The rows that each part of the condition excluded.
-        incomplete: The number of rows that met the condition, but were not used; None if it is hidden.
+        incomplete: The number of rows that met the condition, but were not used; None if it is suppressed.
         derived: The categories of each variable that was computed from columns, as in `dictionary`.
-        min_people: The fewest people behind any of its numbers: the largest limit of its sites.
+        min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
         waiting: Whether sites have changed rows that wait for a new release.
         to_check: The result's columns that are yellow at a site, with these sites.
         unfit: The columns that were left out because they are red at a site, with these sites.
-        dictionary: The part of the dictionary that the run used, as JSON has study.toml.
+        dictionary: The part of the dictionary (study.toml) that the run used, as JSON.
     """
 
     kind: str
@@ -78,44 +80,81 @@ class Result(Values):
         return [NOTES[key].format(**values) for key, values in self.note_values()]
 
     def note_values(self) -> Iterator[Note]:
+        """Yield each note as its key in NOTES and its values, so that pages can translate it."""
         if self.site_names:
             yield "site_names", {"sites": ", ".join(self.site_names)}
         if self.where:
-            counts = (f"{one.condition}: {'hidden' if one.rows is None else one.rows}" for one in self.exclusions)
-            yield "where", {"where": self.where, "counts": "; ".join(counts)}
-        yield from ((key, {"limit": self.min_people}) for key in ("padded", "near", "waiting") if getattr(self, key))
-        for key, columns in (("unfit", self.unfit), ("to_check", self.to_check)):
-            if columns:
-                yield key, {"columns": ", ".join(f"{name} ({', '.join(sites)})" for name, sites in columns.items())}
+            counts = "; ".join(map(_exclusion_text, self.exclusions))
+            yield "where", {"where": self.where, "counts": counts}
+
+        if self.padded:
+            yield "padded", {"limit": self.min_people}
+        if self.near:
+            yield "near", {"limit": self.min_people}
+        if self.waiting:
+            yield "waiting", {"limit": self.min_people}
+
+        if self.unfit:
+            yield "unfit", {"columns": _columns_with_sites(self.unfit)}
+        if self.to_check:
+            yield "to_check", {"columns": _columns_with_sites(self.to_check)}
 
     def with_checks(self, sites: Sequence[SiteStatus], names: Sequence[str] = ()) -> Self:
-        """The result with the yellow and red columns of its sites. names: of all that took part, even if they left."""
-        checks: dict[str, dict[str, list[str]]] = {}
-        used = self.dictionary["columns"]
-        for site in sites:
-            unfit = [name for name in site.red if name not in used and self.kind not in ("regression", "survival")]
-            for key, columns in (("to_check", [name for name in site.yellow if name in used]), ("unfit", unfit)):
-                for name in columns:
-                    checks.setdefault(key, {}).setdefault(name, []).append(site.site)
-        return self.model_copy(update={**checks, "site_names": [*names]})
+        """Return a copy of the result with `to_check`, `unfit` and `site_names` filled in.
+
+        A column is yellow at a site that should check it, and red at a site where it is missing or doesn't fit.
+
+        Args:
+            sites: The current status of the result's sites.
+            names: The names of all sites that took part, even if they have left.
+        """
+        used_columns = self.dictionary["columns"]
+        # An analysis with a formula names its columns, so it has not left out any.
+        has_formula = self.kind in ("regression", "survival")
+
+        to_check: dict[str, list[str]] = {}
+        unfit: dict[str, list[str]] = {}
+        for status in sites:
+            for column in status.yellow:
+                if column in used_columns:
+                    to_check.setdefault(column, []).append(status.site)
+            for column in status.red:
+                if column not in used_columns and not has_formula:
+                    unfit.setdefault(column, []).append(status.site)
+
+        # Empty fields stay unset, so that `to_dict` omits them.
+        update: dict[str, Any] = {"site_names": list(names)}
+        if to_check:
+            update["to_check"] = to_check
+        if unfit:
+            update["unfit"] = unfit
+        return self.model_copy(update=update)
 
     def label(self, column: str, category: str = "") -> str:
-        """The label of a column or of one of its categories; without one, its name or code. No two are equal."""
-        about = self._about(column)
+        """Return the label of a column, or of one of its categories; without a label, its name or code.
+
+        If several categories have the same label, their codes are added to tell them apart.
+        """
+        definition = self._column_definition(column)
         if not category:
-            return about.get("label") or column
-        labels = [about.get("labels", {}).get(code) or code for code in about.get("categories", ())]
-        label = about.get("labels", {}).get(category) or category
-        return f"{label} ({category})" if labels.count(label) > 1 else label
+            return definition.get("label") or column
+
+        label_by_code = definition.get("labels", {})
+        all_labels = [label_by_code.get(code) or code for code in definition.get("categories", ())]
+        label = label_by_code.get(category) or category
+        return f"{label} ({category})" if all_labels.count(label) > 1 else label
 
     def heading(self, column: str) -> str:
-        """A column's label with its unit."""
-        return ", ".join(filter(None, (self.label(column), self._about(column).get("unit"))))
+        """Return a column's label with its unit."""
+        label = self.label(column)
+        unit = self._column_definition(column).get("unit")
+        return ", ".join(filter(None, (label, unit)))
 
-    def _about(self, column: str) -> dict[str, Any]:
+    def _column_definition(self, column: str) -> dict[str, Any]:
         return self.dictionary["columns"].get(column) or self.derived.get(column, {})
 
-    def _equals(self, column: str, category: str) -> str:
+    def _category_text(self, column: str, category: str) -> str:
+        """Return a column and one of its categories by their labels, for example "Sex = Male"."""
         return f"{self.label(column)} = {self.label(column, category)}"
 
 
@@ -141,11 +180,22 @@ class Model(Result):
     @property
     def target(self) -> str:
         """What is modelled, for example "died = Yes"."""
-        return self._equals(self.outcome, self.event) if self.event else self.heading(self.outcome)
+        return self._category_text(self.outcome, self.event) if self.event else self.heading(self.outcome)
 
-    def _basis(self) -> Iterator[Note]:
+    def _sample_notes(self) -> Iterator[Note]:
+        """Yield the notes on the rows, sites and events that the model is based on."""
         yield "rows", {"rows": self.rows, "sites": self.sites}
         if self.event:
             yield "event", {"event": self.target, "events": self.events}
         if self.empty_sites:
             yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
+
+
+def _exclusion_text(exclusion: Exclusion) -> str:
+    count = "hidden" if exclusion.rows is None else exclusion.rows
+    return f"{exclusion.condition}: {count}"
+
+
+def _columns_with_sites(sites_by_column: dict[str, list[str]]) -> str:
+    """Return a list such as "age (north, south), sex (west)"."""
+    return ", ".join(f"{column} ({', '.join(sites)})" for column, sites in sites_by_column.items())

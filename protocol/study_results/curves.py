@@ -34,20 +34,35 @@ class SurvivalCurves(Model):
     def grid(self) -> list[float]:
         """The times to draw: until the last one to report, or else while a tenth of the people are at risk."""
         at_risk: dict[float, int] = {}
-        for point in (point for curve in self.curves for point in curve.points):
-            at_risk[point.time] = at_risk.get(point.time, 0) + point.at_risk
-        end = max(self.times or [time for time, people in at_risk.items() if people >= self.rows / 10])
+        for curve in self.curves:
+            for point in curve.points:
+                at_risk[point.time] = at_risk.get(point.time, 0) + point.at_risk
+
+        if self.times:
+            end = max(self.times)
+        else:
+            end = max(time for time, people in at_risk.items() if people >= self.rows / 10)
         return sorted(time for time in at_risk if time <= end)
 
     @property
     def ticks(self) -> list[float]:
-        """Up to eight times of the grid at equal distances from 0, if possible with its end."""
+        """Up to eight times of the grid at equal distances from 0; the whole grid if it has no such times.
+
+        More ticks are better, but reaching the grid's end counts for more than two additional ticks.
+        """
         grid = self.grid
-        options = list[list[float]]()
-        for step in (time for time in grid if time > grid[-1] / 8):
-            if {*(ticks := [float(f"{n * step:.12g}") for n in range(int(grid[-1] / step + 1e-9) + 1)])} <= {*grid}:
-                options.append(ticks)
-        return max(options, key=lambda ticks: len(ticks) + 2.5 * (ticks[-1] == grid[-1]), default=grid)
+        candidates: list[list[float]] = []
+        for step in grid:
+            if step > grid[-1] / 8:
+                ticks = _multiples_until(step, grid[-1])
+                if set(ticks) <= set(grid):
+                    candidates.append(ticks)
+
+        def score(ticks: list[float]) -> float:
+            reaches_end = ticks[-1] == grid[-1]
+            return len(ticks) + 2.5 if reaches_end else len(ticks)
+
+        return max(candidates, key=score, default=grid)
 
     @property
     def error(self) -> float:
@@ -56,11 +71,23 @@ class SurvivalCurves(Model):
         return max(point.error for curve in self.curves for point in curve.points if point.time <= end)
 
     def note_values(self) -> Iterator[Note]:
-        yield from self._basis()
-        yield "complete", {"columns": ", ".join(map(self.label, filter(None, (self.time, self.outcome, self.by))))}
+        """Yield the notes on the rows, the log-rank test and the rounding, each as its key in NOTES and its values."""
+        yield from self._sample_notes()
+
+        needed_columns = filter(None, (self.time, self.outcome, self.by))
+        yield "complete", {"columns": ", ".join(map(self.label, needed_columns))}
+
         if test := self.log_rank:
             yield "log_rank", {"chi2": f"{test.chi2:.2f}", "df": test.df, "p": p_text(test.p)}
         elif len(self.curves) > 1:
             yield "no_log_rank", {}
-        yield "grid", {"limit": self.min_people, "error": f"{math.ceil(self.error * 1000) / 10:g}"}
+
+        error_percent = math.ceil(self.error * 1000) / 10  # rounded up to one decimal
+        yield "grid", {"limit": self.min_people, "error": f"{error_percent:g}"}
         yield from super().note_values()
+
+
+def _multiples_until(step: float, end: float) -> list[float]:
+    """Return 0, step, 2 * step and so on until `end`, without floating-point noise, to compare them with the grid."""
+    steps = int(end / step + 1e-9)
+    return [float(f"{n * step:.12g}") for n in range(steps + 1)]

@@ -11,7 +11,8 @@ from ..fit_checks import Heterogeneity, JointTest, Performance
 from .base import Model, Values
 from .texts import Note, exponent, p_text, rounded
 
-FEW_ROWS = 10  # per term of a regression
+FEW_ROWS = 10  # with fewer rows per term, a regression warns that its standard errors may be too small
+_MAX_LOG_RATIO = 700.0  # math.exp overflows a little above this
 
 
 class Estimate(Values):
@@ -19,11 +20,11 @@ class Estimate(Values):
 
     Attributes:
         term: The column, and for a category its code.
-        unit: The unit of a number. The coefficient is for one of it.
+        unit: The unit of a continuous variable. The coefficient is per unit.
         coefficient: The estimate, with its standard `error`, `p`-value and the interval from `low` to `high`.
         ratio: The odds, rate or hazard ratio, with the interval from `ratio_low` to `ratio_high`. None in a linear
-            regression and for the constant.
-        column: The column; empty for the constant.
+            regression and for the intercept.
+        column: The column; empty for the intercept.
         label: The name for readers, for example "Sex: Male" or "Age, per year".
     """
 
@@ -50,12 +51,16 @@ class Estimate(Values):
     @property
     def effect_texts(self) -> list[str]:
         """The effect with two digits of the interval's width, and more if an end would round to "no effect"."""
-        numbers = self.effect
-        neutral = float(self.ratio is not None)
-        decimals = 1 - exponent(numbers[2] - numbers[1])
-        while any(end != neutral == float(rounded(end, decimals)) for end in numbers[1:]):
+        effect, low, high = self.effect
+        no_effect = 0.0 if self.ratio is None else 1.0
+
+        def rounds_to_no_effect(end: float, decimals: int) -> bool:
+            return end != no_effect and float(rounded(end, decimals)) == no_effect
+
+        decimals = 1 - exponent(high - low)
+        while rounds_to_no_effect(low, decimals) or rounds_to_no_effect(high, decimals):
             decimals += 1
-        return [rounded(number, decimals) for number in numbers]
+        return [rounded(number, decimals) for number in (effect, low, high)]
 
     @property
     def text(self) -> str:
@@ -71,13 +76,13 @@ class Fit(Model):
         formula: The formula.
         family: `linear`, `logistic`, `poisson`, `cox` or `risk-ratio`.
         effect: What the estimates' `effect` is, for example "odds ratio".
-        estimates: The terms, beginning with the constant if there is one.
+        estimates: The terms, beginning with the intercept if there is one.
         time: The column with the time until the event, in a Cox regression.
         references: The reference category of each column that has categories.
         unused: The categories without usable rows, by column. They have no estimate.
         missing: The number of rows in which each column is missing; None if they are few, or all at one site.
         deviance: The deviance; in a linear regression, the sum of squared residuals.
-        method: Sentences about the model and its errors, for the methods of a paper.
+        method: Sentences about the model and its standard errors, for the methods of a paper.
         errors: The kind of standard errors: `model`, `robust`, `clustered`, `sites` or `scaled`.
         weights: The column or expression that weights the rows.
         site_effects: Whether each site had its own intercept.
@@ -121,43 +126,51 @@ class Fit(Model):
         return description.title if description else self.family
 
     def note_values(self) -> Iterator[Note]:
-        yield from self._basis()
-        if self.time:
-            yield "time", {"time": self.label(self.time)}
-        if self.references:
-            yield "references", {"categories": "; ".join(self._equals(*pair) for pair in self.references.items())}
-        if unused := [self._equals(name, code) for name, codes in self.unused.items() for code in codes]:
-            yield "unused", {"categories": "; ".join(unused)}
-        if missing := [f"{self.label(name)} {n or 'hidden'}" for name, n in self.missing.items() if n != 0]:
-            yield "missing", {"columns": ", ".join(missing)}
-        yield from self._methods()
-        if self.people and self.people < self.rows:
-            yield "repeated" if self.errors in ("clustered", "sites") else "people", {"people": self.people}
-        if self.rows < FEW_ROWS * len(self.estimates):
-            yield "few_rows", {"few": FEW_ROWS}
-        if changing := [test.term for test in self.proportional_hazards if test.p < 0.05]:
-            yield "hazards", {"terms": "; ".join(changing)}
-        if self.concordance is not None:
-            yield "concordance", {"concordance": f"{self.concordance:.3f}"}
-        if self.performance:
-            yield "performance_within" if self.site_effects else "performance", self.performance.auc_texts
-            yield from _rounding(self.performance)
-            if self.site_effects and len(self.performance.calibration) > 1:
-                yield "tenths", {}
-        if self.validation:
-            yield "validation", self.validation.auc_texts
+        """Yield each note as its key in NOTES and its values, so that pages can translate it."""
+        yield from self._sample_notes()
+        yield from self._column_notes()
+        yield from self._method_notes()
+        yield from self._assumption_notes()
+        yield from self._performance_notes()
         yield from super().note_values()
 
     def random_effect_texts(self, sites: Heterogeneity) -> list[str]:
-        """A term's random-effects estimate and its interval, on the scale of its `effect`."""
-        estimate = next(one for one in self.estimates if one.term == sites.term)
-        update: dict[str, float] = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
-        if estimate.ratio is not None:
-            ratios = (math.exp(min(end, 700.0)) for end in update.values())
-            update = dict(zip(("ratio", "ratio_low", "ratio_high"), ratios, strict=True))
+        """Return a term's random-effects estimate and the ends of its interval, on the scale of its `effect`."""
+        estimate = next(estimate for estimate in self.estimates if estimate.term == sites.term)
+        if estimate.ratio is None:
+            update = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
+        else:
+            update = {
+                "ratio": _to_ratio(sites.random),
+                "ratio_low": _to_ratio(sites.low),
+                "ratio_high": _to_ratio(sites.high),
+            }
         return estimate.model_copy(update=update).effect_texts
 
-    def _methods(self) -> Iterator[Note]:
+    def _column_notes(self) -> Iterator[Note]:
+        """Yield the notes on the time column, reference levels, levels without rows, and missing values."""
+        if self.time:
+            yield "time", {"time": self.label(self.time)}
+
+        if self.references:
+            references = [self._category_text(column, code) for column, code in self.references.items()]
+            yield "references", {"categories": "; ".join(references)}
+
+        unused: list[str] = []
+        for column, codes in self.unused.items():
+            unused += [self._category_text(column, code) for code in codes]
+        if unused:
+            yield "unused", {"categories": "; ".join(unused)}
+
+        missing: list[str] = []
+        for column, count in self.missing.items():
+            if count != 0:  # None is a suppressed count
+                missing.append(f"{self.label(column)} {count or 'hidden'}")
+        if missing:
+            yield "missing", {"columns": ", ".join(missing)}
+
+    def _method_notes(self) -> Iterator[Note]:
+        """Yield the notes on how the fit treats differences between sites, on weights and on standard errors."""
         if self.site_effects:
             yield "site_effects", {}
             if self.one_outcome_sites:
@@ -166,12 +179,40 @@ class Fit(Model):
                 yield "no_heterogeneity", {}
         elif self.site_warning:
             yield "site_warning", {"terms": "; ".join(self.site_warning)}
-        elif self.site_warning is None and not self.time and any(one.column for one in self.estimates):
-            yield "no_site_check", {}
+        elif self.site_warning is None and not self.time:  # not compared with site effects, and no Cox regression
+            has_predictors = any(estimate.column for estimate in self.estimates)
+            if has_predictors:
+                yield "no_site_check", {}
+
         if self.weights:
             yield "weights", {"weights": self.label(self.weights)}
         if self.errors != "model":
             yield f"{self.errors}_errors", {}
+
+    def _assumption_notes(self) -> Iterator[Note]:
+        """Yield the notes on several rows per person, few rows per term, and hazards that are not proportional."""
+        if self.people and self.people < self.rows:
+            key = "repeated" if self.errors in ("clustered", "sites") else "people"
+            yield key, {"people": self.people}
+        if self.rows < FEW_ROWS * len(self.estimates):
+            yield "few_rows", {"few": FEW_ROWS}
+
+        changing_terms = [test.term for test in self.proportional_hazards if test.p < 0.05]
+        if changing_terms:
+            yield "hazards", {"terms": "; ".join(changing_terms)}
+
+    def _performance_notes(self) -> Iterator[Note]:
+        """Yield the notes on how well the model predicts."""
+        if self.concordance is not None:
+            yield "concordance", {"concordance": f"{self.concordance:.3f}"}
+        if self.performance:
+            key = "performance_within" if self.site_effects else "performance"
+            yield key, self.performance.auc_texts
+            yield from _auc_rounding_notes(self.performance)
+            if self.site_effects and len(self.performance.calibration) > 1:
+                yield "tenths", {}
+        if self.validation:
+            yield "validation", self.validation.auc_texts
 
 
 class RiskFit(Model):
@@ -200,17 +241,21 @@ class RiskFit(Model):
     depth: int | None = None
 
     def note_values(self) -> Iterator[Note]:
-        yield from self._basis()
+        """Yield the notes on the rows, the test on held-out rows and the columns, as keys in NOTES with values."""
+        yield from self._sample_notes()
+
         if self.auc is not None:
             yield "auc", {"auc": f"{self.auc:.3f}", "tested": self.tested}
-        if test := self.performance:
-            yield "auc_interval", {**test.auc_texts, "ratio": f"{test.observed_to_expected:.2f}"}
-            yield from _rounding(test)
+        if performance := self.performance:
+            yield "auc_interval", {**performance.auc_texts, "ratio": f"{performance.observed_to_expected:.2f}"}
+            yield from _auc_rounding_notes(performance)
         if self.untested:
             yield "untested", {}
-        for key, columns in (("left_out", self.left_out), ("merged", self.merged)):
-            if columns:
-                yield key, {"columns": ", ".join(columns)}
+
+        if self.left_out:
+            yield "left_out", {"columns": ", ".join(self.left_out)}
+        if self.merged:
+            yield "merged", {"columns": ", ".join(self.merged)}
         yield from super().note_values()
 
 
@@ -218,6 +263,11 @@ RiskKind = Literal["curves", "trees", "network"]
 RISK_TITLES = {"curves": "Additive curves", "trees": "Boosted trees", "network": "Neural network"}
 
 
-def _rounding(performance: Performance) -> Iterator[Note]:
+def _to_ratio(coefficient: float) -> float:
+    return math.exp(min(coefficient, _MAX_LOG_RATIO))
+
+
+def _auc_rounding_notes(performance: Performance) -> Iterator[Note]:
     if performance.auc_error:
-        yield "auc_error", {"error": f"{math.ceil(performance.auc_error * 1e4) / 1e4:.4f}"}
+        bound = math.ceil(performance.auc_error * 1e4) / 1e4  # rounded up to four decimals
+        yield "auc_error", {"error": f"{bound:.4f}"}

@@ -67,19 +67,27 @@ Note = tuple[str, dict[str, Any]]  # a key of NOTES, and its values
 
 
 def p_text(p: float, *, named: bool = True) -> str:
-    """A p-value as journals print it: "p = 0.004", or in a table "0.004"."""
+    """Format a p-value as journals print it: "p = 0.004", or if it is not `named`, as in a table, "0.004"."""
     if p < 0.001:
         return "p < 0.001" if named else "<0.001"
-    return "p = " * named + f"{p:.3f}"
+    return f"p = {p:.3f}" if named else f"{p:.3f}"
 
 
 def rounded(number: float, decimals: int) -> str:
-    """With at least these decimals, and at least two, or three significant digits if the number is small or large."""
+    """Format a number with at least the given decimals.
+
+    From 0.1 to below 100 it has at least two decimals, and otherwise at least three significant digits. Below 0.0001
+    and from a million on, it is written with an exponent.
+    """
     power = exponent(number)
     if not -5 < power < 6:
-        return f"{number:.{min(15, max(2, power + decimals))}e}"
-    return f"{number:.{max(0, decimals, 2 if -1 <= power < 2 else 2 - power)}f}"
+        mantissa_decimals = min(15, max(2, power + decimals))
+        return f"{number:.{mantissa_decimals}e}"
+
+    usual_decimals = 2 if -1 <= power < 2 else 2 - power
+    return f"{number:.{max(0, decimals, usual_decimals)}f}"
 
 
 def exponent(number: float) -> int:
+    """Return the power of ten of a number's first significant digit: 2 for 345, -2 for 0.03, and 0 for 0."""
     return math.floor(math.log10(abs(number))) if number else 0

@@ -1,4 +1,4 @@
-"""Sends a message to people, by e-mail or to a webhook. Coordinators and sites both use it."""
+"""Delivery of messages to people, by e-mail or to a webhook. Coordinators and sites both use it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,19 @@ from ..errors import BadRequest, Unavailable
 from .proxies import proxy_options
 
 TIMEOUT_S = 15.0
-NEVER = (400, 413, 414, 415, 422)  # the message itself is invalid; other errors end when the server or settings change
+# HTTP statuses which say that the message itself is invalid. Other errors end when the server or the settings change.
+NEVER = (400, 413, 414, 415, 422)
 _NO_MENTIONS = str.maketrans({"<": "‹", ">": "›", "@": "@\u200b"})  # prevents mentions by a client's error message
 Address = Annotated[str, Field(pattern=r"^[\w.+'=-]+@[\w.-]+$", max_length=254)]
 
 
 class Notice(NamedTuple):
-    """A message. id: stays the same when it is repeated. facts: more keys for a webhook's JSON."""
+    """A message for people.
+
+    Attributes:
+        id: An identifier that stays the same when the message is repeated.
+        facts: Further keys for a webhook's JSON.
+    """
 
     id: str
     subject: str
@@ -28,7 +34,7 @@ class Notice(NamedTuple):
     facts: dict[str, Any]
 
 
-def _is_secret(text: str) -> str:
+def _check_secret(text: str) -> str:
     try:
         key = base64.b64decode(text.removeprefix("whsec_"), validate=True)
     except ValueError:
@@ -47,28 +53,46 @@ class Webhook(BaseModel):
         default="json",
         description="json: text, level, run and event; chat: only text, for tools that reject other keys; text: plain",
     )
-    secret: Annotated[str, AfterValidator(_is_secret)] = Field(
+    secret: Annotated[str, AfterValidator(_check_secret)] = Field(
         default="", repr=False, description="Signs each message according to Standard Webhooks"
     )
 
     @property
     def target(self) -> str:
         """The host alone, because the path of a chat tool's webhook is a secret."""
-        return self.url.split("/")[2].partition("?")[0].rpartition("@")[2]
+        authority = self.url.split("/")[2].partition("?")[0]
+        return authority.rpartition("@")[2]  # without user name and password
 
     def request(self, notice: Notice, now: float) -> dict[str, Any]:
-        """The arguments of `httpx.post` for a message."""
-        chat = {"text": notice.text.translate(_NO_MENTIONS)}
-        values = chat if self.format == "chat" else {"text": notice.text, **notice.facts}
-        body = (notice.text if self.format == "text" else json.dumps(values)).encode()
-        kind = "text/plain; charset=utf-8" if self.format == "text" else "application/json"
-        headers = {"Content-Type": kind, "webhook-id": notice.id, "webhook-timestamp": str(int(now))}
+        """Return the arguments of `httpx.post` for a message in this webhook's format, signed if it has a secret.
+
+        Args:
+            notice: The message.
+            now: The current time, in seconds since 1970.
+        """
+        if self.format == "text":
+            content_type = "text/plain; charset=utf-8"
+            body = notice.text.encode()
+        elif self.format == "chat":
+            content_type = "application/json"
+            body = json.dumps({"text": notice.text.translate(_NO_MENTIONS)}).encode()
+        else:
+            content_type = "application/json"
+            body = json.dumps({"text": notice.text, **notice.facts}).encode()
+
+        timestamp = str(int(now))
+        headers = {"Content-Type": content_type, "webhook-id": notice.id, "webhook-timestamp": timestamp}
         if self.secret:
-            headers["webhook-signature"] = signature(self.secret, notice.id, headers["webhook-timestamp"], body)
+            headers["webhook-signature"] = signature(self.secret, notice.id, timestamp, body)
         return {"url": self.url, "content": body, "headers": headers}
 
     def send(self, notice: Notice) -> None:
-        """Raises BadRequest if the webhook will never accept this message, and Unavailable if it may later."""
+        """Post a message to the webhook, once.
+
+        Raises:
+            BadRequest: The webhook will never accept this message.
+            Unavailable: It can't be reached or answered with another error, so it may accept the message later.
+        """
         import httpx
 
         try:
@@ -76,9 +100,10 @@ class Webhook(BaseModel):
                 response = http.post(**self.request(notice, time.time()))
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
             raise Unavailable(f"the webhook cannot be reached: {error}") from None
+
         if not response.is_success:
-            kind = BadRequest if response.status_code in NEVER else Unavailable
-            raise kind(f"the webhook answered {response.status_code} {response.reason_phrase}")
+            error_class = BadRequest if response.status_code in NEVER else Unavailable
+            raise error_class(f"the webhook answered {response.status_code} {response.reason_phrase}")
 
 
 class Email(BaseModel):
@@ -94,33 +119,44 @@ class Email(BaseModel):
     password: str = Field(default="", repr=False, description="Its password")
 
     @model_validator(mode="after")
-    def _protects_password(self) -> Self:
+    def _check_password_is_encrypted(self) -> Self:
         if self.user and self.security == "none":
             raise ValueError("the password would be sent unencrypted: use starttls or tls")
         return self
 
     @property
     def target(self) -> str:
+        """The recipients, separated by commas."""
         return ", ".join(self.to)
 
     def send(self, notice: Notice) -> None:
-        """Raises Unavailable if no one got the message, and BadRequest if only some did: don't repeat it then."""
+        """Send a message to all recipients through the SMTP server.
+
+        Raises:
+            Unavailable: No one got the message, so it can be repeated.
+            BadRequest: Only some recipients got it. Don't repeat it then.
+        """
         import smtplib
         import ssl
         from email.message import EmailMessage
         from email.utils import formatdate, make_msgid
 
-        mail, tls = EmailMessage(), ssl.create_default_context()  # smtplib's own default verifies no certificate
-        mail["From"], mail["To"], mail["Subject"] = self.sender, self.target, " ".join(notice.subject.split())[:200]
-        mail["Date"], mail["Message-ID"] = formatdate(), make_msgid(domain=self.sender.partition("@")[2])
+        mail = EmailMessage()
+        tls = ssl.create_default_context()  # smtplib's own default verifies no certificate
+        mail["From"] = self.sender
+        mail["To"] = self.target
+        mail["Subject"] = " ".join(notice.subject.split())[:200]  # a header has one line
+        mail["Date"] = formatdate()
+        mail["Message-ID"] = make_msgid(domain=self.sender.partition("@")[2])
         mail["Auto-Submitted"] = "auto-generated"
         mail.set_content(notice.text, cte="quoted-printable")
+
         try:
-            with (
-                smtplib.SMTP_SSL(self.host, self.port, timeout=TIMEOUT_S, context=tls)
-                if self.security == "tls"
-                else smtplib.SMTP(self.host, self.port, timeout=TIMEOUT_S)
-            ) as server:
+            if self.security == "tls":
+                connection = smtplib.SMTP_SSL(self.host, self.port, timeout=TIMEOUT_S, context=tls)
+            else:
+                connection = smtplib.SMTP(self.host, self.port, timeout=TIMEOUT_S)
+            with connection as server:
                 if self.security == "starttls":
                     server.starttls(context=tls)
                 if self.user:
@@ -128,11 +164,14 @@ class Email(BaseModel):
                 refused = server.send_message(mail)
         except (OSError, ValueError) as error:
             raise Unavailable(f"{self.host}:{self.port} did not accept the e-mail: {error}") from None
+
         if refused:
             raise BadRequest(f"{self.host}:{self.port} refused the recipients {', '.join(refused)}")
 
 
 def signature(secret: str, id: str, timestamp: str, body: bytes) -> str:
-    """A message's signature according to https://www.standardwebhooks.com."""
+    """Return a message's signature according to https://www.standardwebhooks.com."""
     key = base64.b64decode(secret.removeprefix("whsec_"))
-    return f"v1,{base64.b64encode(hmac.digest(key, f'{id}.{timestamp}.'.encode() + body, 'sha256')).decode()}"
+    signed_content = f"{id}.{timestamp}.".encode() + body
+    mac = hmac.digest(key, signed_content, "sha256")
+    return f"v1,{base64.b64encode(mac).decode()}"

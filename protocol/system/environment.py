@@ -20,73 +20,99 @@ FILE = "_FILE"
 
 
 def variables(environ: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Variables whose names start with MURMUR_, with the text of the files that MURMUR_…_FILE name.
+    """Return the variables whose names start with MURMUR_, with the text of the files that MURMUR_…_FILE name.
 
-    Raises OperatorError for a file that cannot be read, and for a variable that is set both ways.
+    Raises:
+        OperatorError: A file cannot be read, or a variable is set both ways.
     """
-    given = {name.upper(): text for name, text in (os.environ if environ is None else environ).items()}
-    return _with_files({name: text for name, text in given.items() if name.startswith(PREFIX)})
+    if environ is None:
+        environ = os.environ
+    uppercase = {name.upper(): text for name, text in environ.items()}
+    return _resolve_files({name: text for name, text in uppercase.items() if name.startswith(PREFIX)})
 
 
 def variable(name: str) -> str:
-    """One variable, or the text of the file that NAME_FILE names; empty if neither is set."""
-    return _with_files({key: os.environ[key] for key in (name, name + FILE) if key in os.environ}).get(name, "")
+    """Return one variable, or the text of the file that NAME_FILE names; empty if neither is set."""
+    both_forms = {key: os.environ[key] for key in (name, name + FILE) if key in os.environ}
+    return _resolve_files(both_forms).get(name, "")
 
 
 def settings(prefix: str, *, besides: Collection[str], environ: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """The values of a settings file that variables with a prefix give, as nested tables. Empty variables don't count.
+    """Return the settings that environment variables give, as the nested tables of a settings file.
 
-    besides: names behind the prefix that are not settings of the file.
+    With the prefix MURMUR_CLIENT_, MURMUR_CLIENT_POLICY__MIN_CLIENTS=3 gives {"policy": {"min_clients": "3"}}. Empty
+    variables don't count.
+
+    Args:
+        prefix: The start of the names of this file's variables.
+        besides: Names after the prefix that are not settings of the file.
+        environ: The variables; by default those of this process.
+
+    Raises:
+        OperatorError: A variable is invalid, or uses a single value as a table.
     """
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for name, text in sorted(variables(environ).items()):  # a whole table before its single keys
-        if not name.startswith(prefix) or not text or name.removeprefix(prefix) in besides:
+        setting = name.removeprefix(prefix)
+        if not name.startswith(prefix) or not text or setting in besides:
             continue
-        path = name.removeprefix(prefix).lower().split("__")
-        table = found
-        for key in path[:-1]:
-            table = table.setdefault(key, {})
+
+        *table_names, key = setting.lower().split("__")
+        table = values
+        for table_name in table_names:
+            table = table.setdefault(table_name, {})
             if not isinstance(table, dict):
-                raise OperatorError(f"{name}: {key!r} is not a table")
-        table[path[-1]] = _value(name, text, is_option="options" in path[:-1])
-    return found
+                raise OperatorError(f"{name}: {table_name!r} is not a table")
+        table[key] = _parse_value(name, text, is_option="options" in table_names)
+    return values
 
 
 def merged(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Nested tables, where the second ones replace single keys of the first."""
-    result = dict(values)
-    for key, value in over.items():
-        before = result.get(key)
-        both = isinstance(before, Mapping) and isinstance(value, Mapping)
-        result[key] = merged(cast(Mapping[str, Any], before), cast(Mapping[str, Any], value)) if both else value
-    return result
+    """Return nested tables in which the keys of `over` replace those of `values`, one by one."""
+    combined = dict(values)
+    for key, new in over.items():
+        old = combined.get(key)
+        if isinstance(old, Mapping) and isinstance(new, Mapping):
+            combined[key] = merged(cast(Mapping[str, Any], old), cast(Mapping[str, Any], new))
+        else:
+            combined[key] = new
+    return combined
 
 
-def _with_files(given: Mapping[str, str]) -> dict[str, str]:
-    found = {name: text for name, text in given.items() if not name.endswith(FILE)}
-    for name, path in given.items():
-        if name in found or not path:
+def _resolve_files(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables with each NAME_FILE replaced by NAME, whose value is the text of that file."""
+    resolved = {name: text for name, text in environ.items() if not name.endswith(FILE)}
+    for name, path in environ.items():
+        if name in resolved or not path:
             continue
-        meant = name[: -len(FILE)]
-        if found.get(meant):
-            raise OperatorError(f"{meant} and {name} are both set: remove one of them")
+
+        target = name[: -len(FILE)]
+        if resolved.get(target):
+            raise OperatorError(f"{target} and {name} are both set: remove one of them")
         try:
-            found[meant] = toml.decode(Path(path).read_bytes()).strip()
+            resolved[target] = toml.decode(Path(path).read_bytes()).strip()
         except (OSError, ValueError) as error:
             raise OperatorError(f"{name}: cannot read {path}: {getattr(error, 'strerror', error)}") from None
-    return found
+    return resolved
 
 
-def _value(name: str, text: str, *, is_option: bool) -> Any:
-    """Lists and tables are JSON; numbers and truth values are recognized where the setting is checked.
+def _parse_value(name: str, text: str, *, is_option: bool) -> Any:
+    """Return the value that a variable's text stands for.
 
-    is_option: nobody checks options of a task; as with `--option`, what is TOML is a value, all else is text.
+    Lists and tables are JSON. Numbers and truth values stay text, which is converted where the setting is validated.
+
+    Args:
+        name: The variable's name, for an error's message.
+        text: Its text.
+        is_option: Whether it is a task's option, which nothing validates. As with `--option`, valid TOML is then a
+            value, and everything else is text.
     """
     if is_option:
         try:
             return toml.parse(f"v = {text}")["v"]
         except ValueError:
             return text
+
     if not text.startswith(("[", "{")):
         return text
     try:

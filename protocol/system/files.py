@@ -13,9 +13,13 @@ from typing import Any, BinaryIO
 
 @contextmanager
 def whole_file(path: Path, *, mode: int = 0o666) -> Generator[BinaryIO]:
-    """Open a temporary file that replaces `path` once it is complete and on disk. An OSError names `path`.
+    """Open a temporary file that replaces `path` once the block has ended and the content is on disk.
 
-    mode: permissions, minus the umask.
+    If the block fails, `path` stays as it was. An OSError names `path`, because users don't know the temporary file.
+
+    Args:
+        path: The file to write.
+        mode: Its permissions, minus the umask.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
@@ -26,7 +30,8 @@ def whole_file(path: Path, *, mode: int = 0o666) -> Generator[BinaryIO]:
         temporary.replace(path)
     except OSError as error:
         if error.filename is None or Path(error.filename) == temporary:
-            error.filename, error.filename2 = str(path), None
+            error.filename = str(path)
+            error.filename2 = None
         raise
     finally:
         temporary.unlink(missing_ok=True)

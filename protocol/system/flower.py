@@ -28,11 +28,11 @@ def set_task_identity() -> None:
 
 @contextmanager
 def quiet() -> Generator[None]:
-    """Without what Flower logs of each round: Murmur reports its rounds itself."""
+    """Hide Flower's log messages below ERROR within the block, because Murmur reports its rounds itself."""
     log = logging.getLogger("flwr")
-    level = log.level
+    previous_level = log.level
     log.setLevel(logging.ERROR)
     try:
         yield
     finally:
-        log.setLevel(level)
+        log.setLevel(previous_level)

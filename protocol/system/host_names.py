@@ -9,53 +9,60 @@ from collections.abc import Iterable
 from ..errors import OperatorError
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-MOST = 253  # characters, by RFC 1035
+MAX_LENGTH = 253  # characters of a host name, by RFC 1035
 
 
 def host_name(text: str) -> str:
-    """A host name or IP address in the form that certificates have: lowercase, letters beyond ASCII encoded (IDNA).
+    """Return a host name or IP address in the form that certificates have.
 
-    Raises OperatorError for what is no such name, and says what is wrong with it.
+    Names become lowercase, without a final dot, and with letters beyond ASCII encoded (IDNA). An IPv6 address may be
+    given in brackets.
+
+    Raises:
+        OperatorError: Others could not reach a machine by this text. The message says what is wrong with it.
     """
     name = text.strip()
     if "://" in name or "/" in name:
         raise OperatorError(f"{text!r} is a URL: give only the host name, for example coordinator.example")
-    bare = name[1:-1] if name.startswith("[") and name.endswith("]") else name
+
+    unbracketed = name[1:-1] if name.startswith("[") and name.endswith("]") else name
     try:
-        address = ipaddress.ip_address(bare)
+        address = ipaddress.ip_address(unbracketed)
     except ValueError:
-        pass
+        pass  # not an IP address, so it is checked as a name below
     else:
         if address.is_unspecified:
             raise OperatorError(f"{text} means every address of a machine: name one that others can reach")
-        if "%" in bare:
+        if "%" in unbracketed:
             raise OperatorError(f"{text} has a zone, which means something on this machine only")
         return str(address)
+
     if ":" in name:
         raise OperatorError(f"{text!r} has a port: give it with --port, or with --public-url behind a proxy")
     if "_" in name:
         raise OperatorError(f"{text!r} has an underscore, which certificates and browsers don't accept in host names")
-    encoded = _encoded(name.removesuffix("."))
-    if len(encoded) > MOST or not all(map(_LABEL.fullmatch, encoded.split("."))):
+
+    encoded = _encode_idna(name.removesuffix("."))
+    if len(encoded) > MAX_LENGTH or not all(map(_LABEL.fullmatch, encoded.split("."))):
         raise OperatorError(f"{text!r} is not a host name")
     return encoded
 
 
 def valid(names: Iterable[str]) -> tuple[str, ...]:
-    """Those of these names that are valid, each once and in the form that certificates have."""
-    found: dict[str, None] = {}
+    """Return those of these names that are valid, each once and in the form that certificates have."""
+    unique_names: dict[str, None] = {}
     for name in names:
         try:
-            found[host_name(name)] = None
+            unique_names[host_name(name)] = None
         except OperatorError:
             continue
-    return tuple(found)
+    return tuple(unique_names)
 
 
-def _encoded(name: str) -> str:
+def _encode_idna(name: str) -> str:
     if name.isascii():
         return name.lower()
-    import idna  # of httpx, which encodes the addresses of agents with it
+    import idna  # a dependency of httpx, which encodes the addresses of agents with it
 
     try:
         return idna.encode(name, uts46=True).decode()

@@ -1,4 +1,4 @@
-"""Makes MKL choose its CPU kernels before several threads need them."""
+"""A workaround that makes MKL choose its CPU kernels before several threads need them."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ def settle() -> None:
     import torch
 
     for dtype in (torch.float32, torch.float64):
-        one = torch.ones(2, 2, dtype=dtype)
-        torch.mm(one, one.exp())
+        matrix = torch.ones(2, 2, dtype=dtype)
+        torch.mm(matrix, matrix.exp())

@@ -26,20 +26,25 @@ NEED_LINUX = {  # commands and groups of commands
 
 
 def other_system() -> str | None:
-    """Windows or macOS; None on Linux."""
+    """Return "Windows" or "macOS" on these systems, and None on Linux."""
     return {"win32": "Windows", "darwin": "macOS"}.get(sys.platform)
 
 
 def needs_linux(what: str, system: str) -> OperatorError:
+    """Return the error that says that `what` does not work on this system, with the remedy."""
     return OperatorError(f"{what} does not work on {system}: use {REMEDIES[system]}")
 
 
 def check_command(arguments: Sequence[str]) -> None:
     """Raise OperatorError if this system cannot run the command of these arguments. Help always works."""
-    if (system := other_system()) and "--help" not in arguments:
-        for command in NEED_LINUX[system]:
-            if [*arguments[: command.count(" ") + 1]] == command.split():
-                raise needs_linux(f"`murmur {command}`", system)
+    system = other_system()
+    if not system or "--help" in arguments:
+        return
+
+    for command in NEED_LINUX[system]:
+        words = command.split()
+        if list(arguments[: len(words)]) == words:
+            raise needs_linux(f"`murmur {command}`", system)
 
 
 @contextmanager
@@ -49,7 +54,8 @@ def explain_missing_unix(what: str) -> Generator[None]:
         yield
     except (ModuleNotFoundError, AttributeError) as error:
         owner = getattr(error, "obj", None)
-        lacking = error.name in UNIX_MODULES or owner is os or owner is signal
-        if lacking and (system := other_system()):
+        is_unix_feature = error.name in UNIX_MODULES or owner is os or owner is signal
+        system = other_system()
+        if is_unix_feature and system:
             raise needs_linux(f"{what} needs {error.name}, so it", system) from None
         raise

@@ -11,21 +11,26 @@ from ..errors import OperatorError
 
 
 def task_files(paths: Iterable[Path]) -> dict[Path, Path]:
-    """Files to send, by their relative path on the other machine.
+    """Return the files to send for these tasks, by their relative path on the other machine.
 
-    A folder is sent whole, except hidden files. Of an imported package only the Python files are sent, so that no data
-    leaves by accident. Raises OperatorError if a path is missing, or two files would get the same name.
+    A folder is sent whole, except hidden files. A file is sent with the modules next to it that it imports. Of an
+    imported package only the Python files are sent, so that no data leaves by accident.
+
+    Raises:
+        OperatorError: A path is missing, a file is not valid Python, or two files would get the same name.
     """
-    found: dict[Path, Path] = {}
-    for given in paths:
-        if not given.exists():
-            raise OperatorError(f"there is no file {given} (looked in {Path.cwd()})")
-        path = given.resolve() if given.name in ("", "..") else given.absolute()
-        for file in _visible(path, "*") if path.is_dir() else _with_imports(path):
-            other = found.setdefault(file.relative_to(path.parent), file)
-            if not other.samefile(file):
-                raise OperatorError(f"{other} and {file} have the same name: rename one")
-    return found
+    files: dict[Path, Path] = {}
+    for path in paths:
+        if not path.exists():
+            raise OperatorError(f"there is no file {path} (looked in {Path.cwd()})")
+
+        source = path.resolve() if path.name in ("", "..") else path.absolute()  # "." and ".." need their real names
+        source_files = _visible_files(source, "*") if source.is_dir() else _file_with_imports(source)
+        for file in source_files:
+            first_with_name = files.setdefault(file.relative_to(source.parent), file)
+            if not first_with_name.samefile(file):
+                raise OperatorError(f"{first_with_name} and {file} have the same name: rename one")
+    return files
 
 
 def copy_readable(files: Mapping[Path, Path], folder: Path) -> None:
@@ -39,38 +44,58 @@ def copy_readable(files: Mapping[Path, Path], folder: Path) -> None:
 
 
 def required_modules(files: Mapping[Path, Path]) -> dict[str, Path]:
-    """Modules from elsewhere that these files import whenever they are loaded, each with one such file."""
-    own = {part.removesuffix(".py") for name in files for part in name.parts}
-    sources = {name: file for name, file in files.items() if file.suffix == ".py"}
-    return {module: name for name, file in sources.items() for module in _imports(file, nested=False) - own}
+    """Return the modules from elsewhere that these files import whenever they are loaded, each with one such file."""
+    local_modules = {part.removesuffix(".py") for name in files for part in name.parts}
+    importer_by_module: dict[str, Path] = {}
+    for name, file in files.items():
+        if file.suffix == ".py":
+            for module in _imported_modules(file, nested=False) - local_modules:
+                importer_by_module[module] = name
+    return importer_by_module
 
 
-def _visible(folder: Path, pattern: str) -> Iterator[Path]:
+def _visible_files(folder: Path, pattern: str) -> Iterator[Path]:
+    """Yield the files that match a pattern in a folder and below, without hidden ones and Python's caches."""
     for file in folder.rglob(pattern):
-        if file.is_file() and not any(part.startswith((".", "__pycache__")) for part in file.relative_to(folder).parts):
+        is_hidden = any(part.startswith((".", "__pycache__")) for part in file.relative_to(folder).parts)
+        if file.is_file() and not is_hidden:
             yield file
 
 
-def _with_imports(task: Path) -> set[Path]:
-    found = set[Path]()
-    waiting = [task]
-    while waiting:
-        file = waiting.pop()
-        if file in found or not file.is_file():
+def _file_with_imports(task: Path) -> set[Path]:
+    """Return a task's file, and the modules and packages next to it that it imports, directly or not."""
+    files = set[Path]()
+    candidates = [task]
+    while candidates:
+        file = candidates.pop()
+        if file in files or not file.is_file():
             continue
-        found.add(file)
-        for name in _imports(file) if file.suffix == ".py" else ():
-            waiting += [task.with_name(f"{name}.py"), *_visible(task.with_name(name), "*.py")]
-    return found
+
+        files.add(file)
+        if file.suffix == ".py":
+            for module in _imported_modules(file):
+                candidates.append(task.with_name(f"{module}.py"))
+                candidates.extend(_visible_files(task.with_name(module), "*.py"))  # if it is a package
+    return files
 
 
-def _imports(file: Path, *, nested: bool = True) -> set[str]:
-    """Top-level names that a file imports, except Murmur itself. nested: also in functions, `if` and `try`."""
+def _imported_modules(file: Path, *, nested: bool = True) -> set[str]:
+    """Return the top-level names of the modules that a file imports, except Murmur itself.
+
+    Args:
+        file: A Python file. It is parsed, not run.
+        nested: Whether to include imports within functions, `if` and `try`.
+    """
     try:
         tree = ast.parse(file.read_bytes(), file.name)
     except (SyntaxError, ValueError) as error:
         raise OperatorError(f"{file} is not valid Python: {error}") from None
-    nodes = list(ast.walk(tree)) if nested else tree.body
-    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
-    names += [node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module and not node.level]
-    return {name.partition(".")[0] for name in names} - {"murmur"}
+
+    nodes = ast.walk(tree) if nested else tree.body
+    modules: list[str] = []
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            modules.extend(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:  # a level means a relative import
+            modules.append(node.module)
+    return {module.partition(".")[0] for module in modules} - {"murmur"}

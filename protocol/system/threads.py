@@ -1,4 +1,4 @@
-"""Runs pieces of one computation in several threads; numpy, AES and file reads release the GIL."""
+"""Computation of pieces in several threads. That is faster because numpy, AES and file reads release the GIL."""
 
 from __future__ import annotations
 
@@ -10,42 +10,49 @@ from threading import local
 from typing import TypeVar
 
 Piece = TypeVar("Piece")
-Found = TypeVar("Found")
+Output = TypeVar("Output")
 
 
 def processors() -> int:
-    """Number of processors that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Return the number of processors that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def in_order(
-    make: Callable[[], Callable[[Piece], Found]], pieces: Iterable[Piece], *, threads: int = 0
-) -> Iterator[Found]:
-    """The worker's result for each piece, in order; a few pieces are computed in advance.
+    make: Callable[[], Callable[[Piece], Output]], pieces: Iterable[Piece], *, threads: int = 0
+) -> Iterator[Output]:
+    """Process pieces in several threads, and yield the results in the order of the pieces.
 
-    make: creates a worker with its own buffers, one per thread.
-    threads: 0 for one per processor, 1 for only the caller's.
-    Raises the first error of a piece, or of the iterator of pieces.
+    Only about two pieces per thread are computed in advance, which limits the memory. The first error of a piece, or of
+    the iterator of pieces, is raised here, and the pieces that have not started are cancelled.
+
+    Args:
+        make: A function that creates a worker: a function of one piece, with its own buffers. Each thread has one.
+        pieces: The arguments for the workers.
+        threads: The number of threads; 0 for one per processor, 1 for only the caller's.
     """
     threads = threads or processors()
     if threads == 1:
         yield from map(make(), pieces)
         return
-    mine = local()
 
-    def work(piece: Piece) -> Found:
-        if not hasattr(mine, "worker"):
-            mine.worker = make()
-        return mine.worker(piece)
+    thread_state = local()
+
+    def work(piece: Piece) -> Output:
+        if not hasattr(thread_state, "worker"):
+            thread_state.worker = make()
+        return thread_state.worker(piece)
 
     pool = ThreadPoolExecutor(threads, thread_name_prefix="murmur-piece")
-    under_way = deque[Future[Found]]()
+    pending = deque[Future[Output]]()
     try:
         for piece in pieces:
-            under_way.append(pool.submit(work, piece))
-            if len(under_way) > 2 * threads:
-                yield under_way.popleft().result()
-        while under_way:
-            yield under_way.popleft().result()
+            pending.append(pool.submit(work, piece))
+            if len(pending) > 2 * threads:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
     finally:
         pool.shutdown(cancel_futures=True)

@@ -18,7 +18,16 @@ MAX_DEPTH = 32  # of lists and tables in each other; recipes need about 5
 
 
 def read(path: Path, *, missing: str, what: str = "") -> dict[str, Any]:
-    """Read a file. missing: the message if there is no such file."""
+    """Return the values of a TOML file.
+
+    Args:
+        path: The file.
+        missing: The error's message if there is no such file.
+        what: Words before the path in the message if the file can't be read, such as "the recipe ".
+
+    Raises:
+        OperatorError: The file is missing, unreadable or invalid.
+    """
     try:
         with path.open("rb") as file:
             return parse(file.read(MAX_BYTES + 1))
@@ -31,10 +40,17 @@ def read(path: Path, *, missing: str, what: str = "") -> dict[str, Any]:
 
 
 def parse(text: str | bytes) -> dict[str, Any]:
-    """The values of a TOML text; raises ValueError if it is invalid."""
+    """Return the values of a TOML text, or of a file's bytes.
+
+    Raises:
+        ValueError: It is invalid, too large or too deeply nested.
+    """
     if len(text) > MAX_BYTES:
         raise ValueError(f"it exceeds the limit of {MAX_BYTES >> 20} MB")
-    text = (decode(text) if isinstance(text, bytes) else text).removeprefix("\ufeff")
+    if isinstance(text, bytes):
+        text = decode(text)
+    text = text.removeprefix("\ufeff")  # a byte-order mark
+
     try:
         values = tomllib.loads(text)
         _check_depth(values, 0)
@@ -42,69 +58,91 @@ def parse(text: str | bytes) -> dict[str, Any]:
     except RecursionError:
         raise ValueError(f"lists or tables are nested more than {MAX_DEPTH} deep") from None
     except tomllib.TOMLDecodeError as error:
-        if place := re.search(r"at line (\d+), column (\d+)", str(error)):
-            found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
-            if not found.isascii():  # a no-break space or a curly quote looks right
-                error.args = (f"{error}: {unicodedata.name(found, ascii(found)).lower()} is not allowed here",)
+        char = _character_at_error(text, error)
+        if not char.isascii():  # a no-break space or a curly quote looks right, so name it
+            char_name = unicodedata.name(char, ascii(char)).lower()
+            error.args = (f"{error}: {char_name} is not allowed here",)
         raise
 
 
-def _check_depth(given: Any, depth: int) -> None:
+def _character_at_error(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return the character at the position that an error's message names; empty if there is none."""
+    position = re.search(r"at line (\d+), column (\d+)", str(error))
+    if not position:
+        return ""
+    line = text.split("\n")[int(position[1]) - 1]
+    column = int(position[2])
+    return line[column - 1 : column]
+
+
+def _check_depth(node: Any, depth: int) -> None:
+    """Raise RecursionError if lists and tables are nested more than MAX_DEPTH deep."""
     if depth > MAX_DEPTH:
         raise RecursionError
-    for inner in given.values() if isinstance(given, dict) else given if isinstance(given, list) else ():
-        _check_depth(inner, depth + 1)
+    if isinstance(node, dict | list):
+        children = node.values() if isinstance(node, dict) else node
+        for child in children:
+            _check_depth(child, depth + 1)
 
 
 def decode(data: bytes, errors: str = "strict") -> str:
     """Decode a text file, also as saved by editors on Windows: UTF-8 or UTF-16, with or without a byte-order mark."""
-    wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return data.decode("utf-16" if wide else "utf-8-sig", errors).replace("\r\n", "\n")
+        return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors).replace("\r\n", "\n")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has another encoding: save the file as UTF-8") from None
 
 
 def flat(values: Mapping[str, Any], table: str = "") -> Iterator[tuple[str, Any]]:
-    """Nested tables as pairs of dotted name and value."""
-    for name, given in values.items():
-        if isinstance(given, Mapping):
-            yield from flat(given, f"{table}{name}.")
+    """Yield the values of nested tables as pairs of dotted name and value. `table` is put before each name."""
+    for name, entry in values.items():
+        if isinstance(entry, Mapping):
+            yield from flat(entry, f"{table}{name}.")
         else:
-            yield f"{table}{name}", given
+            yield f"{table}{name}", entry
 
 
 def document(values: Mapping[str, Any]) -> str:
-    """A TOML document: first the plain values, then a table for each mapping, recursively."""
-    return "\n".join(_lines(values, "")).strip("\n") + "\n"
+    """Return a TOML document: first the plain values, then a table for each mapping, recursively."""
+    return "\n".join(_table_lines(values, "")).strip("\n") + "\n"
 
 
-def _lines(values: Mapping[str, Any], table: str) -> list[str]:
-    inner = {k: v for k, v in values.items() if isinstance(v, Mapping)}
-    rows = [f"{key(k)} = {value(v)}" for k, v in values.items() if k not in inner]
-    lines = ["", f"[{table}]", *rows] if table and (rows or not inner) else rows
-    for name, mapping in inner.items():
-        lines += _lines(mapping, f"{table}.{key(name)}" if table else key(name))
+def _table_lines(values: Mapping[str, Any], table: str) -> list[str]:
+    """Return the lines of a table and its subtables. `table` is its dotted name; empty for the document itself."""
+    subtables = {name: entry for name, entry in values.items() if isinstance(entry, Mapping)}
+    lines = [f"{key(name)} = {value(entry)}" for name, entry in values.items() if name not in subtables]
+
+    # A table that has only subtables needs no header, because theirs imply it.
+    if table and (lines or not subtables):
+        lines = ["", f"[{table}]", *lines]
+
+    for name, subtable in subtables.items():
+        dotted_name = f"{table}.{key(name)}" if table else key(name)
+        lines += _table_lines(subtable, dotted_name)
     return lines
 
 
 def key(name: str) -> str:
+    """Return a key as TOML, quoted if it needs to be."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else value(name)
 
 
-def value(given: Any) -> str:
-    """One value as TOML; raises OperatorError if TOML has no such type."""
-    match given:
+def value(python_value: Any) -> str:
+    """Return one value as TOML, on one line. Raise OperatorError if TOML has no such type."""
+    match python_value:
         case bool():
-            return "true" if given else "false"
+            return "true" if python_value else "false"
         case int() | float():
-            return repr(given)
+            return repr(python_value)
         case str():
-            return json.dumps(given, ensure_ascii=False).replace("\x7f", "\\u007f")
+            # JSON's escapes are valid in TOML, which also requires one for DEL.
+            return json.dumps(python_value, ensure_ascii=False).replace("\x7f", "\\u007f")
         case list() | tuple():
-            return "[" + ", ".join(map(value, given)) + "]"
+            return "[" + ", ".join(map(value, python_value)) + "]"
         case dict():
-            return "{" + ", ".join(f"{key(k)} = {value(v)}" for k, v in given.items()) + "}"
+            pairs = (f"{key(name)} = {value(entry)}" for name, entry in python_value.items())
+            return "{" + ", ".join(pairs) + "}"
         case _:
-            raise OperatorError(f"TOML cannot hold {given!r}")
+            raise OperatorError(f"TOML cannot hold {python_value!r}")

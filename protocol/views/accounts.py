@@ -7,12 +7,18 @@ from typing import Literal, NamedTuple
 
 from pydantic import Field
 
-from . import View
+from .base import View
 from .roles import Role
 
 
 class UserView(View):
-    """An account. password, second_factor: whether it has one. provider: the issuer, if it signs in through one."""
+    """An account.
+
+    Attributes:
+        password: Whether it has a password.
+        second_factor: Whether it has a second factor.
+        provider: The issuer, if it signs in through one.
+    """
 
     name: str
     role: Role
@@ -23,14 +29,27 @@ class UserView(View):
 
 
 class SignInPolicy(View):
-    """second_factor: every account needs one. token_days: the maximum age of API tokens; 0 for none."""
+    """The rules for signing in.
+
+    Attributes:
+        second_factor: Whether every account needs a second factor.
+        token_days: The maximum age of API tokens; 0 for no limit.
+    """
 
     second_factor: bool = False
     token_days: int = Field(default=0, ge=0, le=3650)
 
 
 class Challenge(NamedTuple):
-    """A request for a code. pending: the sign-in depends on it. secret, uri: for an app that is not set up yet."""
+    """A request for a code of the second factor.
+
+    Attributes:
+        name: The account's name.
+        credential: The id of its session.
+        pending: Whether the sign-in depends on the code.
+        secret: The secret for an authenticator app that is not set up yet.
+        uri: The address with which such an app is set up.
+    """
 
     name: str
     credential: str
@@ -40,9 +59,13 @@ class Challenge(NamedTuple):
 
 
 class CredentialView(View):
-    """A session or an API token. `id` can't be used to sign in; `token` is shown once, when it is created.
+    """A session or an API token.
 
-    role: never more than the account's. used_at: accurate to a minute.
+    Attributes:
+        id: Its identifier, which can't be used to sign in.
+        role: Its role, which never has more rights than the account's.
+        used_at: Its last use, accurate to a minute.
+        token: The token itself. It is shown once, when it is created.
     """
 
     id: str

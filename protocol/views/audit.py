@@ -14,11 +14,16 @@ from pydantic import Field
 
 from ..encoding import canonical_json
 from ..reasons import Why
-from . import View
+from .base import View
 
 
 class AuditView(View):
-    """One entry. subject: what the action applied to; before: `sha256` of entry n - 1, empty in the first."""
+    """One entry of the audit log.
+
+    Attributes:
+        subject: What the action applied to.
+        before: The `sha256` of entry n - 1; empty in the first entry.
+    """
 
     n: int
     at: datetime
@@ -32,14 +37,19 @@ class AuditView(View):
     @property
     def digest(self) -> str:
         """The expected `sha256`: the hash of all other fields as canonical JSON, the time in microseconds (UTC)."""
-        values = self.model_dump(exclude={"sha256"}) | {
-            "at": self.at.astimezone(UTC).isoformat(timespec="microseconds")
-        }
-        return hashlib.sha256(canonical_json(values)).hexdigest()
+        fields = self.model_dump(exclude={"sha256"})
+        fields["at"] = self.at.astimezone(UTC).isoformat(timespec="microseconds")
+        return hashlib.sha256(canonical_json(fields)).hexdigest()
 
 
 class LogReport(View):
-    """Result of checking a log: the number of entries, the newest one's hash, and all errors."""
+    """The result of checking a log.
+
+    Attributes:
+        entries: The number of entries.
+        head: The hash of the newest entry.
+        wrong: All errors that were found.
+    """
 
     entries: int
     head: str = ""
@@ -51,25 +61,35 @@ class LogReport(View):
 
 
 def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = None) -> LogReport:
-    """Check a whole log, oldest entry first: no entry is missing or changed, and each follows from the previous one.
+    """Check that no entry of a log is missing or changed, and that each contains the hash of the previous one.
 
-    kept: hashes of entries exported earlier, by number. The log must still contain them unchanged.
+    Args:
+        entries: The whole log, the oldest entry first.
+        kept: The hashes of entries that were exported earlier, by number. The log must still contain them unchanged.
+
+    Returns:
+        A report with every error that was found.
     """
-    n = 0
-    before = ""
-    wrong = list[str]()
-    left = dict(kept or {})
+    last_n = 0
+    last_sha256 = ""
+    problems = list[str]()
+    unmatched_exports = dict(kept or {})
     for entry in entries:
-        if entry.n != n + 1:
-            wrong.append(Why.ENTRY_MISPLACED(n=entry.n, wanted=n + 1))
-        elif entry.before != before:
-            wrong.append(Why.ENTRY_UNLINKED(n=entry.n, before=n))
-        if entry.sha256 != entry.digest:
-            wrong.append(Why.ENTRY_CHANGED(n=entry.n))
-        if left.pop(entry.n, entry.sha256) != entry.sha256:
-            wrong.append(Why.ENTRY_DIFFERS(n=entry.n))
-        n = entry.n
-        before = entry.sha256
-    if left and max(left) > n:
-        wrong.append(Why.LOG_TRUNCATED(n=n, kept=max(left)))
-    return LogReport(entries=n, head=before, wrong=tuple(wrong))
+        if entry.n != last_n + 1:
+            problems.append(Why.ENTRY_MISPLACED(n=entry.n, wanted=last_n + 1))
+        elif entry.before != last_sha256:
+            problems.append(Why.ENTRY_UNLINKED(n=entry.n, before=last_n))
+        if entry.sha256 != entry.digest:  # the stored hash, and that of the entry's current content
+            problems.append(Why.ENTRY_CHANGED(n=entry.n))
+
+        if entry.n in unmatched_exports:
+            exported_sha256 = unmatched_exports.pop(entry.n)
+            if exported_sha256 != entry.sha256:
+                problems.append(Why.ENTRY_DIFFERS(n=entry.n))
+
+        last_n = entry.n
+        last_sha256 = entry.sha256
+
+    if unmatched_exports and max(unmatched_exports) > last_n:
+        problems.append(Why.LOG_TRUNCATED(n=last_n, kept=max(unmatched_exports)))
+    return LogReport(entries=last_n, head=last_sha256, wrong=tuple(problems))

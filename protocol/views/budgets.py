@@ -6,14 +6,20 @@ from typing import Literal
 
 from pydantic import Field
 
-from . import PrivacyView, View
+from .base import View
+from .runs import PrivacyView
 
 
 class RunBudget(View):
-    """A run's budget. mode: the recipe's `dp.mode`; "local" is accounted for at each site and not reported.
+    """A run's privacy budget.
 
-    spent: epsilon so far, None if there is no bound. forecast: epsilon if each remaining round is summed once.
-    rounds: how many updates of each data owner were accepted for a sum.
+    Attributes:
+        mode: The recipe's `dp.mode`. "local" is accounted for at each site and not reported.
+        done: The number of completed rounds.
+        planned: The number of all rounds.
+        spent: The epsilon so far; None if there is no bound.
+        forecast: The epsilon if each remaining round is summed once.
+        rounds: By data owner, how many of its updates were accepted for a sum.
     """
 
     run: str
@@ -47,11 +53,17 @@ class BudgetPage(View):
 
 
 class OwnerBudget(View):
-    """A data owner over all runs. epsilon, delta: the sums over the runs that protect whole clients.
+    """The privacy that a data owner has spent over all runs.
 
-    By basic composition (Dwork and Roth 2014, theorem 3.16) they bound what all these models together reveal about the
-    owner. None if one of them is infinite. counted: the number of these runs. unbounded: of runs without differential
-    privacy, which have no bound. local: of runs that the owner accounts for itself.
+    By basic composition (Dwork and Roth 2014, theorem 3.16), the sums of epsilon and delta bound what all these models
+    together reveal about the owner.
+
+    Attributes:
+        epsilon: The sum over the runs that protect whole clients; None if one of them is infinite.
+        delta: The sum over the same runs.
+        counted: The number of these runs.
+        unbounded: The number of runs without differential privacy, which have no bound.
+        local: The number of runs that the owner accounts for itself.
     """
 
     client: str

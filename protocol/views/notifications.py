@@ -7,7 +7,7 @@ from typing import Literal
 from pydantic import Field
 
 from ..system.delivery import Email, Webhook
-from . import View
+from .base import View
 
 Topic = Literal["finished", "failed", "offline", "approval"]
 TOPICS: dict[Topic, str] = {  # pages translate these
@@ -19,7 +19,12 @@ TOPICS: dict[Topic, str] = {  # pages translate these
 
 
 class Subscription(View):
-    """dashboard: its address, for links. language: of the messages."""
+    """The events to send messages about, and where to send them.
+
+    Attributes:
+        dashboard: The dashboard's address, for links.
+        language: The language of the messages.
+    """
 
     topics: tuple[Topic, ...] = Field(min_length=1)
     destination: Email | Webhook
@@ -28,9 +33,12 @@ class Subscription(View):
 
 
 class NotificationView(View):
-    """after: the last event that it has handled. error: why its last message was not delivered.
+    """A stored subscription with its state.
 
-    readable: False if its secrets can't be decrypted; it must not be used then.
+    Attributes:
+        after: The last event that it has handled.
+        error: Why its last message was not delivered.
+        readable: False if its secrets can't be decrypted. It must not be used then.
     """
 
     id: str

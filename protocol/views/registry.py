@@ -12,8 +12,9 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, ConfigDict, Field, WithJsonSchema
 
-from ..recipe_sections import Name
-from . import MetricPoint, PrivacyView, RunView, VersionView, View
+from ..recipe_base import Name
+from .base import View
+from .runs import MetricPoint, PrivacyView, RunView, VersionView
 
 Action = Literal["promoted", "rolled_back", "removed"]
 
@@ -21,13 +22,13 @@ ALIAS = r"^[a-z][a-z0-9_.-]{0,63}$"
 ALIAS_RULE = "an alias has up to 64 lowercase letters, digits, dots, dashes and underscores, and starts with a letter"
 
 
-def _alias(name: str) -> str:
+def _check_alias(name: str) -> str:
     if not re.fullmatch(ALIAS, name):  # a letter first, because NAME@37 is a version
         raise ValueError(ALIAS_RULE)
     return name
 
 
-Alias = Annotated[str, AfterValidator(_alias), WithJsonSchema({"type": "string", "pattern": ALIAS})]
+Alias = Annotated[str, AfterValidator(_check_alias), WithJsonSchema({"type": "string", "pattern": ALIAS})]
 
 
 class VersionRef(View):
@@ -41,10 +42,14 @@ class VersionRef(View):
 
 
 class AliasView(View):
-    """One change of an alias: its new target, and who changed it. For a removal, its last target.
+    """One change of an alias.
 
-    n: number of the change, from 1. before: the previous target, to which a rollback returns; None: none. A rollback
-    undoes a promotion, so its `before` is the one of the promotion that it returned to.
+    Attributes:
+        n: The number of the change, from 1.
+        version: The alias's new target; for a removal, its last target.
+        before: The previous target, to which a rollback returns; None if there is none. A rollback undoes a promotion,
+            so its `before` is that of the promotion that it returned to.
+        by: Who made the change.
     """
 
     model: str
@@ -68,7 +73,13 @@ class BestVersion(VersionRef):
 
 
 class ModelView(View):
-    """A model: the runs with its name, the newest finished one or else the newest, and the best version."""
+    """A model: everything that the runs with one name have created.
+
+    Attributes:
+        runs: The number of these runs.
+        newest: The newest finished run, or else the newest one.
+        best: The best version.
+    """
 
     name: str
     runs: int
@@ -88,14 +99,16 @@ class Retention(View):
 class LineageView(View):
     """The origin of a version.
 
-    aliases: the names that point to it.
-    contributors: clients that are in it, through any round of its run.
-    code: SHA-256 of the task's file when the run was started, empty if unknown.
-    recipe: SHA-256 of the run's recipe. manifest: SHA-256 of the round's manifest, empty if there is none.
-    origin: the version of another run from which its run started.
-    creator: the client that created the run's first model; empty if it was uploaded.
-    metrics: measured by clients on this version.
-    privacy: what the run had spent when this version was created; None if no epsilon is accounted for.
+    Attributes:
+        aliases: The names that point to it.
+        contributors: The number of clients that are in it, through any round of its run.
+        code: The SHA-256 of the task's file when the run was started; empty if it is unknown.
+        recipe: The SHA-256 of the run's recipe.
+        manifest: The SHA-256 of the round's manifest; empty if there is none.
+        origin: The version of another run from which its run started.
+        creator: The client that created the run's first model; empty if that was uploaded.
+        metrics: What clients measured on this version.
+        privacy: What the run had spent when this version was created; None if no epsilon is accounted for.
     """
 
     version: VersionView
@@ -113,4 +126,4 @@ class LineageView(View):
     @property
     def sites(self) -> tuple[str, ...]:
         """The sites that measured the version; empty if they are unknown."""
-        return next((m.sites for m in self.metrics if m.name == self.run.metric), ())
+        return next((point.sites for point in self.metrics if point.name == self.run.metric), ())

@@ -14,6 +14,8 @@ ROLES: tuple[Role, ...] = ("viewer", "researcher", "admin")  # each includes the
 
 
 class Right(StrEnum):
+    """What an account may do. The values complete the sentence "… may not"."""
+
     READ = "see the pages"
     CREDENTIAL = "create own API tokens, revoke tokens and end sessions"
     START = "upload a model and start a run"
@@ -30,7 +32,7 @@ RIGHTS: dict[Role, dict[Right, Literal["all", "own"]]] = {
 
 
 class Owner(NamedTuple):
-    """The owner of an object. id: `Account.id`; empty if the account is unknown."""
+    """The owner of an object. `id` is its `Account.id`; empty if the account is unknown."""
 
     id: str
     name: str
@@ -40,7 +42,9 @@ class Owner(NamedTuple):
 class Account:
     """Who makes a request, and with which session or API token.
 
-    id: never used again for another account. credential: `CredentialView.id` of the session or token.
+    Attributes:
+        id: An identifier that is never used again for another account.
+        credential: The `CredentialView.id` of the session or token.
     """
 
     id: str
@@ -49,24 +53,43 @@ class Account:
     credential: str = ""
 
     def may(self, right: str, owner: str | None = None) -> bool:
-        """Whether to show a button. The request itself is checked again.
+        """Return whether to show a button. The request itself is checked again.
 
-        owner: id of the account that created the object; None if it does not exist yet.
+        Args:
+            right: The name of a `Right`, such as "STEER".
+            owner: The id of the account that created the object; None if the object does not exist yet.
         """
         scope = RIGHTS[self.role].get(Right[right])
         return scope == "all" or (scope == "own" and owner in (None, self.id))
 
 
 def require(account: Account, right: Right, owner: Callable[[], Owner | None]) -> None:
-    """Raise NotAllowed unless the account has the right. `owner` is called only if the answer depends on it."""
+    """Raise NotAllowed unless the account has the right.
+
+    Args:
+        account: Who makes the request.
+        right: The right that the request needs.
+        owner: A function that returns the owner of the request's object, or None if there is none. It is called only
+            if the account has the right for its own objects alone.
+    """
     scope = RIGHTS[account.role].get(right)
     if scope is None:
         raise NotAllowed(f"{account.name} is a {account.role} and may not {right}")
-    if scope == "own" and (found := owner()) is not None and found.id != account.id:
-        whose = f"an earlier {found.name}" if found.name == account.name else found.name or "nobody"
-        raise NotAllowed(f"{account.name} is a {account.role}: this is {whose}'s, and only an admin may change it")
+    if scope == "all":
+        return
+
+    creator = owner()
+    if creator is None or creator.id == account.id:
+        return
+
+    whose = creator.name or "nobody"
+    if creator.name == account.name:  # another account had this name before
+        whose = f"an earlier {creator.name}"
+    raise NotAllowed(f"{account.name} is a {account.role}: this is {whose}'s, and only an admin may change it")
 
 
-def least(one: Role, other: Role | None) -> Role:
-    """The role with fewer rights; an API token never has more than its account."""
-    return one if other is None or ROLES.index(one) <= ROLES.index(other) else other
+def least(role: Role, other: Role | None) -> Role:
+    """Return the role with fewer rights. An API token never has more than its account."""
+    if other is None:
+        return role
+    return role if ROLES.index(role) <= ROLES.index(other) else other

@@ -11,19 +11,21 @@ from typing import Annotated, Literal, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from ..errors import BadRequest
-from . import RunView, View
+from .base import View
+from .runs import RunView
 
 PAGE = 50  # runs on a page
-MOST = 500  # runs in one answer
-METRIC, BEST = "metric.", "best."  # before the name of a metric: its newest value, its best value
+MOST = 500  # maximum number of runs in one answer
+METRIC = "metric."  # before the name of a metric: its newest value
+BEST = "best."  # before the name of a metric: its best value
 
 State = Literal["", "running", "paused", "interrupted", "finished", "failed", "stopped", "going", "over"]
 NO_CURSOR = "the cursor is not one of this list: open its first page"
-K = TypeVar("K", str, float)
+SortKey = TypeVar("SortKey", str, float)
 SORT = re.compile(r"-?(created|name|task|state|(metric|best)\..{1,64})")
 
 
-def _sort(value: str) -> str:
+def _check_sort(value: str) -> str:
     if not SORT.fullmatch(value):
         raise ValueError(
             "lists are sorted by created, name, task, state, metric.NAME or best.NAME, with a minus sign for the "
@@ -32,17 +34,20 @@ def _sort(value: str) -> str:
     return value
 
 
-Sort = Annotated[str, AfterValidator(_sort)]
+Sort = Annotated[str, AfterValidator(_check_sort)]
 
 
 class RunQuery(BaseModel):
     """Which runs, in which order, and where the page begins.
 
-    search: text in the name, id, description or tags. name: exactly this one.
-    state: one state, or `going` or `over` for several.
-    dp: only runs with differential privacy.
-    sort: created, name, task, state, `metric.NAME` or `best.NAME`; a minus sign reverses the order.
-    after, before: a cursor of `RunPage`.
+    Attributes:
+        search: Text to find in the name, id, description or tags.
+        name: The exact name of the runs.
+        state: One state, or `going` or `over` for several.
+        dp: Whether to list only runs with differential privacy.
+        sort: created, name, task, state, `metric.NAME` or `best.NAME`. A minus sign reverses the order.
+        after: The cursor of the next page, from `RunPage`.
+        before: The cursor of the previous page, from `RunPage`.
     """
 
     model_config = ConfigDict(frozen=True, extra="ignore")
@@ -58,8 +63,12 @@ class RunQuery(BaseModel):
 
 
 class RunPage(View):
-    """Some of the runs that a query finds. total: of all pages. after, before: cursors of the next and previous page,
-    empty where there is none.
+    """One page of the runs that a query finds.
+
+    Attributes:
+        total: The number of runs on all pages.
+        after: The cursor of the next page; empty if there is none.
+        before: The cursor of the previous page; empty if there is none.
     """
 
     runs: tuple[RunView, ...]
@@ -69,14 +78,16 @@ class RunPage(View):
 
 
 def cursor(key: str | float, run: str) -> str:
-    """The place of a run in a sorted list, as text for an address."""
-    return base64.urlsafe_b64encode(json.dumps([key, run]).encode()).decode().rstrip("=")
+    """Encode a run's place in a sorted list, its sort key and id, as text for a URL."""
+    position = json.dumps([key, run]).encode()
+    return base64.urlsafe_b64encode(position).decode().rstrip("=")
 
 
-def place(cursor: str, kind: type[K]) -> tuple[K, str]:
-    """The sort key of this kind and the id of `cursor`. Raises BadRequest."""
+def place(cursor: str, kind: type[SortKey]) -> tuple[SortKey, str]:
+    """Decode a cursor into its sort key, of the type `kind`, and its run's id. Raise BadRequest if it is invalid."""
+    padded = cursor + "=" * (-len(cursor) % 4)
     try:
-        key, run = json.loads(base64.urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)), parse_int=float)
+        key, run = json.loads(base64.urlsafe_b64decode(padded), parse_int=float)
     except (ValueError, TypeError, binascii.Error, RecursionError):
         raise BadRequest(NO_CURSOR) from None
     if not isinstance(key, kind) or not isinstance(run, str) or not f"{key}{run}".isprintable():

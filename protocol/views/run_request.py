@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from . import View
+from .base import View
 
-NAMED = 50  # sites; the others are only counted
+NAMED = 50  # maximum number of sites that a request names; the others are only counted
 
 
 class RunRequest(View):
-    """sites: names of other sites that the run may select; site_count: their number. Unknown fields are ignored."""
+    """A run's description for a site's staff. Unknown fields are ignored.
+
+    Attributes:
+        sites: The names of other sites that the run may select.
+        site_count: Their number, including those that are left out of the list.
+    """
 
     requested_by: str = Field(default="", max_length=64)
     description: str = Field(default="", max_length=2000)

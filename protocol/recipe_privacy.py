@@ -1,0 +1,136 @@
+"""The tables of a recipe that protect the clients' updates: [secure] and [dp]."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from pydantic import Field
+
+from .recipe_base import Section
+from .thresholds import MaskGraph, default_threshold, holders, mask_graph
+
+RINGS = (16, 24, 32)  # the possible bits of an element of a masked update
+CLIPPED = 1e-3  # share of a tensor's values; a warning is logged if more are clipped
+CLIPPED_IN = "clipped."  # prefix of a round's fact that names the tensor with the largest share
+ROUNDING = 0.01  # rounding error relative to the mean; a warning is logged above it
+LEAST_BITS = 8  # minimum per value, including the sign; with fewer, the rounding is as large as the update
+SMALLEST_SUM = 3  # in a sum of two, each client could compute the other's update; and a median needs three groups
+
+
+def clipped_tensors(facts: Mapping[str, Any]) -> str:
+    """Return the names of the most clipped tensors in a round's facts; empty if they are unknown."""
+    return ", ".join(key.removeprefix(CLIPPED_IN) for key in facts if key.startswith(CLIPPED_IN))
+
+
+def ring_room(n: int, ring_bits: int) -> int:
+    """Return the bits that one value may have, including the sign, so that the sum of n fits into the ring."""
+    return ring_bits - n.bit_length()
+
+
+class Secure(Section):
+    """Secure aggregation: the coordinator sees only the sum of the updates."""
+
+    on: bool = Field(default=True, description="Mask updates; false: the coordinator sees each client's update")
+    threshold: int = Field(
+        default=0,
+        ge=0,
+        le=100_000,
+        description="Shares needed to unmask the sum; 0: chosen automatically, about two thirds",
+    )
+    clip_value: float = Field(default=8.0, gt=0, le=1e6, description="Values of an update are clipped to this size")
+    ring_bits: Literal[16, 24, 32] = Field(
+        default=32,
+        description="Bits per value in transfer; below 32, clip_value and strategy.max_weight must be close to "
+        "real values",
+    )
+    degree: int = Field(
+        default=0,
+        ge=0,
+        le=10_000,
+        multiple_of=2,
+        description="Clients that each client shares masks with; 0: all, or a computed number above 50 clients",
+    )
+    corrupt: float = Field(
+        default=0.1,
+        ge=0,
+        lt=0.5,
+        description="Share of clients that may collude with the coordinator; sets degree if it is 0",
+    )
+    dropout: float = Field(
+        default=0.1, ge=0, lt=0.5, description="Share of clients that may drop out; sets degree if it is 0"
+    )
+    groups: int = Field(
+        default=0,
+        ge=0,
+        le=10_000,
+        description="Number of groups summed separately, so that strategy.combine can combine their means; 0: one sum",
+    )
+
+    def graph(self, n: int, *, spare: float = 0.0) -> MaskGraph:
+        """Return the number of neighbours and the threshold of a round. The recipe's own settings take precedence.
+
+        Args:
+            n: The number of clients.
+            spare: The share of them that the round does not wait for. They count as dropouts.
+        """
+        if not self.degree and not self.threshold:
+            return mask_graph(n, self.corrupt, max(self.dropout, spare))
+        degree = self.degree if self.degree < n - 1 else 0  # 0: the graph is complete
+        return MaskGraph(degree, self.threshold or default_threshold(holders(n, degree)))
+
+    @property
+    def fewest_groups(self) -> int:
+        """The minimum number of groups for a round: more than half of them, and at least three, for a median."""
+        return max(SMALLEST_SUM, self.groups // 2 + 1)
+
+
+class Dp(Section):
+    """Differential privacy: limits what the model reveals about one client or one example."""
+
+    mode: Literal["off", "central", "distributed", "local"] = Field(
+        default="off",
+        description="central: the coordinator adds noise; distributed: each client adds a part; local: DP-SGD at "
+        "each client",
+    )
+    clip_norm: float = Field(
+        default=1.0,
+        ge=1e-6,
+        le=1e6,
+        description="L2 norm that a client's update is clipped to; in local mode, an example's gradient",
+    )
+    noise_multiplier: float = Field(
+        default=1.0, ge=0, le=1e4, description="Standard deviation of the noise in the sum, in units of clip_norm"
+    )
+    delta: float = Field(default=1e-5, gt=0, lt=1, description="Delta for the reported epsilon")
+    budget: float = Field(default=0.0, ge=0, description="The run ends before epsilon exceeds this; 0: no limit")
+    colluders: int = Field(
+        default=0, ge=0, le=100_000, description="distributed: clients that may leave out their part of the noise"
+    )
+    adaptive: bool = Field(
+        default=False, description="Adapt clip_norm to the quantile `quantile` of the updates' norms"
+    )
+    quantile: float = Field(default=0.5, gt=0, lt=1, description="adaptive: share of updates that are not clipped")
+    clip_lr: float = Field(default=0.2, gt=0, le=10, description="adaptive: learning rate of clip_norm")
+    bit_noise: float = Field(
+        default=0.0,
+        ge=0,
+        le=1e6,
+        description="adaptive: noise in the number of unclipped updates; 0: a twentieth of cohort.size",
+    )
+
+    @property
+    def of_clients(self) -> bool:
+        """Whether a client's whole update is protected."""
+        return self.mode in ("central", "distributed")
+
+    @property
+    def update_noise(self) -> float:
+        """The noise multiplier of the sum: larger than noise_multiplier if the adaptive count uses part of the budget.
+
+        Source: Andrew et al. 2021, "Differentially Private Learning with Adaptive Clipping", theorem 1,
+        arXiv:1905.03871.
+        """
+        if not self.adaptive:
+            return self.noise_multiplier
+        return (self.noise_multiplier**-2 - (2 * self.bit_noise) ** -2) ** -0.5

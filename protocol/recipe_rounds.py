@@ -1,0 +1,210 @@
+"""The tables of a recipe that steer its rounds: [cohort], [strategy] and [stop]."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
+
+from pydantic import (
+    AfterValidator,
+    Field,
+    PrivateAttr,
+    SerializerFunctionWrapHandler,
+    model_serializer,
+    model_validator,
+)
+
+from .recipe_base import MetricName, Name, OptimizerOptions, Section, without_defaults
+
+log = logging.getLogger("murmur.protocol.recipe_sections")  # named after the sections' public import path
+
+Algorithm = Literal["plain", "scaffold", "fednova"]
+BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
+MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
+NARROW_MAX_WEIGHT = 1 << 16  # replaces that default where sums have fewer bits
+
+
+def _refuse_built_in(name: str) -> str:
+    if name in BUILT_IN:
+        raise ValueError(f"{name} is built in: give your algorithm another name")
+    return name
+
+
+AlgorithmName = Annotated[Name, AfterValidator(_refuse_built_in)]
+
+
+class Cohort(Section):
+    """Who takes part in a round."""
+
+    size: int = Field(default=0, ge=0, le=100_000, description="Clients per round; 0: all that are online")
+    min: int = Field(default=3, ge=1, le=100_000, description="Minimum number of clients in a round and in its sum")
+    over_select: float = Field(
+        default=1.0,
+        ge=1,
+        le=10,
+        description="Invite this many times `size`; the round ends when `size` clients have delivered",
+    )
+    patience_s: float = Field(
+        default=60.0, gt=0, le=86_400, description="Clients are dropped after this many seconds without contact"
+    )
+    attempts: int = Field(default=3, ge=1, le=20, description="Attempts at a round before the run fails")
+    clients: tuple[Name, ...] = Field(
+        default=(),
+        max_length=100_000,
+        exclude_if=lambda clients: not clients,  # programs of 0.1.0 refuse it
+        description="Only these clients take part; empty: all",
+    )
+    hold_out: tuple[Name, ...] = Field(
+        default=(),
+        max_length=100_000,
+        exclude_if=lambda clients: not clients,
+        description="These clients take no part; evaluations measure the model there as at external sites",
+    )
+
+    def among(self, names: Sequence[str]) -> list[str]:
+        """Return those of these clients that may take part."""
+        selected = [name for name in names if not self.clients or name in self.clients]
+        return [name for name in selected if name not in self.hold_out]
+
+    @property
+    def asked(self) -> int:
+        """Number of clients that a round invites; 0: all that are online."""
+        return math.ceil(self.size * self.over_select)
+
+    @property
+    def goal(self) -> int:
+        """Number of updates that closes a round early; 0: wait for all."""
+        return self.size if self.over_select > 1 else 0
+
+
+class Strategy(Section):
+    """How updates are combined and applied.
+
+    SCAFFOLD and FedNova change the local training and also need the server (`aggregation.control_variates`).
+    """
+
+    name: Name = Field(
+        default="fedavg", description="Algorithm: fedavg, fedprox, scaffold, fednova, or an installed one"
+    )
+    options: dict[str, bool | int | float | str] = Field(
+        default={}, description="Options of an installed algorithm, for example {alpha = 0.1}"
+    )
+    sha256: str = Field(
+        default="", pattern=r"^([0-9a-f]{64})?$", description="SHA-256 of its file; empty: that of the coordinator's"
+    )
+    mu: float = Field(default=0.0, ge=0, le=1e3, description="fedprox: weight of the proximal term")
+    population: int = Field(
+        default=0,
+        ge=0,
+        le=1 << 31,
+        description="scaffold: number of clients in the run; 0: every round has all of them",
+    )
+    server: str = Field(
+        default="SGD",
+        pattern=r"^[A-Za-z]{1,32}$",
+        description="Any optimizer of torch.optim except LBFGS and SparseAdam",
+    )
+    server_lr: float = Field(
+        default=1.0, gt=0, le=1e3, description="Server learning rate; 1 with SGD applies the clients' mean unchanged"
+    )
+    server_options: OptimizerOptions = Field(
+        default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
+    )
+    weighting: Literal["examples", "uniform"] = Field(
+        default="examples", description="Weight of an update: the client's number of examples, or the same for all"
+    )
+    max_weight: int = Field(
+        default=MAX_WEIGHT, ge=1, le=1 << 31, description="Maximum weight of an update, in examples"
+    )
+    combine: Literal["mean", "median", "trimmed_mean", "krum"] = Field(
+        default="mean", description="How updates are combined; all except the mean limit the effect of poisoned updates"
+    )
+    trim: float = Field(default=0.2, gt=0, lt=0.5, description="trimmed_mean: share of values removed at each end")
+    byzantine: int = Field(default=0, ge=0, le=100_000, description="krum: number of updates that may be poisoned")
+    selected: int = Field(
+        default=1, ge=1, le=100_000, description="krum: number of updates to average; above 1: multi-Krum"
+    )
+    flower: str = Field(
+        default="",
+        pattern=r"^([a-z0-9][a-z0-9_.-]{0,63})?$",
+        description='Installed Flower strategy to use instead of `server`, for example "fedyogi"',
+    )
+    flower_options: dict[str, bool | int | float | str] = Field(
+        default={}, description="Arguments of the Flower strategy, for example {eta = 0.1}"
+    )
+
+    _given: Any = PrivateAttr(default=None)
+
+    @property
+    def given(self) -> Any:
+        """The Flower strategy itself, if the caller of a simulation passed one; it is not part of the recipe's text."""
+        return self._given
+
+    def with_given(self, given: Any) -> Strategy:
+        """Return the same settings with this Flower strategy: a class, a function that returns one, or an object."""
+        copy = self.model_copy()
+        copy._given = given
+        return copy
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The algorithm in the assignments. FedProx is plain training with a proximal term."""
+        return self.name if self.name in ("scaffold", "fednova") else "plain"
+
+    @property
+    def custom(self) -> bool:
+        """Whether the algorithm is a custom file, not built into the engine."""
+        return self.name not in BUILT_IN
+
+    @property
+    def weight_cap(self) -> int:
+        """The largest weight of an update. The lower it is, the more precise are masked sums."""
+        return 1 if self.weighting == "uniform" else self.max_weight
+
+    @property
+    def narrow_weight_cap(self) -> int:
+        """`weight_cap` for numbers that lack the bits for the default."""
+        return NARROW_MAX_WEIGHT if self.weight_cap == MAX_WEIGHT else self.weight_cap
+
+    @model_validator(mode="after")
+    def _check_settings_match_algorithm(self) -> Strategy:
+        """Refuse settings that belong to another algorithm than the chosen one, and warn of FedProx without `mu`.
+
+        The server step comes from one of three places: the `server` optimizer, a custom algorithm or a Flower strategy.
+        """
+        if self.name != "fedprox" and self.mu:
+            raise ValueError('mu belongs to FedProx: set name = "fedprox" or mu = 0')
+        if self.name == "fedprox" and "mu" not in self.model_fields_set:
+            log.warning("fedprox without mu trains like fedavg: set strategy.mu, for example to 0.1")
+        if self.name != "scaffold" and self.population:
+            raise ValueError('population belongs to SCAFFOLD: set name = "scaffold" or population = 0')
+
+        if not self.custom and (self.options or self.sha256):
+            raise ValueError(f"options and sha256 are for installed algorithms: {self.name} has its own keys")
+        if self.custom and (self.flower or self.combine != "mean"):
+            raise ValueError(f"the algorithm {self.name!r} has its own server step: remove flower and combine")
+
+        if self.flower and (self.server, self.server_lr, self.server_options) != ("SGD", 1.0, {}):
+            raise ValueError("a Flower strategy has its own server step: remove server, server_lr and server_options")
+        if self.flower_options and not self.flower:
+            raise ValueError('flower_options need a Flower strategy: name it, as in flower = "fedyogi"')
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Omit newer fields that have their default, because earlier releases reject unknown ones."""
+        return without_defaults(self, write(self), "options", "sha256", "flower", "flower_options")
+
+
+class Stop(Section):
+    """Early stopping: ends the run when a metric no longer improves."""
+
+    patience: int = Field(
+        default=0, ge=0, le=1_000_000, description="Rounds without a better value before the run ends. 0: never"
+    )
+    metric: MetricName = Field(
+        default="loss",
+        description="One of the recipe's metrics; name:min or name:max also states its direction",
+    )

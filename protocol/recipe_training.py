@@ -1,0 +1,281 @@
+"""The tables of a recipe that say how a client trains: [train] and [parallel]."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, SerializerFunctionWrapHandler, ValidationError, model_serializer, model_validator
+
+from .errors import OperatorError
+from .mistakes import mistakes
+from .recipe_base import OptimizerOptions, Section, without_defaults
+
+# The settings of [train] that make steps differ from each other, or between parameters.
+OPTIMIZER_SETTINGS = ("schedule", "warmup", "lr_factors", "weight_decays", "keep_optimizer")
+
+
+class Mixture(Section):
+    """How a client draws from several data sets, if its task's data is a dict."""
+
+    mode: Literal["mixed", "round-robin"] = Field(
+        default="mixed",
+        description="mixed: every batch has examples of all data sets; round-robin: one data set per batch, in turn",
+    )
+    weights: dict[str, Annotated[float, Field(gt=0, le=1e9)]] = Field(
+        default_factory=dict, description="Share of the drawn examples by data set; empty: proportional to size"
+    )
+    temperature: float = Field(
+        default=1.0,
+        ge=1,
+        le=1e6,
+        description="Shares are proportional to size ** (1 / temperature); large values make them equal",
+    )
+    batch_sizes: dict[str, Annotated[int, Field(ge=1, le=1 << 20)]] = Field(
+        default_factory=dict, description="round-robin: batch size by data set, instead of batch_size"
+    )
+
+    @model_validator(mode="after")
+    def _check_shares(self) -> Mixture:
+        if self.weights and self.temperature != 1:
+            raise ValueError("weights and temperature both set the shares: use one of them")
+        if self.batch_sizes and self.mode == "mixed":
+            raise ValueError('batch_sizes needs mode = "round-robin"; in mixed mode use weights')
+        return self
+
+
+class Distill(Section):
+    """Distillation: clients also learn from the outputs of the round's model."""
+
+    weight: float = Field(
+        default=0.0, ge=0, le=1e3, description="Weight of the divergence added to the task's loss; 0: no distillation"
+    )
+    temperature: float = Field(default=1.0, gt=0, le=100, description="Divides the logits of both models")
+
+
+class Train(Section):
+    """How each client trains."""
+
+    epochs: int = Field(default=1, ge=1, le=10_000, description="Passes over a client's data per round")
+    steps: int = Field(
+        default=0, ge=0, le=1_000_000, description="Optimizer steps per round instead of epochs; 0: whole epochs"
+    )
+    batch_size: int = Field(
+        default=32, ge=1, le=1 << 20, description="Examples per optimizer step, over all processes of a client"
+    )
+    micro_batch: Annotated[int, Field(ge=0, le=1 << 20)] | Literal["auto"] = Field(
+        default=0,
+        description="Examples per micro-batch; 0: whole batches; auto: halved when memory runs out",
+    )
+    optimizer: str = Field(
+        default="SGD",
+        pattern=r"^[A-Za-z]{1,32}$",
+        description="Any optimizer of torch.optim except LBFGS and SparseAdam",
+    )
+    lr: float = Field(default=0.01, gt=0, le=1e3, description="Learning rate of the clients")
+    optimizer_options: OptimizerOptions = Field(
+        default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
+    )
+    schedule: Literal["constant", "linear", "cosine"] = Field(
+        default="constant", description="How the learning rate falls to 0 over the whole run"
+    )
+    warmup: float = Field(
+        default=0.0, ge=0, le=1, description="Share of the run in which the learning rate rises from 0"
+    )
+    lr_factors: dict[str, Annotated[float, Field(ge=0, le=1e6)]] = Field(
+        default={}, description='Factor of the learning rate by parameter name, for example {"head.*" = 10}'
+    )
+    weight_decays: dict[str, Annotated[float, Field(ge=0, le=1e6)]] = Field(
+        default={}, description='Weight decay by parameter name, for example {"*.bias" = 0}'
+    )
+    keep_optimizer: bool = Field(default=False, description="Each client keeps its optimizer's state between rounds")
+    clip_norm: float = Field(default=0.0, ge=0, description="Clip each step's gradient to this norm; 0: no clipping")
+    precision: Literal["fp32", "bf16", "fp16", "auto"] = Field(
+        default="fp32",
+        description="Precision of training; auto: bf16 or fp16 if the hardware supports it",
+    )
+    compile: bool | Literal["inductor", "aot_eager", "eager"] = Field(
+        default=False, description="Compile the model with torch.compile; true: the inductor backend"
+    )
+    wire: Literal["fp32", "bf16"] = Field(
+        default="fp32",
+        description="Precision of plain updates in transfer; bf16 halves their size",
+    )
+    balanced: bool = Field(default=False, description="Draw every class of a client equally often")
+    mixture: Mixture = Mixture()
+    qat: bool = Field(default=False, description="Quantization-aware training, for export as int8")
+    keep_zeros: bool = Field(
+        default=False, description="Keep weights at zero that are zero in the round's model, to train pruned models"
+    )
+    distill: Distill = Distill()
+
+    @property
+    def grouped(self) -> bool:
+        """Whether parameters have different settings."""
+        return bool(self.lr_factors or self.weight_decays)
+
+    @property
+    def scheduled(self) -> bool:
+        """Whether the learning rate changes from step to step."""
+        return self.schedule != "constant" or self.warmup > 0
+
+    @property
+    def piece(self) -> int:
+        """Examples per micro-batch: a whole batch if not set, or if "auto" has not found a number yet."""
+        if self.micro_batch == "auto":
+            return self.batch_size
+        return self.micro_batch or self.batch_size
+
+    def batches_of(self, examples: int) -> int:
+        """Return the number of batches per epoch for this many examples."""
+        return -(-examples // self.batch_size)  # rounded up
+
+    def steps_over(self, examples: int) -> int:
+        """Return the number of optimizer steps per round for this many examples."""
+        return self.steps or self.epochs * self.batches_of(examples)
+
+    @model_validator(mode="after")
+    def _check_steps_or_epochs(self) -> Train:
+        if self.steps and self.epochs != type(self).model_fields["epochs"].default:
+            raise ValueError("train.steps replaces train.epochs: set one of them")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Omit fields with default values, because agents of release 0.1.0 reject unknown settings."""
+        newer_fields = ("wire", "balanced", "mixture", "qat", "keep_zeros", "distill", "steps", "compile")
+        return without_defaults(self, write(self), *newer_fields, *OPTIMIZER_SETTINGS)
+
+
+def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
+    """Return a round's [train]: the recipe's, with the settings that an algorithm replaces.
+
+    Args:
+        train: The recipe's settings.
+        changes: The new values, by name.
+        who: What asks for the changes, for the error's message.
+
+    Raises:
+        OperatorError: A setting is unknown or has an invalid value.
+    """
+    if not changes:
+        return train
+
+    values = train.model_dump() | dict(changes)
+    if "epochs" in changes and "steps" not in changes:  # only one of them may be set
+        values["steps"] = 0
+
+    try:
+        return Train.model_validate(values)
+    except ValidationError as error:
+        problems = "; ".join(map(str, mistakes(error, Train)))
+        raise OperatorError(f"{who} asks for settings that [train] does not take: {problems}") from None
+
+
+class Parallel(Section):
+    """How a client trains with several processes. A site's own table replaces the recipe's.
+
+    The number of processes is the product of `data`, `shard`, `tensor` and `pipeline`. The result is the same for all
+    of them, except for the order of sums.
+
+    If `reduce` is "allreduce", "bf16", "fp16" or "powersgd", gradients are summed at every step. With "local-sgd",
+    "gossip" (in a ring) and "gossip-pairs", each process trains its own model between two averages.
+    """
+
+    data: int = Field(
+        default=0,
+        ge=0,
+        le=1024,
+        description="Replicas of the model, each with a part of every batch; 0: as many as there are processes for",
+    )
+    reduce: Literal["allreduce", "bf16", "fp16", "powersgd", "local-sgd", "gossip", "gossip-pairs"] = Field(
+        default="allreduce", description="What replicas exchange to stay in step"
+    )
+    sync_every: int = Field(
+        default=8, ge=1, le=1_000_000, description="local-sgd and gossip: optimizer steps between averages"
+    )
+    shard: int = Field(
+        default=1, ge=1, le=1024, description="Processes that share a replica's weights, gradients and optimizer state"
+    )
+    tensor: int = Field(default=1, ge=1, le=1024, description="Processes that compute each large layer together")
+    pipeline: int = Field(
+        default=1, ge=1, le=1024, description="Pipeline stages: processes with consecutive layers each"
+    )
+    schedule: Literal["gpipe", "1f1b", "interleaved", "zero-bubble"] = Field(
+        default="1f1b", description="Order of a pipeline's micro-batches"
+    )
+    offload: bool = Field(default=False, description="Keep sharded tensors in main memory instead of GPU memory")
+    activation_checkpoint: bool = Field(
+        default=False, description="Save memory: keep only each block's input and compute the rest again"
+    )
+
+    @property
+    def local(self) -> bool:
+        """Whether replicas diverge between two averages."""
+        return self.reduce in ("local-sgd", "gossip", "gossip-pairs")
+
+    @property
+    def model(self) -> int:
+        """Number of processes that share one replica; 1: only the data is distributed."""
+        return self.shard * self.tensor * self.pipeline
+
+    @model_validator(mode="after")
+    def _check_combination(self) -> Parallel:
+        """Refuse settings that have no effect or don't work together.
+
+        `self.local` says that replicas only average now and then, and `self.model` counts the processes of one replica.
+        """
+        if not self.local and self.sync_every != type(self).model_fields["sync_every"].default:
+            raise ValueError(
+                f'parallel.sync_every is for local-sgd and gossip: reduce = "{self.reduce}" exchanges gradients at '
+                "every step"
+            )
+        if self.model > 1 and self.reduce != "allreduce":
+            raise ValueError(
+                f'parallel.reduce = "{self.reduce}" needs the whole model in each process: set shard, tensor and '
+                'pipeline to 1, or reduce = "allreduce"'
+            )
+        if self.offload and self.shard == 1:
+            raise ValueError("offload needs sharding: set shard to 2 or more, or offload = false")
+        if self.activation_checkpoint and self.pipeline > 1 and self.schedule == "zero-bubble":
+            raise ValueError(
+                'zero-bubble does not work with activation checkpointing: set schedule = "1f1b", or '
+                "activation_checkpoint = false"
+            )
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Omit newer fields that have their default, because agents of earlier releases reject unknown ones."""
+        newer_fields = [name for name in type(self).model_fields if name != "data"]
+        return without_defaults(self, write(self), *newer_fields)
+
+    def world(self, processes: int) -> int:
+        """Return the number of processes that train together: torch's world size.
+
+        With `data = 0`, there are as many whole replicas of the model as fit, so some processes may stay unused.
+
+        Args:
+            processes: The number of processes that the site has.
+
+        Raises:
+            OperatorError: They are too few, or the zero-bubble schedule is combined with other parallelism.
+        """
+        per_replica = self.model
+        needed = per_replica * max(self.data, 1)
+        if needed > processes:
+            sizes = {name: getattr(self, name) for name in ("data", "shard", "tensor", "pipeline")}
+            factors = [f"parallel.{name} = {size}" for name, size in sizes.items() if size > 1]
+            needed_text = "as many" if len(factors) == 1 else needed
+            raise OperatorError(
+                f"{' * '.join(factors)} needs {needed_text} processes, and this site has "
+                f"{processes}: lower it, or set processes in client.toml"
+            )
+
+        replicas = self.data or processes // per_replica
+        world_size = replicas * per_replica
+        if self.schedule == "zero-bubble" and 1 < self.pipeline < world_size:
+            raise OperatorError(
+                'zero-bubble works only with pipeline: set data, shard and tensor to 1, or schedule = "interleaved"'
+            )
+        return world_size

@@ -1,0 +1,32 @@
+"""The base classes of the views."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict
+
+from ..reasons import Reason, read
+
+
+class View(BaseModel):
+    """Base class of the views, which are immutable."""
+
+    model_config = ConfigDict(frozen=True)
+
+
+class Explained(View):
+    """A view with a reason.
+
+    Attributes:
+        reason: The reason's English text.
+        reason_data: Its code and values; None if it is from an earlier release, or not in the table of reasons.
+    """
+
+    reason: str = ""
+    reason_data: dict[str, Any] | None = None
+
+    @property
+    def why(self) -> Reason:
+        """The reason with its code and values."""
+        return read(self.reason, self.reason_data)

@@ -1,0 +1,277 @@
+"""Views of runs, with their metrics, versions and events."""
+
+# Pydantic copies mutable defaults, but ruff sees base classes only within a file.
+# ruff: noqa: RUF012
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Literal
+
+from ..reasons import Reason, read
+from ..recipe import Recipe
+from .base import Explained, View
+from .clients import SiteWait
+from .rounds import RoundView
+
+OVER = ("finished", "failed", "stopped")  # final states of a run; paused is not one
+
+
+class MetricPoint(View):
+    """A metric of one version over all clients that reported it.
+
+    Attributes:
+        value: The weighted mean.
+        count: The number of examples; 0 if it is suppressed, because its difference to another masked round's would be
+            a site's own.
+        sites: The clients of the round that measured it; empty if they are unknown or more than 100.
+    """
+
+    version: int
+    name: str
+    value: float
+    count: float
+    sites: tuple[str, ...] = ()
+
+
+class PrivacyView(View):
+    """The privacy that a run has spent. The epsilon is only meaningful together with the other fields.
+
+    Attributes:
+        value: The epsilon; None if it is infinite.
+        unit: Whose contribution is protected.
+        accountant: "rdp" during the run, and the tighter "pld" afterwards.
+        spent: The number of sums, including failed ones.
+        meaning: An explanation for users.
+    """
+
+    value: float | None
+    delta: float
+    unit: Literal["client", "example"]
+    accountant: Literal["rdp", "pld"]
+    assumptions: tuple[str, ...] = ()
+    budget: float = 0.0
+    spent: int = 0
+    meaning: str = ""
+
+    @property
+    def text(self) -> str:
+        """The epsilon with unit, delta and accountant, in one line."""
+        epsilon = "infinite" if self.value is None else f"{self.value:.3g}"
+        budget = f", budget {self.budget:g}" if self.budget else ""
+        return f"epsilon {epsilon} at delta {self.delta:g}, {self.unit}-level, by {self.accountant.upper()}{budget}"
+
+
+class SimulationView(View):
+    """The clients of a simulated run.
+
+    Attributes:
+        clients: Their number.
+        backend: The backend that trains them.
+        secure: The kind of masks: "real", "ideal" or "off".
+    """
+
+    clients: int
+    backend: str
+    secure: str
+
+
+class Missing(Explained):
+    """A client of a version's round that did not contribute."""
+
+    client: str
+
+
+class Best(View):
+    """The best value of a metric, and the first version that had it.
+
+    Attributes:
+        sites: Only versions that were measured at these sites compete.
+    """
+
+    version: int
+    value: float
+    sites: tuple[str, ...] = ()
+
+
+class RunView(Explained):
+    """A run as a row of a list.
+
+    Attributes:
+        paused_by: Who paused it; None if it is not paused; empty if the coordinator did, which resumes it when it can.
+        round: The number of completed rounds.
+        version: The number of the newest model.
+        has_model: False until a client has created version 0, if the run was started without a model.
+        created_by: The name of the account that started it.
+        owner: The id of that account. A later account with the same name has another id.
+        latest: The newest value of each metric.
+        best: The best value of each metric.
+        cause: In a failed run, the first client that its last round lost, and why.
+        code: The task's code, as the recipe demands it or most sites had it at first.
+        other_code: The code of each site where it ever differed; empty for an agent that is too old for the recipe.
+        test_only: The sites that training rounds leave out.
+    """
+
+    id: str
+    name: str
+    state: Literal["running", "paused", "finished", "failed", "stopped"]
+    paused_by: str | None = None
+    recipe: Recipe
+    round: int
+    rounds: int
+    version: int
+    has_model: bool = True
+    created_at: datetime
+    finished_at: datetime | None
+    created_by: str = ""
+    owner: str = ""
+    latest: dict[str, float] = {}
+    best: dict[str, Best] = {}
+    cause: Missing | None = None
+    code: str = ""
+    other_code: dict[str, str] = {}
+    test_only: tuple[str, ...] = ()
+    privacy: PrivacyView | None = None
+    simulation: SimulationView | None = None
+    description: str = ""
+    tags: tuple[str, ...] = ()
+
+    @property
+    def metric(self) -> str:
+        """The metric that tells which version is best; empty if nothing is measured.
+
+        It is a validation metric; without one, that of early stopping; otherwise the accuracy, or the first one.
+        """
+        if validation_metric := self.recipe.selects_by:
+            return validation_metric if validation_metric in self.best else ""
+        if self.recipe.stop.patience and self.recipe.stop.metric in self.best:
+            return self.recipe.stop.metric
+        candidates = ("accuracy", *self.recipe.metrics, *sorted(self.best))
+        return next((name for name in candidates if name in self.best), "")
+
+    @property
+    def over(self) -> bool:
+        """Whether it has finished, failed or been stopped."""
+        return self.state in OVER
+
+    @property
+    def word(self) -> str:
+        """The state for display. A simulation without a running process is paused, and "interrupted"."""
+        return "interrupted" if self.simulation and self.state == "paused" else self.state
+
+
+class RunEstimate(View):
+    """Estimates for a run before it starts. Bytes are per client and round, without HTTP overhead.
+
+    Attributes:
+        needed: The minimum number of clients for a round.
+        asked: The number of clients per round; 0 for all that are online.
+        online: The number of clients that are available now.
+        creators: For a run without a model, how many of the available clients can create one. Bytes are then 0.
+        worker_bytes: The memory of the coordinator's aggregation worker; 0 if it is unknown.
+        privacy: The privacy spent after all rounds, if the run protects whole clients.
+    """
+
+    rounds: int
+    download_bytes: int
+    upload_bytes: int
+    needed: int
+    asked: int
+    online: int
+    creators: int | None = None
+    worker_bytes: int = 0
+    privacy: PrivacyView | None = None
+
+    @property
+    def bytes_of_client(self) -> int:
+        """Traffic of a client in every round: each round's model and update, and the final model for evaluation."""
+        return self.rounds * (self.download_bytes + self.upload_bytes) + self.download_bytes
+
+
+class SiteReport(View):
+    """What a client reported in a plain round.
+
+    Attributes:
+        weight: The weight of its update.
+        metrics: The means of its metrics, unless its policy hides them.
+        compare: Whether it allows pages to show them. Agents of release 0.1 have no such policy: they neither allow
+            nor hide.
+    """
+
+    client: str
+    version: int
+    weight: float
+    metrics: dict[str, float] = {}
+    compare: bool = False
+
+
+class RunDetail(View):
+    """A run with its rounds.
+
+    Attributes:
+        reports: What the clients of the newest committed round reported; empty in masked runs.
+        forecast: The epsilon if each remaining round is summed once; None if there is no bound.
+        waits: The sites that keep the current round from starting or from ending.
+    """
+
+    run: RunView
+    current: RoundView | None
+    rounds: tuple[RoundView, ...] = ()
+    metrics: tuple[MetricPoint, ...] = ()
+    reports: tuple[SiteReport, ...] = ()
+    forecast: float | None = None
+    waits: tuple[SiteWait, ...] = ()
+
+
+class VersionView(View):
+    """A model after a round. Version 0 is the initial model, without parent and contributors.
+
+    In a list of all runs' versions, `who` and `missing` are empty, to keep it short.
+
+    Attributes:
+        who: The names of the clients that contributed.
+        missing: The clients of its round that did not.
+        sites: By metric, the number of sites that measured it; 0 if that is suppressed or unknown.
+        examples: By metric, the number of examples that it was measured on; 0 if that is suppressed or unknown.
+        aliases: The names that point to it now.
+    """
+
+    run: str
+    run_name: str
+    n: int
+    sha256: str
+    bytes: int
+    parent: str | None
+    contributors: int
+    who: tuple[str, ...] = ()
+    missing: tuple[Missing, ...] = ()
+    created_at: datetime
+    metrics: dict[str, float] = {}
+    sites: dict[str, int] = {}
+    examples: dict[str, float] = {}
+    aliases: tuple[str, ...] = ()
+    deleted: bool = False
+
+
+class ManifestView(View):
+    """The manifest of a committed round; `sha256` is the hash of its text, which the next manifest contains."""
+
+    round: int
+    attempt: int
+    sha256: str
+    at: datetime
+
+
+class EventView(View):
+    """One row of the event log, the source of all live updates."""
+
+    id: int
+    at: datetime
+    run: str | None
+    kind: str
+    data: dict[str, Any] = {}
+
+    @property
+    def why(self) -> Reason:
+        """The reason in `data` with its code and values; empty if there is none."""
+        return read(str(self.data.get("reason", "")), self.data.get("reason_data"))
