@@ -23,8 +23,8 @@ from .sequential import Sequential
 Message = dict[str, Any]  # a JSON value
 
 
-class Either:
-    """Both ways to train clients in a worker process, on one thread."""
+class WorkerTrainer:
+    """The sequential and the vectorized backend of a worker process, which computes on one thread."""
 
     def __init__(
         self,
@@ -33,22 +33,38 @@ class Either:
         layout: Layout,
         home: Path,
         *,
-        own: LocalState | None = None,
+        local_state: LocalState | None = None,
         on_client: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """Arguments as for `Sequential`."""
+        """Limit torch to one thread and set up sequential training. The vectorized backend is created on first use.
+
+        Args:
+            layout: The names, shapes and types of the model's tensors.
+            home: This worker's folder for updates.
+            local_state: Where clients keep their state between rounds; by default in `home`.
+            on_client: Called before each client that is trained sequentially, with its index in the job's cohort.
+        """
         torch.set_num_threads(1)
-        # not installed on other machines
-        server = recipe.strategy.model_copy(update={"flower": "", "flower_options": {}})
-        recipe = recipe.model_copy(update={"strategy": server})
+
+        # A worker does not need the server's Flower strategy, which may not be installed on other machines.
+        strategy = recipe.strategy.model_copy(update={"flower": "", "flower_options": {}})
+        recipe = recipe.model_copy(update={"strategy": strategy})
+
         self._federation = federation
         self._recipe = recipe
         self._layout = layout
-        self._sequential = Sequential(federation, recipe, layout, home, own=own, on_client=on_client)
+        self._sequential = Sequential(federation, recipe, layout, home, local_state=local_state, on_client=on_client)
         self._vectorized: Vectorized | None = None
 
     def part(self, work: CohortJob, *, together: bool) -> PartialSum:
-        """The sum of these clients in a plain round; raises Unsuited if they can't be trained together."""
+        """Return the sum over the job's clients in a plain round.
+
+        Args:
+            together: Whether to train them in one computation instead of one after the other.
+
+        Raises:
+            Unsuited: They can't be trained together.
+        """
         if not together:
             return self._sequential.part(work)
         if self._vectorized is None:
@@ -56,12 +72,12 @@ class Either:
         return self._vectorized.part(work)
 
     def each(self, work: CohortJob) -> Iterator[tuple[str, Result]]:
-        """The same as `Trainer.each`."""
+        """Train the clients one after the other and yield their results, as `CohortTrainer.each` does."""
         return self._sequential.each(work)
 
 
 def suits_vectorized(federation: Federation, recipe: Recipe, layout: Layout) -> bool:
-    """Whether workers should first try to train clients together."""
+    """Return whether workers should first try to train clients together."""
     try:
         Vectorized(federation, recipe, layout)
     except Unsuited:
@@ -70,23 +86,29 @@ def suits_vectorized(federation: Federation, recipe: Recipe, layout: Layout) -> 
 
 
 def error_message(error: Exception) -> Message:
-    """An error as JSON, for `error_of`."""
+    """Return an error as JSON, from which `error_from_message` rebuilds it in the parent process."""
     notes: list[str] = getattr(error, "__notes__", [])
     trace = "".join(traceback.format_exception(error))
     return {"error": type(error).__name__, "text": getattr(error, "detail", str(error)), "notes": notes, "trace": trace}
 
 
-def error_of(reported: Message) -> Exception:
-    """The error that a worker reported. An error class of the task becomes a RuntimeError with its name."""
-    known: dict[str, Callable[[str], Exception]] = {
-        kind.__name__: kind for kind in (OperatorError, NoTrainingData, ContractViolated, BadUpdate, Unsuited)
+def error_from_message(message: Message) -> Exception:
+    """Rebuild the error that a worker reported with `error_message`.
+
+    The errors that the simulation handles keep their class. Any other, such as one of the task, becomes a RuntimeError
+    with the original class name and the worker's traceback.
+    """
+    known_classes: dict[str, Callable[[str], Exception]] = {
+        cls.__name__: cls for cls in (OperatorError, NoTrainingData, ContractViolated, BadUpdate, Unsuited)
     }
-    if reported["error"] in known:
-        error = known[reported["error"]](reported["text"])
+    class_name = message["error"]
+    if class_name in known_classes:
+        error = known_classes[class_name](message["text"])
     else:
-        error = RuntimeError(f"{reported['error']}: {reported['text']}")
-    for note in reported["notes"]:
+        error = RuntimeError(f"{class_name}: {message['text']}")
+
+    for note in message["notes"]:
         error.add_note(note)
-    if reported["error"] not in known:
-        error.add_note(f"in a worker process:\n{reported['trace']}")
+    if class_name not in known_classes:
+        error.add_note(f"in a worker process:\n{message['trace']}")
     return error

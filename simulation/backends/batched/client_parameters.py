@@ -25,78 +25,111 @@ REPLAYED = frozenset({"SGD", "Adam", "AdamW", "RMSprop"})
 
 
 class ClientParameters:
-    """A copy of each parameter for each client, updated by one torch optimizer."""
+    """A copy of each parameter for each client, updated by one torch optimizer.
+
+    Attributes:
+        values: The stacked copies by parameter name, (A, …) each.
+    """
 
     def __init__(self, start: Mapping[str, Tensor], clients: int, train: Train, mu: float) -> None:
-        self._start = {name: t.detach() for name, t in start.items()}
+        """Copy the parameters in `start` for each client. `mu` is the strength of the proximal term towards them."""
+        self._start = {name: tensor.detach() for name, tensor in start.items()}
         self._train = train
         self._mu = mu
         self._active = clients
-        self.values = {n: nn.Parameter(t.repeat(clients, *(1 for _ in t.shape))) for n, t in self._start.items()}
-        values = self.values.values()
+        self.values = {
+            name: nn.Parameter(tensor.repeat(clients, *[1] * tensor.ndim)) for name, tensor in self._start.items()
+        }
+
+        parameters = self.values.values()
         options = train.optimizer_options
-        self._optimizer = build(train.optimizer, values, train.lr, options, foreach=None) if start else None
-        if self._optimizer and train.optimizer in REPLAYED and replays(next(iter(values)).device):
+        # There is nothing to optimize here if all layers use the low-rank form.
+        self._optimizer = build(train.optimizer, parameters, train.lr, options, foreach=None) if start else None
+        if self._optimizer and train.optimizer in REPLAYED and replays(next(iter(parameters)).device):
             self._optimizer.param_groups[0]["capturable"] = True  # keeps the step counters on the device
 
     @torch.no_grad()
     def restart(self) -> None:
         """Reset all clients to the version's weights, and the optimizer, without allocating memory."""
-        for name, value in self.values.items():
-            value.copy_(self._start[name])
-        for state in self._optimizer.state.values() if self._optimizer else ():
+        for name, parameter in self.values.items():
+            parameter.copy_(self._start[name])
+        if not self._optimizer:
+            return
+        for state in self._optimizer.state.values():
             for tensor in state.values():
                 if isinstance(tensor, Tensor):
                     tensor.zero_()
 
     def narrow(self, active: int, weights: Sequence[float], sums: Sums) -> None:
-        """Continue with the first `active` clients. The changes of the others are added to the sums."""
+        """Continue with only the first `active` clients, and add the weighted updates of the others to the sums.
+
+        `weights` has an entry for every client of the group.
+        """
         if active == self._active:
             return
-        self._add(active, weights, sums)
+
+        self._add_clients_from(active, weights, sums)
         if self._optimizer is not None:
             # New tensors, because autograd remembers the shape for which it first computed a gradient.
             for name, old in [*self.values.items()]:
-                new = self.values[name] = nn.Parameter(old.detach()[:active])
+                new = nn.Parameter(old.detach()[:active])
+                self.values[name] = new
                 state: dict[str, Any] = self._optimizer.state.pop(old, {})
-                like = {k: isinstance(v, Tensor) and v.shape == old.shape for k, v in state.items()}
-                self._optimizer.state[new] = {k: v[:active] if like[k] else v for k, v in state.items()}
+                # State with the parameter's shape, such as momentum, has a row per client. A step counter is shared.
+                self._optimizer.state[new] = {
+                    key: entry[:active] if isinstance(entry, Tensor) and entry.shape == old.shape else entry
+                    for key, entry in state.items()
+                }
             self._optimizer.param_groups[0]["params"] = [*self.values.values()]
         self._active = active
 
     def step(self) -> None:
-        """Apply the gradients like `Stepper.step`: proximal term, clipping per client, optimizer step, reset."""
+        """Update all active clients with their gradients, as the engine's `Stepper.step` does for one.
+
+        This adds the proximal term, clips each client's gradient, steps the optimizer and clears the gradients.
+        """
         if self._optimizer is None:
             return
+
         if self._mu:  # the proximal term also applies to parameters that the batch did not use
-            for value in self.values.values():
-                if value.grad is None:
-                    value.grad = torch.zeros_like(value)
-        live = [(v, v.grad, self._start[n]) for n, v in self.values.items() if v.grad is not None]
+            for parameter in self.values.values():
+                if parameter.grad is None:
+                    parameter.grad = torch.zeros_like(parameter)
+        gradients = {name: parameter.grad for name, parameter in self.values.items() if parameter.grad is not None}
+
         with torch.no_grad():
             if self._mu:
-                for value, grad, start in live:
-                    grad.add_(value, alpha=self._mu).sub_(start, alpha=self._mu)
-            if self._train.clip_norm and live:
-                squares_A = sum(grad.flatten(1).square().sum(1) for _, grad, _ in live)
-                assert isinstance(squares_A, Tensor)
-                factor_A = (self._train.clip_norm / (squares_A.sqrt() + 1e-6)).clamp(max=1.0)
-                for _, grad, _ in live:
-                    grad.mul_(factor_A.view(-1, *(1 for _ in grad.shape[1:])))
+                for name, gradient in gradients.items():  # add mu · (weights - start)
+                    gradient.add_(self.values[name], alpha=self._mu).sub_(self._start[name], alpha=self._mu)
+            if self._train.clip_norm and gradients:
+                _clip_per_client([*gradients.values()], self._train.clip_norm)
+
         self._optimizer.step()
         self._optimizer.zero_grad()
 
     def finish(self, weights: Sequence[float], sums: Sums) -> None:
-        """Add the changes of the remaining clients to the sums."""
-        self._add(0, weights, sums)
+        """Add the weighted updates of the remaining clients to the sums."""
+        self._add_clients_from(0, weights, sums)
 
-    def _add(self, first: int, weights: Sequence[float], sums: Sums) -> None:
+    def _add_clients_from(self, first: int, weights: Sequence[float], sums: Sums) -> None:
+        """Add the weighted updates of the active clients from number `first` on to the sums."""
         if self.values:
             device = next(iter(self.values.values())).device
-            self.add(torch.tensor(weights[first : self._active], dtype=torch.float64, device=device), sums, first)
+            weight_A = torch.tensor(weights[first : self._active], dtype=torch.float64, device=device)
+            self.add_updates(weight_A, sums, first)
 
-    def add(self, weight_A: Tensor, sums: Sums, first: int = 0) -> None:
-        """Add the changes of the clients from number `first` on, times their weights (float64), to the sums."""
-        for name, value in self.values.items():
-            moved = (value.detach()[first:] - self._start[name]).double()
-            sums[name] += torch.tensordot(weight_A, moved, 1)
+    def add_updates(self, weight_A: Tensor, sums: Sums, first: int = 0) -> None:
+        """Add the updates of the clients from number `first` on, times their weights (float64), to the sums."""
+        for name, parameter in self.values.items():
+            update_A = (parameter.detach()[first:] - self._start[name]).double()
+            sums[name] += torch.tensordot(weight_A, update_A, 1)
+
+
+def _clip_per_client(gradients: Sequence[Tensor], max_norm: float) -> None:
+    """Scale stacked gradients, (A, …) each, in place as torch's `clip_grad_norm_` would for each client alone."""
+    squared_norm_A = sum(gradient.flatten(1).square().sum(1) for gradient in gradients)
+    assert isinstance(squared_norm_A, Tensor)
+    factor_A = (max_norm / (squared_norm_A.sqrt() + 1e-6)).clamp(max=1.0)
+    for gradient in gradients:
+        trailing_ones = [1] * (gradient.ndim - 1)
+        gradient.mul_(factor_A.view(-1, *trailing_ones))

@@ -15,33 +15,39 @@ from torch import Tensor, nn
 
 from .threads import by_clients
 
-LAST = torch.channels_last  # the fastest format for oneDNN; max_pool2d is ten times as fast
-
+CHANNELS_LAST = torch.channels_last  # the fastest format for oneDNN; max_pool2d is ten times as fast
 
 Layer = Callable[..., Tensor]  # takes rows and weights; called by several threads
 
 
 class ConvPrefix(nn.Module):
-    """These layers with each client's own weights, for inputs that need no gradient."""
+    """The first layers of a model, run with each client's own weights. Their input gets no gradient."""
 
     def __init__(
-        self, layers: Sequence[tuple[Layer, tuple[str, ...]]], values: Callable[[], tuple[int, Mapping[str, Tensor]]]
+        self,
+        layers: Sequence[tuple[Layer, tuple[str, ...]]],
+        get_weights: Callable[[], tuple[int, Mapping[str, Tensor]]],
     ) -> None:
-        """layers: each with the names of its weights. values: the number of clients, and all weights by name."""
+        """Combine layers into one module.
+
+        Args:
+            layers: Each layer with the names of the weights that it takes after the rows.
+            get_weights: Returns the current number of active clients, and their stacked weights by name.
+        """
         super().__init__()
         self._layers = layers
-        self._values = values
+        self._get_weights = get_weights
 
     def forward(self, rows_R: Tensor) -> Tensor:
-        active, values = self._values()
-        own = [values[name] for _, names in self._layers for name in names]
-        return _Apply.apply(self, active, rows_R, *own)  # pyright: ignore[reportReturnType]: untyped in torch
+        active, stacked_by_name = self._get_weights()
+        stacked_weights = [stacked_by_name[name] for _, names in self._layers for name in names]
+        return _Apply.apply(self, active, rows_R, *stacked_weights)  # pyright: ignore[reportReturnType]: untyped in torch
 
-    def alone(self, rows_B: Tensor, weights: Sequence[Tensor]) -> Tensor:
-        """The layers' output for one client."""
-        left = iter(weights)
+    def forward_client(self, rows_B: Tensor, weights: Sequence[Tensor]) -> Tensor:
+        """Return the layers' output for one client, given its weights in the order in which the layers take them."""
+        remaining_weights = iter(weights)
         for layer, names in self._layers:
-            rows_B = layer(rows_B, *islice(left, len(names)))
+            rows_B = layer(rows_B, *islice(remaining_weights, len(names)))
         return rows_B
 
 
@@ -49,42 +55,50 @@ class _Apply(torch.autograd.Function):
     """A `ConvPrefix` as an autograd function. Each client has its own graph, which only its thread uses."""
 
     @staticmethod
-    def forward(ctx: Any, front: ConvPrefix, active: int, rows_R: Tensor, *values: Tensor) -> Tensor:
+    def forward(ctx: Any, prefix: ConvPrefix, active: int, rows_R: Tensor, *stacked_weights: Tensor) -> Tensor:
+        """Run the layers for each client with its slice of the stacked weights, and concatenate the outputs."""
         rows_AB = rows_R.unflatten(0, (active, -1))
-        made: list[tuple[Tensor, list[Tensor]]] = [(rows_R, [])] * active
+        # Each client's output and the weights that it came from. The threads replace these placeholders.
+        graphs: list[tuple[Tensor, list[Tensor]]] = [(rows_R, [])] * active
 
-        def run(part: range) -> None:
-            for k in part:
-                weights = [_last(value[k].detach()).requires_grad_() for value in values]
+        def run_clients(clients: range) -> None:
+            for k in clients:
+                weights = [_to_channels_last(weight_A[k].detach()).requires_grad_() for weight_A in stacked_weights]
                 with torch.enable_grad():
-                    made[k] = front.alone(_last(rows_AB[k]), weights), weights
+                    graphs[k] = prefix.forward_client(_to_channels_last(rows_AB[k]), weights), weights
 
-        by_clients(active, run)
-        ctx.made = made
-        ctx.values = values
-        return torch.cat([out.detach() for out, _ in made])
+        by_clients(active, run_clients)
+        ctx.graphs = graphs
+        ctx.stacked_weights = stacked_weights
+        return torch.cat([output.detach() for output, _ in graphs])
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> tuple[Tensor | None, ...]:
-        made: list[tuple[Tensor, list[Tensor]]] = ctx.made
-        found = [torch.empty_like(value) for value in ctx.values]
-        gradient_AB = gradients[0].unflatten(0, (len(made), -1))
+        """Differentiate each client's graph in parallel, and return the stacked gradients of the weights."""
+        graphs: list[tuple[Tensor, list[Tensor]]] = ctx.graphs
+        stacked_gradients = [torch.empty_like(weight_A) for weight_A in ctx.stacked_weights]
+        output_gradient_AB = gradients[0].unflatten(0, (len(graphs), -1))
 
-        def run(part: range) -> None:
-            for k in part:
-                out, weights = made[k]
-                for into, gradient in zip(found, torch.autograd.grad(out, weights, gradient_AB[k]), strict=True):
-                    into[k] = gradient
+        def run_clients(clients: range) -> None:
+            for k in clients:
+                output, weights = graphs[k]
+                client_gradients = torch.autograd.grad(output, weights, output_gradient_AB[k])
+                for gradient_A, gradient in zip(stacked_gradients, client_gradients, strict=True):
+                    gradient_A[k] = gradient
+                del client_gradients  # free them before the next client allocates its own
 
-        by_clients(len(made), run)
-        del ctx.made
-        return None, None, None, *found
+        by_clients(len(graphs), run_clients)
+        del ctx.graphs
+        return None, None, None, *stacked_gradients  # prefix, active and rows_R have no gradient
 
 
-def _last(t: Tensor) -> Tensor:
-    """Convert to channels-last. With a single channel, only the strides differ."""
-    if t.ndim != 4:
-        return t
-    _, channels, height, width = t.shape
+def _to_channels_last(tensor: Tensor) -> Tensor:
+    """Convert a 4-D tensor to channels-last, and return others as they are.
+
+    With a single channel, only the strides differ between the formats, so they are set explicitly.
+    """
+    if tensor.ndim != 4:
+        return tensor
+    _, channels, height, width = tensor.shape
     strides = channels * height * width, 1, channels * width, channels
-    return t.contiguous(memory_format=LAST).as_strided(t.shape, strides)
+    return tensor.contiguous(memory_format=CHANNELS_LAST).as_strided(tensor.shape, strides)

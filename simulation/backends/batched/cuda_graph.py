@@ -9,11 +9,11 @@ from functools import cache
 import torch
 
 DEVICES = frozenset({"cuda"})
-FIRST = 2  # number of normal runs before recording, in which libraries and optimizers initialize
+WARM_UP_CALLS = 2  # number of normal runs before recording, in which libraries and optimizers initialize
 
 
 def replays(device: torch.device) -> bool:
-    """Whether recording is useful on this device."""
+    """Return whether work on this device is recorded as CUDA graphs and replayed."""
     return device.type in DEVICES
 
 
@@ -26,45 +26,47 @@ class GraphedWork:
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
-        self._times = 0
+        self._calls = 0
         self._replay: Callable[[], None] | None = None
 
     def __call__(self) -> None:
-        if self._times == FIRST:
+        """Run the work: normally during the warm-up calls, then by replaying its graph."""
+        if self._calls == WARM_UP_CALLS:
             try:
                 self._replay = record(self._work)
             except RuntimeError:  # CUDA's "operation not permitted when stream is capturing"
                 self._replay = self._work
-        self._times += 1
+        self._calls += 1
+
         if self._replay is not None:
             self._replay()
             return
-        with _beside():
+        with _on_recording_stream():
             self._work()
 
 
 def record(work: Callable[[], None]) -> Callable[[], None]:
-    """Record the work as a CUDA graph, without running it."""
+    """Record the work as a CUDA graph without running it, and return a function that replays it."""
     graph = torch.cuda.CUDAGraph()
-    with torch.cuda.graph(graph, stream=_stream()):
+    with torch.cuda.graph(graph, stream=_recording_stream()):
         work()
     return graph.replay
 
 
 @contextmanager
-def _beside() -> Generator[None]:
-    """Use the recording stream, so that libraries create their per-stream state there."""
+def _on_recording_stream() -> Generator[None]:
+    """Run the block on the recording stream, so that libraries create their per-stream state there."""
     if not torch.cuda.is_available():
         yield
         return
-    usual = torch.cuda.current_stream()
-    own = _stream()
-    own.wait_stream(usual)
-    with torch.cuda.stream(own):
+    caller_stream = torch.cuda.current_stream()
+    recording_stream = _recording_stream()
+    recording_stream.wait_stream(caller_stream)
+    with torch.cuda.stream(recording_stream):
         yield
-    usual.wait_stream(own)
+    caller_stream.wait_stream(recording_stream)
 
 
 @cache
-def _stream() -> torch.cuda.Stream:
+def _recording_stream() -> torch.cuda.Stream:
     return torch.cuda.Stream()

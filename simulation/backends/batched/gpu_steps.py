@@ -21,13 +21,13 @@ from .examples import Group
 from .losses import Loss
 
 
-def suits(train: Train) -> bool:
-    """Whether an optimizer's steps can be replayed. SGD's first step differs if there is dampening."""
+def can_replay_optimizer(train: Train) -> bool:
+    """Return whether the optimizer's steps can be replayed. With dampening, SGD's first step differs from the rest."""
     return train.optimizer in REPLAYED and not train.optimizer_options.get("dampening")
 
 
 class Lockstep:
-    """K clients of one model.
+    """K copies of one model that all take every step, so that one recorded CUDA graph serves for all steps.
 
     Clients with fewer steps are summed after their last one and continue with zero gradients.
     """
@@ -41,19 +41,33 @@ class Lockstep:
         train: Train,
         mu: float,
     ) -> None:
-        """forward: (R, …) to (R, …), with the weights in `values`. loss: of each row, (R,)."""
+        """Allocate the clients' weights and the tensors that the graphs use.
+
+        Args:
+            forward: The model for all clients, from (R, …) to (R, …). It must use the weights in `values`.
+            loss: A function of output and target that returns the loss of each row, (R,).
+            start: The model's trainable parameters, which hold the version's weights in each round.
+            clients: K.
+            train: The settings of the optimizer.
+            mu: The strength of the proximal term.
+        """
         self._forward = forward
         self._loss = loss
         self.clients = clients
         self._stacked = ClientParameters(start, clients, train, mu)
-        self._scheduled: tuple[Any, Any] = None, None
-        self._given: tuple[Tensor, ...] = ()  # inputs, targets and weights of a step's rows
-        self._step = GraphedWork(self._one_step)
-        self._leave = GraphedWork(self._add)
+        self._schedule_key: tuple[list[int], list[float]] | None = None  # the sizes and weights of the cached schedule
+        self._schedule: Any = None
+
+        # A CUDA graph always uses the same memory, so its arguments and results are copied to and from these tensors.
+        self._step_tensors: tuple[Tensor, ...] = ()  # the inputs, targets and shares of a step's rows
+        self._run_step = GraphedWork(self._one_step)
+        self._sum_finished_clients = GraphedWork(self._add)
         first = next(iter(start.values()))
-        self._total = torch.zeros((), dtype=torch.float64, device=first.device)
+        self._loss_sum = torch.zeros((), dtype=torch.float64, device=first.device)
         self._weight_K = torch.zeros(clients, dtype=torch.float64, device=first.device)
-        self._sums: Sums = {n: torch.zeros(t.shape, dtype=torch.float64, device=t.device) for n, t in start.items()}
+        self._sums: Sums = {
+            name: torch.zeros(tensor.shape, dtype=torch.float64, device=tensor.device) for name, tensor in start.items()
+        }
 
     @property
     def values(self) -> Mapping[str, nn.Parameter]:
@@ -61,73 +75,95 @@ class Lockstep:
         return self._stacked.values
 
     def train(self, group: Group, weights: Sequence[float], sums: Sums) -> Tensor:
-        """Train a group of K clients from the version's weights. Adds to the sums, and returns the sum of the losses.
+        """Train a group of K clients from the version's weights, and return the sum of their losses.
 
-        weights: clients with weight 0 only fill the group.
+        Args:
+            weights: Each client's weight in the mean. Clients with the weight 0 only fill the group.
+            sums: The clients' weighted updates are added to these.
         """
         self._stacked.restart()
-        for total in (self._total, *self._sums.values()):
+        for total in (self._loss_sum, *self._sums.values()):
             total.zero_()
-        share_SR, leaving = self._schedule(group, weights)
-        inputs = group.inputs_KN.flatten(0, 1)
-        targets = group.target_SKB.flatten(1, 2)
-        at_SR = group.at_SKB.flatten(1)
-        if not self._given:
-            self._given = inputs[at_SR[0]], targets[0].clone(), share_SR[0].clone()
-        for number, at_R in enumerate(at_SR.unbind()):
-            torch.index_select(inputs, 0, at_R, out=self._given[0])
-            self._given[1].copy_(targets[number])
-            self._given[2].copy_(share_SR[number])
-            self._step()
-            if number in leaving:
-                self._weight_K.copy_(leaving[number])
-                self._leave()
+
+        share_SR, finishing_weights = self._get_schedule(group, weights)
+        all_inputs = group.inputs_KN.flatten(0, 1)
+        target_SR = group.target_SKB.flatten(1, 2)
+        index_SR = group.index_SKB.flatten(1)
+        if not self._step_tensors:
+            self._step_tensors = all_inputs[index_SR[0]], target_SR[0].clone(), share_SR[0].clone()
+        inputs_R, target_R, share_R = self._step_tensors
+
+        for step, index_R in enumerate(index_SR.unbind()):
+            torch.index_select(all_inputs, 0, index_R, out=inputs_R)
+            target_R.copy_(target_SR[step])
+            share_R.copy_(share_SR[step])
+            self._run_step()
+            if step in finishing_weights:
+                self._weight_K.copy_(finishing_weights[step])
+                self._sum_finished_clients()
+
         for name, total in self._sums.items():
             sums[name] += total
-        return self._total.clone()
+        return self._loss_sum.clone()
 
-    def _schedule(self, group: Group, weights: Sequence[float]) -> tuple[Tensor, dict[int, Tensor]]:
-        """Each example's share of its client's step, (S, R), and the weights of clients by their last step.
+    def _get_schedule(self, group: Group, weights: Sequence[float]) -> tuple[Tensor, dict[int, Tensor]]:
+        """Return how much each row counts in each step, and when each client's update is summed.
 
-        Cached, because most clients of a federation have the same size.
+        The last schedule is cached, because most clients of a federation have the same size.
+
+        Returns:
+            First, each row's share of its client's mean loss, (S, R). It is 1 / the size of the batch, or 0 for padding
+            and for clients with the weight 0. Second, for each step that is some client's last, the weights (K,) of
+            the clients that finish there, with 0 for the others.
         """
-        about = group.sizes, [*weights]
-        if self._scheduled[0] != about:
+        key = group.sizes, [*weights]
+        if self._schedule_key != key:
             sizes_SK = group.sizes_SK
             weight_K = torch.tensor(weights, dtype=torch.float64)
-            valid_SKB = torch.arange(group.at_SKB.shape[2]) < (sizes_SK * (weight_K > 0)).unsqueeze(2)
-            share_SR = (valid_SKB / sizes_SK.clamp(min=1).double().unsqueeze(2)).flatten(1)
-            last_SK = (sizes_SK > 0) & (torch.cat([sizes_SK[1:], torch.zeros_like(sizes_SK[:1])]) == 0)
-            device = self._total.device
-            leaving = {n: (weight_K * last_K).to(device) for n, last_K in enumerate(last_SK) if last_K.any()}
-            self._scheduled = about, (share_SR.to(device), leaving)
-        return self._scheduled[1]
+            counted_rows_SK = sizes_SK * (weight_K > 0)
+            is_counted_SKB = torch.arange(group.index_SKB.shape[2]) < counted_rows_SK.unsqueeze(2)
+            share_SR = (is_counted_SKB / sizes_SK.clamp(min=1).double().unsqueeze(2)).flatten(1)
+
+            next_sizes_SK = torch.cat([sizes_SK[1:], torch.zeros_like(sizes_SK[:1])])
+            is_last_SK = (sizes_SK > 0) & (next_sizes_SK == 0)
+            device = self._loss_sum.device
+            finishing_weights = {
+                step: (weight_K * is_last_K).to(device) for step, is_last_K in enumerate(is_last_SK) if is_last_K.any()
+            }
+            self._schedule = share_SR.to(device), finishing_weights
+            self._schedule_key = key
+        return self._schedule
 
     def _one_step(self) -> None:
-        inputs_R, target_R, share_R = self._given
+        """Take one optimizer step for all clients on the rows in `_step_tensors`, and add to the sum of the losses."""
+        inputs_R, target_R, share_R = self._step_tensors
         loss_R = self._loss(self._forward(inputs_R), target_R)
-        values = [*self.values.values()]
-        gradients = torch.autograd.grad((loss_R * share_R).sum(), values, allow_unused=True)
-        for value, gradient in zip(values, gradients, strict=True):
-            value.grad = gradient
+        parameters = [*self.values.values()]
+        gradients = torch.autograd.grad((loss_R * share_R).sum(), parameters, allow_unused=True)
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
         self._stacked.step()
-        self._total += torch.where(share_R > 0, loss_R.detach(), 0).sum()
+        self._loss_sum += torch.where(share_R > 0, loss_R.detach(), 0).sum()
 
     def _add(self) -> None:
-        self._stacked.add(self._weight_K, self._sums)
+        """Add the clients' updates, times the weights in `_weight_K`, to the sums."""
+        self._stacked.add_updates(self._weight_K, self._sums)
 
 
-def by_rows(loss: Loss, output_R: Tensor, target_R: Tensor) -> Loss | None:
-    """The loss of each row, (R,), for a loss that is a sum over rows; None if it can't be determined."""
-    rows: Loss = vmap(lambda output, target: loss(output.unsqueeze(0), target.unsqueeze(0)))
+def make_row_loss(loss: Loss, output_R: Tensor, target_R: Tensor) -> Loss | None:
+    """Turn a summed loss into a function that returns the loss of each row, (R,).
+
+    Returns None if vmap can't run the loss, or if the rows of this sample don't add up to the loss of the whole sample.
+    """
+    row_loss: Loss = vmap(lambda output, target: loss(output.unsqueeze(0), target.unsqueeze(0)))
     try:
-        found_R: Any = rows(output_R, target_R)
-        return rows if torch.allclose(found_R.sum(), loss(output_R, target_R), rtol=1e-4) else None
+        loss_R: Any = row_loss(output_R, target_R)
+        return row_loss if torch.allclose(loss_R.sum(), loss(output_R, target_R), rtol=1e-4) else None
     except Exception:  # the loss reads values or the number of rows
         return None
 
 
 def cross_entropies(output_R: Tensor, target_R: Tensor) -> Tensor:
-    """Cross-entropy of each row."""
-    found_R = functional.cross_entropy(output_R, target_R, reduction="none")
-    return found_R if found_R.ndim == 1 else found_R.flatten(1).sum(1)
+    """Return the cross-entropy of each row, summed over the row's positions if it has several."""
+    loss_R = functional.cross_entropy(output_R, target_R, reduction="none")
+    return loss_R if loss_R.ndim == 1 else loss_R.flatten(1).sum(1)

@@ -1,6 +1,7 @@
 """Runs a model on rows of all clients of a group in one pass, with each client's own weights.
 
-K = clients of the group, A = those still training, B = rows of one step, R = A · B, first client's rows first
+K = clients of the group, A = those still training, B = rows of one client in a step, R = A · B, client after client,
+I = inputs of a linear layer, O = its outputs
 """
 
 from __future__ import annotations
@@ -28,88 +29,121 @@ Forward = Callable[[Tensor], Tensor]  # (R, …) to (R, …)
 
 @dataclass(kw_only=True, slots=True)
 class GroupState:
-    """Shared state of a group model's layers: the step, and the clients' weights by name."""
+    """The state that the layers of a batched model share.
+
+    Attributes:
+        active: The number of clients in the current step.
+        sizes: The number of real examples in each one's batch.
+        values: The clients' stacked weights by parameter name, (A, …) each.
+        low_rank: The linear layers, by path, that use the low-rank form instead of stacked weights.
+        generators: Each client's random generator for dropout.
+        rows_per_example: How often each layer applies its weights per example, such as once per token or pixel.
+        uses: How often each linear layer was called with stacked weights. It is read after the trial step's one pass.
+        at_once: Whether to compute the convolutions of all clients at once, which is faster on GPUs and slower on CPUs.
+    """
 
     active: int = 0
     sizes: tuple[int, ...] = ()
     values: Mapping[str, Tensor] = field(default_factory=dict[str, Tensor])
-    low: dict[str, LowRank] = field(default_factory=dict[str, LowRank])
+    low_rank: dict[str, LowRank] = field(default_factory=dict[str, LowRank])
     generators: tuple[torch.Generator, ...] = ()
-    rows: dict[str, float] = field(default_factory=dict[str, float])  # rows per example for each layer's weights
-    # uses of each linear layer in one pass, found by a trial run
+    rows_per_example: dict[str, float] = field(default_factory=dict[str, float])
     uses: dict[str, int] = field(default_factory=dict[str, int])
-    at_once: bool = False  # compute convolutions of all clients at once: faster on GPUs, slower on CPUs
+    at_once: bool = False
 
-    def at(self, step: GroupStep) -> None:
+    def set_step(self, step: GroupStep) -> None:
         self.active = step.active
         self.sizes = step.sizes
 
 
-def by_layers(module: nn.Module, copies: GroupState) -> nn.Module:
-    """A copy of the module whose trained layers use the weights in `copies`.
+def by_layers(module: nn.Module, state: GroupState) -> nn.Module:
+    """Return a copy of the module that runs the rows of all clients, each with its own weights from `state`.
 
-    Raises Unsuited for a trained parameter outside of plain linear or convolutional layers, or used in two places.
+    Its trained layers and its dropout are replaced by stand-ins that tell the clients' rows apart.
+
+    Raises:
+        Unsuited: The module can't be copied, a layer is partly frozen, or a trained parameter is used in two places or
+            belongs to something other than a plain linear or convolutional layer.
     """
-    names = [name for name, p in module.named_parameters(remove_duplicate=False) if p.requires_grad]
-    if len(names) > sum(p.requires_grad for p in module.parameters()):
+    trained_with_duplicates = sum(
+        parameter.requires_grad for _, parameter in module.named_parameters(remove_duplicate=False)
+    )
+    if trained_with_duplicates > sum(parameter.requires_grad for parameter in module.parameters()):
         raise Unsuited("its layers share parameters")
     try:
-        made = copy.deepcopy(module).train()
+        batched = copy.deepcopy(module).train()
     except Exception as error:
         raise Unsuited(f"the model cannot be copied: {error}") from None
-    for path, layer in [*made.named_modules()]:
-        own = [f"{path}.{name}".lstrip(".") for name, p in layer.named_parameters(recurse=False) if p.requires_grad]
-        shim = _shim(path, layer, copies) if own or isinstance(layer, nn.Dropout) else None
-        if shim is None:
-            if own:
-                raise Unsuited(f"{own[0]!r} belongs to a {type(layer).__name__}")
+
+    for path, layer in [*batched.named_modules()]:
+        parameters = dict(layer.named_parameters(recurse=False))
+        trained = [f"{path}.{name}".lstrip(".") for name, parameter in parameters.items() if parameter.requires_grad]
+        if not trained and not isinstance(layer, nn.Dropout):
             continue
-        if len(own) < len([*layer.parameters(recurse=False)]):
+
+        stand_in = _make_stand_in(path, layer, state)
+        if stand_in is None:
+            if trained:
+                raise Unsuited(f"{trained[0]!r} belongs to a {type(layer).__name__}")
+            continue
+        if len(trained) < len(parameters):
             raise Unsuited(f"only a part of {path!r} is trained")
-        if not path:
-            return shim
+        if not path:  # the layer is the whole model
+            return stand_in
         parent, _, name = path.rpartition(".")
-        setattr(made.get_submodule(parent), name, shim)
-    return made if copies.at_once else _with_prefix(module, made, copies)
+        setattr(batched.get_submodule(parent), name, stand_in)
+    return batched if state.at_once else _with_prefix(module, batched, state)
 
 
-def _with_prefix(module: nn.Module, made: nn.Module, copies: GroupState) -> nn.Module:
-    """Combine the first convolutions of a sequence, and the layers between them, in one `ConvPrefix`."""
-    front = list[tuple[Layer, tuple[str, ...]]]()
-    rest = [layer for _, layer in chain(made)]
-    convolution: nn.Module | None = None  # the convolution before this layer, perhaps followed by ReLU
-    for (path, given), layer in zip(chain(module), [*rest], strict=True):
+def _with_prefix(module: nn.Module, batched: nn.Module, state: GroupState) -> nn.Module:
+    """Combine the first convolutions of a sequential model, and the layers between them, in one `ConvPrefix`.
+
+    The prefix runs client by client, so that a client's activations stay in the processor's cache. Within it,
+    convolution, ReLU and max-pooling are fused or reordered.
+
+    Args:
+        module: The original model.
+        batched: Its copy with stand-ins. It is returned as it is if the prefix would have no convolution.
+    """
+    prefix = list[tuple[Layer, tuple[str, ...]]]()  # each layer with the names of its weights
+    remaining = [layer for _, layer in chain(batched)]
+    convolution: nn.Module | None = None  # the original of the last convolution, until its ReLU has been max-pooled
+    for (path, original), layer in zip(chain(module), [*remaining], strict=True):
+        previous_layer, previous_weight_names = prefix[-1] if prefix else (None, ())
         if isinstance(layer, _Convolution):
-            front.append((layer.alone, tuple(f"{path}.{name}" for name in layer.names)))
-            convolution = given
-        elif type(layer) is nn.ReLU and convolution and front[-1][1]:
-            front.append((functional.relu_, ()))  # in place, because no other layer uses these values
-        elif type(layer) in _MAXIMA and convolution and front[-1][0] is functional.relu_:
-            if at_once := pooled(convolution, layer):
-                front[-2:] = [(at_once, front[-2][1])]
+            prefix.append((layer.forward_client, tuple(f"{path}.{name}" for name in layer.parameter_names)))
+            convolution = original
+        elif type(layer) is nn.ReLU and convolution and previous_weight_names:  # directly after a convolution
+            prefix.append((functional.relu_, ()))  # in place, because no other layer uses these values
+        elif type(layer) in _MAX_POOLS and convolution and previous_layer is functional.relu_:
+            if fused := pooled(convolution, layer):  # replaces the convolution and its ReLU
+                _, weight_names = prefix[-2]
+                prefix[-2:] = [(fused, weight_names)]
             else:
                 # ReLU after pooling gives the same values and gradients with fewer operations
-                front.insert(-1, (layer, ()))
+                prefix.insert(-1, (layer, ()))
             convolution = None
-        elif type(layer) in _BETWEEN:
-            front.append((layer, ()))
+        elif type(layer) in _WEIGHTLESS_PREFIX_LAYERS:
+            prefix.append((layer, ()))
         else:
             break
-        rest = rest[1:]
-    if not any(names for _, names in front):
-        return made
-    return nn.Sequential(ConvPrefix(front, lambda: (copies.active, copies.values)), *rest)
+        remaining = remaining[1:]
+
+    if not any(names for _, names in prefix):
+        return batched
+    return nn.Sequential(ConvPrefix(prefix, lambda: (state.active, state.values)), *remaining)
 
 
-def by_vmap(module: nn.Module, copies: GroupState) -> Forward:
-    """The unmodified module, mapped over the clients by torch.func.vmap."""
+def by_vmap(module: nn.Module, state: GroupState) -> Forward:
+    """Return a function that maps the unmodified module over the clients and their weights, with torch.func.vmap."""
 
-    def one(values: dict[str, Tensor], rows_B: Tensor) -> Any:
-        return functional_call(module, values, (rows_B,))
+    def forward_client(weights: dict[str, Tensor], rows_B: Tensor) -> Any:
+        return functional_call(module, weights, (rows_B,))
 
     def forward(rows_R: Tensor) -> Tensor:
         with attention_by_products():
-            return vmap(one)(dict(copies.values), rows_R.unflatten(0, (copies.active, -1))).flatten(0, 1)
+            rows_AB = rows_R.unflatten(0, (state.active, -1))
+            return vmap(forward_client)(dict(state.values), rows_AB).flatten(0, 1)
 
     return forward
 
@@ -120,7 +154,7 @@ def attention_by_products() -> AbstractContextManager[Any]:
 
 
 def first_linear(module: nn.Module) -> str | None:
-    """The name of the linear layer that takes the flattened examples, if a sequence starts with one."""
+    """Return the path of the linear layer that takes the flattened examples, if the model starts with one."""
     for path, layer in chain(module):
         if type(layer) is nn.Linear:
             return path
@@ -129,14 +163,15 @@ def first_linear(module: nn.Module) -> str | None:
     return None
 
 
-def after(made: nn.Module, name: str) -> nn.Sequential:
-    """The layers after this one in a sequence."""
-    layers = [*chain(made)]
-    begin = next(i for i, (path, _) in enumerate(layers) if path == name) + 1
-    return nn.Sequential(*(layer for _, layer in layers[begin:]))
+def layers_after(module: nn.Module, name: str) -> nn.Sequential:
+    """Return the layers of a sequential model that follow the one with this path."""
+    layers = [*chain(module)]
+    start = next(index for index, (path, _) in enumerate(layers) if path == name) + 1
+    return nn.Sequential(*(layer for _, layer in layers[start:]))
 
 
 def chain(module: nn.Module, path: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield the path and the module of each layer in nested Sequentials. Any other module counts as one layer."""
     if type(module) is not nn.Sequential:
         yield path, module
         return
@@ -145,44 +180,51 @@ def chain(module: nn.Module, path: str = "") -> Iterator[tuple[str, nn.Module]]:
 
 
 def flattens(layer: nn.Module) -> bool:
+    """Return whether the layer flattens each example to a vector."""
     return type(layer) is nn.Flatten and layer.start_dim == 1 and layer.end_dim == -1
 
 
-def _shim(path: str, layer: nn.Module, copies: GroupState) -> nn.Module | None:
+def _make_stand_in(path: str, layer: nn.Module, state: GroupState) -> nn.Module | None:
+    """Return the layer's replacement for the rows of many clients, or None if there is none."""
     if type(layer) is nn.Linear:
-        return _Linear(path, copies)
+        return _Linear(path, state)
     if type(layer) in _CONVOLUTIONS and layer.padding_mode == "zeros":
-        return _Convolution(path, cast(Any, layer), copies)
+        return _Convolution(path, cast(Any, layer), state)
     if type(layer) is nn.Dropout:
-        return _Dropout(layer.p, copies) if layer.p else nn.Identity()
+        return _Dropout(layer.p, state) if layer.p else nn.Identity()
     return None
 
 
-class _Shim(nn.Module):
-    def __init__(self, path: str, copies: GroupState) -> None:
+class _StandIn(nn.Module):
+    """A replacement for a trained layer, which looks up the clients' weights under the layer's path."""
+
+    def __init__(self, path: str, state: GroupState) -> None:
         super().__init__()
         self._path = path
-        self._copies = copies
+        self._state = state
 
-    def _value(self, name: str) -> Tensor | None:
-        return self._copies.values.get(f"{self._path}.{name}".lstrip("."))
+    def _stacked_parameter(self, name: str) -> Tensor | None:
+        return self._state.values.get(f"{self._path}.{name}".lstrip("."))
 
 
-class _Linear(_Shim):
+class _Linear(_StandIn):
+    """A linear layer with each client's own weights, either stacked or in the low-rank form."""
+
     def forward(self, rows: Tensor) -> Tensor:
-        rows_ABI = rows.reshape(self._copies.active, -1, rows.shape[-1])
-        low = self._copies.low.get(self._path)
-        out_ABO = low(rows_ABI) if low is not None else self._stacked(rows_ABI)
+        rows_ABI = rows.reshape(self._state.active, -1, rows.shape[-1])
+        low_rank = self._state.low_rank.get(self._path)
+        out_ABO = low_rank(rows_ABI) if low_rank is not None else self._apply_stacked(rows_ABI)
         return out_ABO.reshape(*rows.shape[:-1], out_ABO.shape[-1])
 
-    def _stacked(self, rows_ABI: Tensor) -> Tensor:
-        weight_AOI = self._value("weight")
-        bias_AO = self._value("bias")
+    def _apply_stacked(self, rows_ABI: Tensor) -> Tensor:
+        """Apply each client's stacked weights to its rows, and record how the layer is used."""
+        weight_AOI = self._stacked_parameter("weight")
+        bias_AO = self._stacked_parameter("bias")
         assert weight_AOI is not None
-        self._copies.rows[self._path] = rows_ABI.shape[1] / max(self._copies.sizes)
-        self._copies.uses[self._path] = self._copies.uses.get(self._path, 0) + 1
-        found: Any = _Products.apply(rows_ABI, weight_AOI, bias_AO)
-        return found
+        self._state.rows_per_example[self._path] = rows_ABI.shape[1] / max(self._state.sizes)
+        self._state.uses[self._path] = self._state.uses.get(self._path, 0) + 1
+        out_ABO: Any = _Products.apply(rows_ABI, weight_AOI, bias_AO)
+        return out_ABO
 
 
 class _Products(torch.autograd.Function):
@@ -200,11 +242,12 @@ class _Products(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> tuple[Tensor | None, Tensor, Tensor | None]:
-        (rows_ABI, weight_AOI) = ctx.saved_tensors
+        rows_ABI, weight_AOI = ctx.saved_tensors
         (gradient_ABO,) = gradients
-        by_rows = torch.bmm(gradient_ABO, weight_AOI) if ctx.needs_input_grad[0] else None
-        by_bias = gradient_ABO.sum(1) if ctx.needs_input_grad[2] else None
-        return by_rows, torch.bmm(gradient_ABO.mT, rows_ABI), by_bias
+        rows_gradient_ABI = torch.bmm(gradient_ABO, weight_AOI) if ctx.needs_input_grad[0] else None
+        bias_gradient_AO = gradient_ABO.sum(1) if ctx.needs_input_grad[2] else None
+        weight_gradient_AOI = torch.bmm(gradient_ABO.mT, rows_ABI)
+        return rows_gradient_ABI, weight_gradient_AOI, bias_gradient_AO
 
 
 _CONVOLUTIONS: dict[type[nn.Module], Callable[..., Tensor]] = {
@@ -212,65 +255,83 @@ _CONVOLUTIONS: dict[type[nn.Module], Callable[..., Tensor]] = {
     nn.Conv2d: functional.conv2d,
 }
 _ACTIVATIONS = nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.SiLU, nn.LeakyReLU, nn.ELU, nn.Identity
-_MAXIMA = nn.MaxPool1d, nn.MaxPool2d
-_POOLS = *_MAXIMA, nn.AvgPool1d, nn.AvgPool2d, nn.AdaptiveAvgPool2d
-_BETWEEN = frozenset({*_ACTIVATIONS, *_POOLS, nn.Flatten})
+_MAX_POOLS = nn.MaxPool1d, nn.MaxPool2d
+_POOLS = *_MAX_POOLS, nn.AvgPool1d, nn.AvgPool2d, nn.AdaptiveAvgPool2d
+_WEIGHTLESS_PREFIX_LAYERS = frozenset({*_ACTIVATIONS, *_POOLS, nn.Flatten})
 
 
-class _Convolution(_Shim):
-    def __init__(self, path: str, layer: nn.Conv1d | nn.Conv2d, copies: GroupState) -> None:
-        super().__init__(path, copies)
+class _Convolution(_StandIn):
+    """A 1-D or 2-D convolution with each client's own weights."""
+
+    def __init__(self, path: str, layer: nn.Conv1d | nn.Conv2d, state: GroupState) -> None:
+        super().__init__(path, state)
         self._convolve = _CONVOLUTIONS[type(layer)]
         self._groups = layer.groups
-        self._how: dict[str, Any] = {"stride": layer.stride, "padding": layer.padding, "dilation": layer.dilation}
-        self.names = tuple(name for name, _ in layer.named_parameters())
+        self._options: dict[str, Any] = {"stride": layer.stride, "padding": layer.padding, "dilation": layer.dilation}
+        self.parameter_names = tuple(name for name, _ in layer.named_parameters())
 
-    def alone(self, rows_B: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-        """One client's rows with its weights."""
-        return self._convolve(rows_B, weight, bias, groups=self._groups, **self._how)
+    def forward_client(self, rows_B: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+        """Convolve one client's rows with its weights."""
+        return self._convolve(rows_B, weight, bias, groups=self._groups, **self._options)
 
     def forward(self, rows_R: Tensor) -> Tensor:
-        active = self._copies.active
+        """Convolve each client's rows with its weights: one client at a time on a CPU, and all at once on a GPU."""
+        active = self._state.active
         rows_AB = rows_R.unflatten(0, (active, -1))
-        weight_A = self._value("weight")
-        bias_A = self._value("bias")
+        weight_A = self._stacked_parameter("weight")
+        bias_A = self._stacked_parameter("bias")
         assert weight_A is not None
-        if not self._copies.at_once:
+        if not self._state.at_once:
+            # Convolve client by client.
             biases = [None] * active if bias_A is None else bias_A.unbind()
-            parts = zip(rows_AB.unbind(), weight_A.unbind(), biases, strict=True)
-            found_R = torch.cat([self.alone(*part) for part in parts])
-            self._copies.rows[self._path] = found_R[0, 0].numel()
-            return found_R
-        if self._groups == 1 and rows_R.ndim == 4 and not isinstance(self._how["padding"], str):
+            per_client = zip(rows_AB.unbind(), weight_A.unbind(), biases, strict=True)
+            out_R = torch.cat([self.forward_client(rows_B, weight, bias) for rows_B, weight, bias in per_client])
+            self._state.rows_per_example[self._path] = out_R[0, 0].numel()  # the positions of one output channel
+            return out_R
+
+        is_2d = rows_R.ndim == 4
+        if self._groups == 1 and is_2d and not isinstance(self._options["padding"], str):
             return self._by_products(rows_R, weight_A, bias_A)
+
+        # Run one grouped convolution, in which each client has its own channels.
         side_by_side = rows_AB.transpose(0, 1).flatten(1, 2)  # (B, A · channels, …)
         bias = None if bias_A is None else bias_A.flatten()
-        found = self._convolve(side_by_side, weight_A.flatten(0, 1), bias, groups=active * self._groups, **self._how)
-        return found.unflatten(1, (active, -1)).transpose(0, 1).flatten(0, 1)
+        out = self._convolve(side_by_side, weight_A.flatten(0, 1), bias, groups=active * self._groups, **self._options)
+        return out.unflatten(1, (active, -1)).transpose(0, 1).flatten(0, 1)
 
     def _by_products(self, rows_R: Tensor, weight_A: Tensor, bias_A: Tensor | None) -> Tensor:
-        """Compute a convolution as matrix products: cuDNN's grouped convolutions are slow, especially backward."""
-        columns_R = functional.unfold(rows_R, weight_A.shape[3:], **self._how)
-        found_ABOP = weight_A.flatten(2).unsqueeze(1) @ columns_R.unflatten(0, (self._copies.active, -1))
+        """Compute a 2-D convolution as matrix products: cuDNN's grouped convolutions are slow, especially backward.
+
+        F = numbers in the patch under the kernel, P = positions of the output, O = output channels
+        """
+        kernel_size = weight_A.shape[3:]
+        patches_RFP = functional.unfold(rows_R, kernel_size, **self._options)
+        weight_A1OF = weight_A.flatten(2).unsqueeze(1)
+        out_ABOP = weight_A1OF @ patches_RFP.unflatten(0, (self._state.active, -1))
         if bias_A is not None:
-            found_ABOP += bias_A[:, None, :, None]
-        stride, padding, dilation = (self._how[name][0] for name in ("stride", "padding", "dilation"))
-        height = (rows_R.shape[2] + 2 * padding - dilation * (weight_A.shape[3] - 1) - 1) // stride + 1
-        return found_ABOP.flatten(0, 1).unflatten(2, (height, -1))
+            out_ABOP += bias_A[:, None, :, None]
+
+        # Arrange the positions as an image, whose height follows from the formula in the documentation of nn.Conv2d.
+        stride, padding, dilation = (self._options[name][0] for name in ("stride", "padding", "dilation"))
+        height = (rows_R.shape[2] + 2 * padding - dilation * (kernel_size[0] - 1) - 1) // stride + 1
+        return out_ABOP.flatten(0, 1).unflatten(2, (height, -1))
 
 
 class _Dropout(nn.Module):
     """Dropout with each client's own generator, with the same masks as when it trains alone on a CPU."""
 
-    def __init__(self, p: float, copies: GroupState) -> None:
+    def __init__(self, p: float, state: GroupState) -> None:
         super().__init__()
-        self._p = p
-        self._copies = copies
+        self._drop_probability = p
+        self._state = state
 
     def forward(self, rows_R: Tensor) -> Tensor:
-        noise_AB = torch.zeros(rows_R.shape, dtype=rows_R.dtype).unflatten(0, (self._copies.active, -1))
-        if self._p < 1:
-            for noise_B, size, generator in zip(noise_AB, self._copies.sizes, self._copies.generators, strict=False):
-                noise_B[:size] = torch.empty_like(noise_B[:size]).bernoulli_(1 - self._p, generator=generator)
-            noise_AB.div_(1 - self._p)
-        return rows_R * noise_AB.flatten(0, 1).to(rows_R.device)
+        """Draw each client's mask for its real rows only, so that padding uses no random numbers and becomes zero."""
+        mask_AB = torch.zeros(rows_R.shape, dtype=rows_R.dtype).unflatten(0, (self._state.active, -1))
+        if self._drop_probability < 1:
+            for mask_B, size, generator in zip(mask_AB, self._state.sizes, self._state.generators, strict=False):
+                mask_B[:size] = torch.empty_like(mask_B[:size]).bernoulli_(
+                    1 - self._drop_probability, generator=generator
+                )
+            mask_AB.div_(1 - self._drop_probability)
+        return rows_R * mask_AB.flatten(0, 1).to(rows_R.device)

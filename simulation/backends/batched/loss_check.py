@@ -1,6 +1,6 @@
 """Checks once per client that its own loss agrees with the cohort's joint loss.
 
-R = rows of a step, the first client's first
+R = rows of a step, client after client
 """
 
 from __future__ import annotations
@@ -23,16 +23,32 @@ def compare(
     loss: Tensor,
     gradient_R: Tensor,
 ) -> None:
-    """Raise Unsuited unless the joint loss has the same gradient as each client's own loss over its rows."""
-    own_R = output_R.detach().requires_grad_()
-    total = torch.stack(
-        [m.objective.loss(own_R[part], target_R[part]) for m, part in zip(members, ranges, strict=True)]
-    ).sum()
-    alone_R = torch.autograd.grad(total, own_R)[0]
-    near_R = torch.isclose(alone_R, gradient_R, rtol=1e-4, atol=1e-6, equal_nan=True).view(len(output_R), -1).all(1)
-    if not near_R.all():
-        for m, part in zip(members, ranges, strict=True):
-            if not near_R[part].all():
-                raise Unsuited(f"the loss of {m.name} is not the cohort's over its own examples")
+    """Check that one call of the loss for all clients gives the same as calling each client's own loss on its rows.
+
+    Args:
+        members: The clients of the step.
+        output_R: The model's output for the rows of all clients.
+        target_R: The targets of these rows.
+        ranges: The rows of each client, without padding.
+        loss: The joint loss, from one call for all clients.
+        gradient_R: Its gradient with respect to the output.
+
+    Raises:
+        Unsuited: A client's gradient differs, or the joint loss is not the sum of the clients' losses.
+    """
+    leaf_R = output_R.detach().requires_grad_()
+    client_losses = [
+        client.objective.loss(leaf_R[rows], target_R[rows]) for client, rows in zip(members, ranges, strict=True)
+    ]
+    total = torch.stack(client_losses).sum()
+    expected_gradient_R = torch.autograd.grad(total, leaf_R)[0]
+
+    is_close = torch.isclose(expected_gradient_R, gradient_R, rtol=1e-4, atol=1e-6, equal_nan=True)
+    row_agrees_R = is_close.view(len(output_R), -1).all(1)
+    if not row_agrees_R.all():
+        for client, rows in zip(members, ranges, strict=True):
+            if not row_agrees_R[rows].all():
+                raise Unsuited(f"the loss of {client.name} is not the cohort's over its own examples")
+
     if not np.isclose(float(total.detach()), float(loss.detach()), rtol=1e-4, atol=1e-6, equal_nan=True):
         raise Unsuited("the cohort's loss is not the sum of the clients'")

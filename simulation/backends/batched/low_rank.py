@@ -41,97 +41,131 @@ class Sgd:
 
     @staticmethod
     def of(train: Train, mu: float) -> Sgd | None:
-        """None for other optimizers, and for gradient clipping, because norms are not linear."""
+        """Return the settings, or None for other optimizers and for gradient clipping, which are not linear."""
         if train.optimizer != "SGD" or train.clip_norm:
             return None
         options = train.optimizer_options
-        momentum, dampening, decay = (float(options.get(n, 0.0)) for n in ("momentum", "dampening", "weight_decay"))
+        momentum, dampening, decay = (
+            float(options.get(name, 0.0)) for name in ("momentum", "dampening", "weight_decay")
+        )
         return Sgd(train.lr, momentum, dampening, decay, bool(options.get("nesterov", False)), mu)
 
 
 class _LowRank(ABC):
-    """Common part of both forms: the recursions and the sum."""
+    """The part that both forms share: the SGD step on a and C, and the sum of the updates."""
 
     def __init__(self, name: str, layer: nn.Linear, sgd: Sgd, buffers: Buffers) -> None:
         self.name = name
         self.layer = layer
         self._sgd = sgd
         self._buffers = buffers
-        self._anchor = torch.zeros(0, requires_grad=True, device=layer.weight.device)  # makes autograd call backward
+        # An empty input that requires a gradient, so that autograd calls backward even if the rows need none.
+        self._anchor = torch.zeros(0, requires_grad=True, device=layer.weight.device)
 
     def _begin(self, clients: int, rows: int) -> None:
-        """Reset all clients to the version's weights."""
+        """Reset this many clients to the version's weights, with zero coefficients for `rows` (T) rows each."""
         self.weight = self.layer.weight.detach()
         bias: Any = self.layer.bias  # torch's types omit that it may be None
         self.bias: Tensor | None = bias.detach() if bias is not None else None
         shape = clients, rows, self.layer.out_features
         self.coefficients_KTO = self._buffers.take(f"{self.name}.coefficients", shape, self.weight.dtype).zero_()
         self._momenta_KTO: Tensor | None = None
-        self.kept, self._kept_momentum = 1.0, 0.0  # a, the factor of the version's weights, and its momentum
-        self._kept_K = torch.ones(clients, dtype=self.weight.dtype, device=self.weight.device)
+        self.scale = 1.0  # a, the factor of the version's weights; all active clients have the same
+        self._scale_momentum = 0.0
+        # Each client's a, which stays as it is after the client's last step.
+        self._scale_K = torch.ones(clients, dtype=self.weight.dtype, device=self.weight.device)
         self.gradient_ABO: Tensor | None = None
 
     @abstractmethod
-    def outputs(self, rows: Any) -> Tensor: ...
+    def outputs(self, rows: Any) -> Tensor:
+        """Return the layer's outputs for a step, (A, B, O), with each client's current weights."""
 
     @abstractmethod
-    def backward(self, gradient_ABO: Tensor) -> Tensor: ...
+    def backward(self, gradient_ABO: Tensor) -> Tensor:
+        """Return the gradient of the layer's inputs, (A, B, I), given that of its outputs."""
 
     @abstractmethod
-    def _add(self, to_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
-        """Add the gradients of a step to the coefficients of its rows."""
+    def _add_at_step_rows(self, target_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
+        """Add factor · gradient to the current step's rows of the coefficients or of their momenta."""
 
     @abstractmethod
-    def _summed(self, scaled_KTO: Tensor) -> Tensor:
-        """(O, I): Σ C_kᵀ H_k for these coefficients."""
+    def _sum_outer_products(self, weighted_KTO: Tensor) -> Tensor:
+        """Return Σ C_kᵀ H_k, (O, I), for these coefficients."""
 
     def step(self) -> None:
-        """Update the weights. Like torch.optim.SGD, skip a layer without gradients."""
-        gradient = self.gradient_ABO
+        """Take one SGD step on the weights a W + Cᵀ H, by updating the scale a and the coefficients C.
+
+        SGD's direction is the loss's gradient + decay · weights + mu · (weights - W). Written in the same form as the
+        weights, its scale is decay · a + mu · (a - 1). Its coefficients are (decay + mu) · C, plus the gradient of the
+        outputs at this step's rows. Like torch.optim.SGD, this skips a layer without a gradient.
+        """
+        gradient_ABO = self.gradient_ABO
         self.gradient_ABO = None
-        if gradient is None:
+        if gradient_ABO is None:
             return
-        s = self._sgd
-        active = len(gradient)
-        moved = self.coefficients_KTO[:active]
-        decay = s.mu + s.decay
-        pull = s.mu * (self.kept - 1) + s.decay * self.kept
-        if not s.momentum:
-            if decay:
-                moved.mul_(1 - s.lr * decay)
-            self._add(moved, gradient, -s.lr)
-            self.kept -= s.lr * pull
+
+        sgd = self._sgd
+        active = len(gradient_ABO)
+        coefficients_ATO = self.coefficients_KTO[:active]
+        shrinkage = sgd.mu + sgd.decay
+        scale_direction = sgd.mu * (self.scale - 1) + sgd.decay * self.scale
+        if sgd.momentum:
+            self._step_with_momentum(coefficients_ATO, gradient_ABO, shrinkage, scale_direction)
         else:
-            fresh = 1 - s.dampening
-            if self._momenta_KTO is None:
-                self._momenta_KTO = torch.zeros_like(self.coefficients_KTO)
-                fresh = 1.0
-            momenta = self._momenta_KTO[:active].mul_(s.momentum)
-            if decay:
-                momenta.add_(moved, alpha=fresh * decay)
-            self._add(momenta, gradient, fresh)
-            self._kept_momentum = s.momentum * self._kept_momentum + fresh * pull
-            if s.nesterov:
-                moved.mul_(1 - s.lr * decay).add_(momenta, alpha=-s.lr * s.momentum)
-                self._add(moved, gradient, -s.lr)
-                self.kept -= s.lr * (pull + s.momentum * self._kept_momentum)
-            else:
-                moved.add_(momenta, alpha=-s.lr)
-                self.kept -= s.lr * self._kept_momentum
-        if self.kept != 1:
-            self._kept_K[:active] = self.kept
+            if shrinkage:
+                coefficients_ATO.mul_(1 - sgd.lr * shrinkage)
+            self._add_at_step_rows(coefficients_ATO, gradient_ABO, -sgd.lr)
+            self.scale -= sgd.lr * scale_direction
+
+        if self.scale != 1:
+            self._scale_K[:active] = self.scale
+
+    def _step_with_momentum(
+        self, coefficients_ATO: Tensor, gradient_ABO: Tensor, shrinkage: float, scale_direction: float
+    ) -> None:
+        """Apply the momentum rule of torch.optim.SGD to the coefficients and the scale, which each have a buffer.
+
+        Args:
+            gradient_ABO: The gradient of the layer's outputs in this step.
+            shrinkage: Weight decay plus mu. The coefficients' direction is shrinkage · coefficients plus the gradient.
+            scale_direction: The direction of the scale.
+        """
+        sgd = self._sgd
+        direction_share = 1 - sgd.dampening
+        if self._momenta_KTO is None:  # torch does not dampen the first step
+            self._momenta_KTO = torch.zeros_like(self.coefficients_KTO)
+            direction_share = 1.0
+
+        # buffer = momentum · buffer + direction_share · direction
+        momenta_ATO = self._momenta_KTO[: len(gradient_ABO)].mul_(sgd.momentum)
+        if shrinkage:
+            momenta_ATO.add_(coefficients_ATO, alpha=direction_share * shrinkage)
+        self._add_at_step_rows(momenta_ATO, gradient_ABO, direction_share)
+        self._scale_momentum = sgd.momentum * self._scale_momentum + direction_share * scale_direction
+
+        if sgd.nesterov:  # weights -= lr · (direction + momentum · buffer)
+            coefficients_ATO.mul_(1 - sgd.lr * shrinkage).add_(momenta_ATO, alpha=-sgd.lr * sgd.momentum)
+            self._add_at_step_rows(coefficients_ATO, gradient_ABO, -sgd.lr)
+            self.scale -= sgd.lr * (scale_direction + sgd.momentum * self._scale_momentum)
+        else:  # weights -= lr · buffer
+            coefficients_ATO.add_(momenta_ATO, alpha=-sgd.lr)
+            self.scale -= sgd.lr * self._scale_momentum
 
     def finish(self, weights: Sequence[float], sums: Sums) -> None:
-        """Add the clients' weighted changes to the sums."""
+        """Add the weighted updates of all clients to the sums. This overwrites the coefficients.
+
+        Client k's update is (a_k - 1) W + C_kᵀ H_k for the layer's weight, and (a_k - 1) b + C_kᵀ 1 for its bias.
+        """
         weight_K = torch.tensor(weights, dtype=self.weight.dtype, device=self.weight.device)
-        scaled_KTO = self.coefficients_KTO.mul_(weight_K[:, None, None])
-        left = float(((self._kept_K.double() - 1) * weight_K.double()).sum())
+        weighted_KTO = self.coefficients_KTO.mul_(weight_K[:, None, None])
+        scale_change = float(((self._scale_K.double() - 1) * weight_K.double()).sum())
+
         prefix = f"{self.name}." if self.name else ""  # the layer may be the whole model
-        sums[f"{prefix}weight"] += self._summed(scaled_KTO)
-        if left:
-            sums[f"{prefix}weight"] += left * self.weight.double()
+        sums[f"{prefix}weight"] += self._sum_outer_products(weighted_KTO)
+        if scale_change:
+            sums[f"{prefix}weight"] += scale_change * self.weight.double()
         if self.bias is not None:
-            sums[f"{prefix}bias"] += scaled_KTO.sum((0, 1)) + left * self.bias.double()
+            sums[f"{prefix}bias"] += weighted_KTO.sum((0, 1)) + scale_change * self.bias.double()
 
 
 class LowRank(_LowRank):
@@ -142,47 +176,59 @@ class LowRank(_LowRank):
         self._begin(clients, rows)
         shape = clients, rows, self.layer.in_features
         self._rows_KTI = self._buffers.take(f"{self.name}.rows", shape, self.weight.dtype).zero_()
-        self._seen = self._width = 0
+        self._rows_seen = 0  # by each client in earlier steps
+        self._step_rows = 0  # of each client in the current step; 0 before its forward pass
 
     def __call__(self, rows_ABI: Tensor) -> Tensor:
         return _Apply.apply(rows_ABI, self._anchor, self)  # pyright: ignore[reportReturnType]: untyped in torch
 
     def outputs(self, rows: Tensor) -> Tensor:
+        """Return each client's outputs x (a W + Cᵀ H)ᵀ + a b + 1ᵀ C for its rows x, and append these rows to H.
+
+        They are computed as a (x Wᵀ + b) + (x Hᵀ + 1) C, without forming the client's weights.
+
+        Raises:
+            Unsuited: The layer has already been used in this step.
+        """
         rows_ABI = rows
-        if self._width:
+        if self._step_rows:
             raise Unsuited("a linear layer is used twice in one pass")
-        active, self._width, _ = rows_ABI.shape
+        active, self._step_rows, _ = rows_ABI.shape
+        seen = self._rows_seen
+
         out_ABO = nn.functional.linear(rows_ABI, self.weight, self.bias)
-        if self.kept != 1:
-            out_ABO *= self.kept
-        if self._seen:
-            known_ABT = torch.bmm(rows_ABI, self._rows_KTI[:active, : self._seen].mT)
+        if self.scale != 1:
+            out_ABO *= self.scale
+        if seen:
+            gram_ABT = torch.bmm(rows_ABI, self._rows_KTI[:active, :seen].mT)
             if self.bias is not None:
-                known_ABT += 1
-            out_ABO.baddbmm_(known_ABT, self.coefficients_KTO[:active, : self._seen])
-        self._rows_KTI[:active, self._seen : self._seen + self._width] = rows_ABI
+                gram_ABT += 1
+            out_ABO.baddbmm_(gram_ABT, self.coefficients_KTO[:active, :seen])
+
+        self._rows_KTI[:active, seen : seen + self._step_rows] = rows_ABI
         return out_ABO
 
     def backward(self, gradient_ABO: Tensor) -> Tensor:
+        """Return the gradient of the inputs, g (a W + Cᵀ H) = a g W + (g Cᵀ) H, given the gradient g of the outputs."""
         active = len(gradient_ABO)
-        found_ABI = gradient_ABO @ self.weight
-        if self.kept != 1:
-            found_ABI *= self.kept
-        if self._seen:
-            share_ABT = torch.bmm(gradient_ABO, self.coefficients_KTO[:active, : self._seen].mT)
-            found_ABI.baddbmm_(share_ABT, self._rows_KTI[:active, : self._seen])
-        return found_ABI
+        rows_gradient_ABI = gradient_ABO @ self.weight
+        if self.scale != 1:
+            rows_gradient_ABI *= self.scale
+        if self._rows_seen:
+            projected_ABT = torch.bmm(gradient_ABO, self.coefficients_KTO[:active, : self._rows_seen].mT)
+            rows_gradient_ABI.baddbmm_(projected_ABT, self._rows_KTI[:active, : self._rows_seen])
+        return rows_gradient_ABI
 
     def step(self) -> None:
         super().step()
-        self._seen = self._seen + self._width
-        self._width = 0
+        self._rows_seen += self._step_rows
+        self._step_rows = 0
 
-    def _add(self, to_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
-        to_ATO[:, self._seen : self._seen + self._width].add_(gradient_ABO, alpha=factor)
+    def _add_at_step_rows(self, target_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
+        target_ATO[:, self._rows_seen : self._rows_seen + self._step_rows].add_(gradient_ABO, alpha=factor)
 
-    def _summed(self, scaled_KTO: Tensor) -> Tensor:
-        return scaled_KTO.flatten(0, 1).T @ self._rows_KTI.flatten(0, 1)
+    def _sum_outer_products(self, weighted_KTO: Tensor) -> Tensor:
+        return weighted_KTO.flatten(0, 1).T @ self._rows_KTI.flatten(0, 1)
 
 
 class FirstLayer(_LowRank):
@@ -193,49 +239,61 @@ class FirstLayer(_LowRank):
     """
 
     def begin(self, group: Group) -> None:
-        self._group, k, n = group, len(group.members), max(group.sizes)
-        self._begin(k, n)
-        base_KNO = self._buffers.take(f"{self.name}.outputs", (k, n, self.layer.out_features), self.weight.dtype)
-        self._blocks, outputs, weight_IO = group.blocks, group.by_block(base_KNO), self.weight.T
-        own = len(self._blocks) == k  # a block is one client, whose rows stay in the cache
+        """Start a group: compute the outputs of all its examples with the version's weights, and the Gram matrices."""
+        self._group = group
+        clients = len(group.members)
+        examples = max(group.sizes)
+        self._begin(clients, examples)
 
-        def multiply(part: range) -> None:
-            for number in part:
-                torch.mm(self._blocks[number], weight_IO, out=outputs[number])
-                if own:
-                    group.members[number].products(bias=self.bias is not None)
+        shape = clients, examples, self.layer.out_features
+        base_KNO = self._buffers.take(f"{self.name}.outputs", shape, self.weight.dtype)
+        self._blocks = group.blocks  # the inputs, as one matrix or as one per client
+        output_blocks = group.by_block(base_KNO)
+        weight_IO = self.weight.T
+        block_per_client = len(self._blocks) == clients
 
-        by_clients(len(self._blocks), multiply)
+        def multiply_blocks(indices: range) -> None:
+            for index in indices:
+                torch.mm(self._blocks[index], weight_IO, out=output_blocks[index])
+                if block_per_client:  # let the client store its Gram matrix while its rows are in the processor's cache
+                    group.members[index].gram_matrix(bias=self.bias is not None)
+
+        by_clients(len(self._blocks), multiply_blocks)
         if self.bias is not None:
             base_KNO += self.bias
-        self._base, self._gram, self._moved = base_KNO.flatten(0, 1), self._products(n).flatten(0, 1), False
 
-    def _products(self, n: int) -> Tensor:
-        """Products of each client's examples with each other, (K, N, N), plus 1 if there is a bias."""
-        grams = [m.products(bias=self.bias is not None) for m in self._group.members]
-        gram_KNN = self._buffers.take(f"{self.name}.gram", (len(grams), n, n), self.weight.dtype)
-        if min(self._group.sizes) == n:
+        # Both have K · N rows, so that a step's indices select from them.
+        self._base_outputs = base_KNO.flatten(0, 1)
+        self._gram = self._stack_gram_matrices(examples).flatten(0, 1)
+        self._has_stepped = False
+
+    def _stack_gram_matrices(self, examples: int) -> Tensor:
+        """Return the dot products of each client's examples, plus 1 if there is a bias, padded to (K, N, N)."""
+        grams = [client.gram_matrix(bias=self.bias is not None) for client in self._group.members]
+        gram_KNN = self._buffers.take(f"{self.name}.gram", (len(grams), examples, examples), self.weight.dtype)
+        if min(self._group.sizes) == examples:
             return torch.stack(grams, out=gram_KNN)
         gram_KNN.zero_()
-        for into_NN, gram in zip(gram_KNN, grams, strict=True):
-            into_NN[: len(gram), : len(gram)] = gram
+        for padded_NN, gram in zip(gram_KNN, grams, strict=True):
+            padded_NN[: len(gram), : len(gram)] = gram
         return gram_KNN
 
     def __call__(self, step: GroupStep) -> Tensor:
-        """(R, O)"""
-        found_ABO: Any = _Apply.apply(step, self._anchor, self)
-        return found_ABO.flatten(0, 1)
+        """Return the outputs for the step's examples, (R, O), as a part of autograd's graph."""
+        out_ABO: Any = _Apply.apply(step, self._anchor, self)
+        return out_ABO.flatten(0, 1)
 
     def outputs(self, rows: GroupStep) -> Tensor:
-        self._at_R = rows.at_R
-        self._distinct = rows.valid is None
+        """Return a · (outputs with the version's weights) + (rows of the Gram matrix) · C for the step's examples."""
+        self._index_R = rows.index_R
+        self._indices_are_distinct = rows.real_rows is None
         active = rows.active
-        out_ABO = self._base.index_select(0, self._at_R).unflatten(0, (active, -1))
-        if self.kept != 1:
-            out_ABO *= self.kept
-        if self._moved:
-            known_ABN = self._gram.index_select(0, self._at_R).unflatten(0, (active, -1))
-            out_ABO.baddbmm_(known_ABN, self.coefficients_KTO[:active])
+        out_ABO = self._base_outputs.index_select(0, self._index_R).unflatten(0, (active, -1))
+        if self.scale != 1:
+            out_ABO *= self.scale
+        if self._has_stepped:
+            gram_ABN = self._gram.index_select(0, self._index_R).unflatten(0, (active, -1))
+            out_ABO.baddbmm_(gram_ABN, self.coefficients_KTO[:active])
         return out_ABO
 
     def backward(self, gradient_ABO: Tensor) -> Tensor:
@@ -243,27 +301,30 @@ class FirstLayer(_LowRank):
 
     def step(self) -> None:
         super().step()
-        self._moved = True
+        self._has_stepped = True
 
-    def _add(self, to_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
-        to_XO = to_ATO.flatten(0, 1)
+    def _add_at_step_rows(self, target_ATO: Tensor, gradient_ABO: Tensor, factor: float) -> None:
+        target_rows = target_ATO.flatten(0, 1)
         gradient_RO = gradient_ABO.flatten(0, 1)
-        if self._distinct:  # four times as fast
-            to_XO.index_copy_(0, self._at_R, to_XO.index_select(0, self._at_R).add_(gradient_RO, alpha=factor))
+        if self._indices_are_distinct:  # four times as fast
+            updated_RO = target_rows.index_select(0, self._index_R).add_(gradient_RO, alpha=factor)
+            target_rows.index_copy_(0, self._index_R, updated_RO)
         else:
-            to_XO.index_add_(0, self._at_R, gradient_RO, alpha=factor)
+            target_rows.index_add_(0, self._index_R, gradient_RO, alpha=factor)
 
-    def _summed(self, scaled_KTO: Tensor) -> Tensor:
-        scaled = self._group.by_block(scaled_KTO)
-        found = dict[int, Tensor]()
+    def _sum_outer_products(self, weighted_KTO: Tensor) -> Tensor:
+        """Return Σ C_kᵀ H_k, (O, I). Each thread sums some blocks, and their sums are added in a fixed order."""
+        coefficient_blocks = self._group.by_block(weighted_KTO)
+        thread_sums = dict[int, Tensor]()  # by the index of the thread's first block
 
-        def add(part: range) -> None:
-            sum_OI = found[part.start] = torch.zeros_like(self.weight)
-            for number in part:
-                sum_OI.addmm_(scaled[number].T, self._blocks[number])
+        def sum_blocks(indices: range) -> None:
+            sum_OI = torch.zeros_like(self.weight)
+            thread_sums[indices.start] = sum_OI
+            for index in indices:
+                sum_OI.addmm_(coefficient_blocks[index].T, self._blocks[index])
 
-        by_clients(len(self._blocks), add)
-        return torch.stack([found[first] for first in sorted(found)]).sum(0)
+        by_clients(len(self._blocks), sum_blocks)
+        return torch.stack([thread_sums[first] for first in sorted(thread_sums)]).sum(0)
 
 
 class _Apply(torch.autograd.Function):
@@ -276,5 +337,7 @@ class _Apply(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> tuple[Tensor | None, None, None]:
-        ctx.layer.gradient_ABO = gradients[0]
-        return ctx.layer.backward(gradients[0]) if ctx.needs_input_grad[0] else None, None, None
+        gradient_ABO = gradients[0]
+        ctx.layer.gradient_ABO = gradient_ABO
+        rows_gradient = ctx.layer.backward(gradient_ABO) if ctx.needs_input_grad[0] else None
+        return rows_gradient, None, None

@@ -1,11 +1,11 @@
 """Chooses how a group's clients are trained in one computation, and verifies it with a trial step.
 
-K = clients of a group, A = those still training, B = rows of one step, R = A · B
+K = clients of a group, A = those still training, B = rows of one client in a step, R = A · B
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -20,8 +20,8 @@ from .client_parameters import ClientParameters, Sums
 from .conv_prefix import ConvPrefix
 from .cuda_graph import replays
 from .examples import Buffers, Group, GroupStep, Member
-from .gpu_steps import Lockstep, suits
-from .layers import GroupState, after, attention_by_products, by_layers, by_vmap, first_linear
+from .gpu_steps import Lockstep, can_replay_optimizer
+from .layers import GroupState, attention_by_products, by_layers, by_vmap, first_linear, layers_after
 from .losses import Loss
 from .low_rank import FirstLayer, LowRank, Sgd
 
@@ -29,256 +29,371 @@ from .low_rank import FirstLayer, LowRank, Sgd
 # faster, because their data should stay in the cache between steps.
 STACKED_BYTES = {"cpu": 16 << 20, "cuda": 1 << 29}  # stacked copies of the parameters
 GROUP_BYTES = {"cpu": 1 << 30, "cuda": 1 << 32}  # all memory of a group
-KEPT_BYTES = 2_500_000  # memory for a client's gradients per step; above, batching has no benefit
-FEW = 8  # clients in a group
-# a recorded lockstep for up to this many times the number of clients is used instead of recording a new one
-ROOMY = 1.25
-RECORDS = 4  # number of recorded groups, with their memory
-SMALL = 1 << 15  # numbers; torch divides larger additions among threads
-LITTLE = 1 << 18  # products in a step; with more, two threads are at least a tenth faster
-BESIDE = 1 << 23  # the same after a `ConvPrefix`, whose threads would compete with torch's
-# largest accepted difference between a client's output in a group and alone, relative to the largest output
-NEAR = 1e-4
-NEAR_GRADIENT = 0.02  # the same for a gradient's norm; rounding may move a few activations across the kink of ReLU
+KEPT_BYTES = 2_500_000  # activations that a client's step saves for its backward pass; above, batching has no benefit
+FEW = 8  # if fewer clients fit in a group, batching has no benefit
+
+# A recorded lockstep for up to this many times the number of clients is used instead of recording a new one.
+MAX_LOCKSTEP_OVERSIZE = 1.25
+MAX_LOCKSTEPS = 4  # recorded locksteps that are kept, with their memory
+
+MAX_SMALL_OUTPUTS = 1 << 15  # numbers; torch divides larger additions among threads
+MAX_SMALL_PRODUCTS = 1 << 18  # multiplications in a step; with more, two threads are at least a tenth faster
+MAX_SMALL_PRODUCTS_WITH_PREFIX = 1 << 23  # the same after a `ConvPrefix`, whose threads would compete with torch's
+
+# The largest accepted difference between a client's output in a group and alone, relative to the largest output.
+OUTPUT_TOLERANCE = 1e-4
+# The same for a gradient, relative to its norm. Rounding may move a few activations across the kink of ReLU.
+GRADIENT_TOLERANCE = 0.02
 
 
 class BatchedModel:
     """A model with a copy for each client of a group.
 
-    Linear layers use the low-rank form if training is simple enough (see `Sgd`) and a client has fewer rows than either
-    side of the layer; otherwise the coefficients would cost more than a copy of the weights. The layer that takes the
-    examples themselves uses it if there are fewer examples than inputs, because their products are then smaller than
-    the examples.
+    Call `choose_method` once. For each group, call `begin`; then `narrow`, `forward`, `backward` and `step` for each
+    step; and `finish`.
+
+    Most parameters are stacked, with one copy per client. A linear layer may instead use the low-rank form, which
+    stores a client's change as coefficients of the rows that the layer has received. It does so if training is simple
+    enough (see `Sgd`) and a client has fewer rows than either side of the layer; otherwise the coefficients would cost
+    more than a copy of the weights. The layer that takes the examples themselves uses it if there are fewer examples
+    than inputs, because their products are then smaller than the examples.
     """
 
     def __init__(self, module: nn.Module, recipe: Recipe, buffers: Buffers, device: torch.device) -> None:
+        """Wrap the module that holds the version's weights. `buffers` provides memory that all groups reuse."""
         self._module = module
         self._recipe = recipe
         self._buffers = buffers
         self._device = device
-        self._copies = GroupState(at_once=replays(device))
-        self._parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
-        self._draws = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
-        self._locksteps: list[tuple[tuple[Any, ...], Lockstep]] = []  # by the shape of their inputs
-        self._low: dict[str, LowRank] = {}
-        self._first: FirstLayer | None = None
-        self._activations = 0.0  # activations per example
-        self._made: Callable[[Tensor], Tensor] = module
-        self._rest = nn.Sequential()  # layers after the first one
+        self._state = GroupState(at_once=replays(device))
+        self._parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+        self._has_dropout = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
+        self._locksteps: list[tuple[tuple[Any, ...], Lockstep]] = []  # each with the shape of its steps, newest first
 
-    def find(self, sample: Sequence[Member]) -> BatchedModel:
-        """Choose the method with a trial step of these clients.
+        # `choose_method` sets the rest.
+        self._batched_forward: Callable[[Tensor], Tensor] = module  # a module with replaced layers, or vmap's function
+        self._activations_per_example = 0.0  # saved for the backward pass, in units of 4 bytes
+        self._low_rank: dict[str, LowRank] = {}  # the layers that may use the low-rank form, except for the first
+        self._first_layer: FirstLayer | None = None  # the layer that takes the examples, if it may use that form
+        self._later_layers = nn.Sequential()  # the layers after `_first_layer`
 
-        Raises Unsuited if their results differ from those alone.
+    def choose_method(self, sample: Sequence[Member]) -> BatchedModel:
+        """Choose how to run the model for many clients at once, and return self.
+
+        Replacing the trained layers is tried first, then vmap. The first method is used whose trial step gives the
+        sample's clients the same outputs and gradients as they get alone.
+
+        Raises:
+            Unsuited: Neither method works for this model.
         """
-        if any(p.is_complex() for p in self._parameters.values()):
+        if any(parameter.is_complex() for parameter in self._parameters.values()):
             raise Unsuited("the model has complex parameters")
-        if self._draws and self._recipe.train.micro_batch:
+        if self._has_dropout and self._recipe.train.micro_batch:
             raise Unsuited("dropout draws new masks for each micro-batch (train.micro_batch)")
+
         reasons: list[str] = []
-        for make in (by_layers, by_vmap):
+        for make_forward in (by_layers, by_vmap):
             try:
-                self._made = make(self._module, self._copies)
-                self._try(sample)
+                self._batched_forward = make_forward(self._module, self._state)
+                self._run_trial_step(sample)
             except Unsuited as error:
                 reasons.append(str(error))
             except (RuntimeError, ValueError, TypeError, AttributeError, IndexError) as error:
-                reasons.append(f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}")
+                first_line = str(error).strip().partition("\n")[0]
+                reasons.append(f"{type(error).__name__}: {first_line}")
             else:
-                self._find_low()
+                self._find_low_rank_layers()
                 return self
         raise Unsuited("the model cannot be run for several clients at once: " + "; ".join(reasons))
 
-    def change_rate(self, recipe: Recipe) -> None:
-        """Set another learning rate. recipe: must not differ in anything else."""
+    def change_learning_rate(self, recipe: Recipe) -> None:
+        """Switch to a recipe that differs only in the learning rate, without a new trial step."""
         self._recipe = recipe
         self._locksteps.clear()
-        self._low.clear()
-        self._first, self._rest = None, nn.Sequential()
-        self._find_low()
+        self._low_rank.clear()
+        self._first_layer = None
+        self._later_layers = nn.Sequential()
+        self._find_low_rank_layers()
 
-    def fits(self, m: Member) -> int:
-        """Number of clients with this many examples that fit in a group."""
-        steps, width = Group.shape(len(m), self._recipe.train)
-        low = self._lean(steps * width, len(m))
-        stacked = sum(p.nbytes for p in self._stacked_of(low).values())
-        each = 4 * stacked + 2 * m.nbytes + 12 * width * self._activations
-        for name in low & self._low.keys():
-            layer = self._low[name].layer
-            rows = steps * width * self._copies.rows[name]
-            each += 4 * rows * (layer.in_features + 2 * layer.out_features)
-        kind = self._device.type
-        return max(1, int(min(STACKED_BYTES[kind] // max(stacked, 1), GROUP_BYTES[kind] // max(each, 1))))
+    def fits(self, client: Member) -> int:
+        """Return how many clients of this size fit in a group under the memory limits, at least 1."""
+        steps, width = Group.steps_and_width(len(client), self._recipe.train)
+        low_rank_names = self._low_rank_names(steps * width, len(client))
+        stacked_bytes = sum(parameter.nbytes for parameter in self._parameters_to_stack(low_rank_names).values())
 
-    def slower(self, m: Member) -> bool:
-        """Whether clients like this one are probably trained faster sequentially, judging by sizes.
+        # Estimate a client's memory as four times its stacked parameters, twice its inputs, and three times the
+        # activations of a step, at 4 bytes each.
+        client_bytes = 4 * stacked_bytes + 2 * client.nbytes + 12 * width * self._activations_per_example
+        # For each row of the round, a low-rank layer stores the input, the coefficients and their momentum.
+        for name in low_rank_names & self._low_rank.keys():
+            layer = self._low_rank[name].layer
+            rows = steps * width * self._state.rows_per_example[name]
+            client_bytes += 4 * rows * (layer.in_features + 2 * layer.out_features)
+
+        limit_by_parameters = STACKED_BYTES[self._device.type] // max(stacked_bytes, 1)
+        limit_by_total = GROUP_BYTES[self._device.type] // max(client_bytes, 1)
+        return max(1, int(min(limit_by_parameters, limit_by_total)))
+
+    def is_slower_than_sequential(self, client: Member) -> bool:
+        """Return whether clients like this one are probably trained faster one after the other, judging by sizes.
 
         Batching always saves the overhead of each operation. With vmap, it saves nothing else.
         """
-        _, width = Group.shape(len(m), self._recipe.train)
-        alone = 4 * width * self._activations > KEPT_BYTES or self.fits(m) < FEW
-        return alone and self._device.type == "cpu" and not isinstance(self._made, nn.Module)
+        _, width = Group.steps_and_width(len(client), self._recipe.train)
+        activation_bytes = 4 * width * self._activations_per_example
+        is_large = activation_bytes > KEPT_BYTES or self.fits(client) < FEW
+        uses_vmap = not isinstance(self._batched_forward, nn.Module)
+        return is_large and self._device.type == "cpu" and uses_vmap
 
     def lockstep(self, members: Sequence[Member], loss: Loss) -> Lockstep | None:
-        """A lockstep for this many clients or a few more, replayed on a GPU; None if it can't be recorded.
+        """Return a `Lockstep` with places for these clients, and make the model's layers use its weights.
 
-        members: most examples first. loss: of each row; must be the same in all calls.
+        A cached one is reused if its steps have the same shape and it has at most a few places too many.
+
+        Args:
+            members: The clients, most examples first.
+            loss: A function that returns the loss of each row. It must be the same in all calls.
+
+        Returns:
+            None if the steps can't be recorded as a CUDA graph, because of dropout or the optimizer.
         """
         train = self._recipe.train
         largest = members[0]
-        if self._draws or not suits(train):
+        if self._has_dropout or not can_replay_optimizer(train):
             return None
-        shape = Group.shape(len(largest), train)[1], largest.inputs.shape[1:], largest.targets.shape[1:]
-        few = len(members)
-        many = ROOMY * len(members)
-        found = next((one for s, one in self._locksteps if s == shape and few <= one.clients <= many), None)
-        if found is None:
-            found = Lockstep(self._made, loss, self._parameters, few, train, self._recipe.strategy.mu)
-            self._locksteps = [(shape, found), *self._locksteps][:RECORDS]
-        self._copies.values = found.values
-        self._copies.active = found.clients
-        self._copies.sizes = (1,)
-        return found
 
-    def small(self, members: Sequence[Member]) -> bool:
-        """Whether a step is so small that torch's threads would mostly wait for each other."""
-        rows = len(members) * Group.shape(max(m.size for m in members), self._recipe.train)[1]
-        if self._first is not None and not len(self._rest) and rows * self._first.layer.out_features <= SMALL:
-            return True  # most products are computed before the round
-        if not isinstance(self._made, nn.Module):
-            return False  # unknown
-        given = ((self._parameters[f"{name}.weight".lstrip(".")], each) for name, each in self._copies.rows.items())
-        most = BESIDE if any(isinstance(layer, ConvPrefix) for layer in self._made.children()) else LITTLE
-        return rows * sum(weight.numel() * each for weight, each in given) <= most
+        _, width = Group.steps_and_width(len(largest), train)
+        step_shape = width, largest.inputs.shape[1:], largest.targets.shape[1:]
+        clients = len(members)
+        reusable = (
+            cached
+            for shape, cached in self._locksteps
+            if shape == step_shape and clients <= cached.clients <= MAX_LOCKSTEP_OVERSIZE * clients
+        )
+        lockstep = next(reusable, None)
+        if lockstep is None:
+            lockstep = Lockstep(self._batched_forward, loss, self._parameters, clients, train, self._recipe.strategy.mu)
+            self._locksteps = [(step_shape, lockstep), *self._locksteps][:MAX_LOCKSTEPS]
+
+        self._state.values = lockstep.values
+        self._state.active = lockstep.clients
+        self._state.sizes = (1,)  # a placeholder: only dropout and the low-rank form need the real sizes
+        return lockstep
+
+    def has_small_steps(self, members: Sequence[Member]) -> bool:
+        """Return whether a step of these clients is so small that torch's threads would mostly wait for each other."""
+        _, width = Group.steps_and_width(max(client.size for client in members), self._recipe.train)
+        rows = len(members) * width
+        if (
+            self._first_layer is not None
+            and not len(self._later_layers)
+            and rows * self._first_layer.layer.out_features <= MAX_SMALL_OUTPUTS
+        ):
+            return True  # the model is one layer, and most of its products are computed before the first step
+        if not isinstance(self._batched_forward, nn.Module):
+            return False  # with vmap, the number of products is unknown
+
+        products_per_example = sum(
+            self._parameters[f"{name}.weight".lstrip(".")].numel() * layer_rows
+            for name, layer_rows in self._state.rows_per_example.items()
+        )
+        has_prefix = any(isinstance(layer, ConvPrefix) for layer in self._batched_forward.children())
+        limit = MAX_SMALL_PRODUCTS_WITH_PREFIX if has_prefix else MAX_SMALL_PRODUCTS
+        return rows * products_per_example <= limit
 
     def begin(self, group: Group) -> None:
-        """Reset every client of the group to the version's weights."""
-        k = len(group.members)
+        """Start training a group, with every client at the version's weights.
+
+        The size of the largest client decides which layers use the low-rank form. All other parameters are copied for
+        each client.
+        """
+        train = self._recipe.train
+        clients = len(group.members)
         largest = max(group.sizes)
-        steps, width = Group.shape(largest, self._recipe.train)
-        low = self._lean(steps * width, largest)
+        steps, width = Group.steps_and_width(largest, train)
+        low_rank_names = self._low_rank_names(steps * width, largest)
+
         self._group = group
-        self._stacked = ClientParameters(self._stacked_of(low), k, self._recipe.train, self._recipe.strategy.mu)
-        self._copies.values = self._stacked.values
-        self._copies.low = {name: layer for name, layer in self._low.items() if name in low}
-        for name, layer in self._copies.low.items():
-            layer.begin(k, round(steps * width * self._copies.rows[name]))
-        self._begun: list[LowRank | FirstLayer] = [*self._copies.low.values()]
-        self._takes_examples = self._first is not None and self._first.name in low
-        if self._takes_examples and self._first is not None:
-            self._first.begin(group)
-            self._begun.append(self._first)
-        seeds = (derive_seed("job", self._recipe.seed, group.round, m.name, 0) for m in group.members)
-        drawn = seeds if self._draws else ()
-        self._copies.generators = tuple(torch.Generator().manual_seed(seed) for seed in drawn)
+        parameters = self._parameters_to_stack(low_rank_names)
+        self._stacked = ClientParameters(parameters, clients, train, self._recipe.strategy.mu)
+        self._state.values = self._stacked.values
+
+        self._state.low_rank = {name: layer for name, layer in self._low_rank.items() if name in low_rank_names}
+        for name, layer in self._state.low_rank.items():
+            layer.begin(clients, round(steps * width * self._state.rows_per_example[name]))
+        self._low_rank_in_use: list[LowRank | FirstLayer] = [*self._state.low_rank.values()]
+        self._uses_first_layer = self._first_layer is not None and self._first_layer.name in low_rank_names
+        if self._uses_first_layer and self._first_layer is not None:
+            self._first_layer.begin(group)
+            self._low_rank_in_use.append(self._first_layer)
+
+        if self._has_dropout:  # each client gets the seed that its job has in sequential training
+            seeds = (derive_seed("job", self._recipe.seed, group.round, client.name, 0) for client in group.members)
+            self._state.generators = tuple(torch.Generator().manual_seed(seed) for seed in seeds)
+        else:
+            self._state.generators = ()
 
     def forward(self, step: GroupStep) -> Tensor:
-        """The model's output for the step's examples, (R, ...)."""
-        self._copies.at(step)
-        if self._takes_examples and self._first is not None:
-            return self._rest(self._first(step)) if len(self._rest) else self._first.outputs(step).flatten(0, 1)
-        return self._made(self._group.inputs_KN.flatten(0, 1)[step.at_R])
+        """Return the model's output for the step's examples, (R, ...), each computed with its client's weights."""
+        self._state.set_step(step)
+        if self._uses_first_layer and self._first_layer is not None:
+            if len(self._later_layers):
+                return self._later_layers(self._first_layer(step))
+            return self._first_layer.outputs(step).flatten(0, 1)  # the whole model, so it needs no autograd
+        return self._batched_forward(self._group.inputs_KN.flatten(0, 1)[step.index_R])
 
     def backward(self, output_R: Tensor, gradient_R: Tensor) -> None:
-        """Compute the gradients of all layers; without autograd if one layer is the whole model."""
-        if self._takes_examples and self._first is not None and not len(self._rest):
-            self._first.gradient_ABO = gradient_R.unflatten(0, (self._copies.active, -1))
+        """Compute the gradients of all layers from that of the output; without autograd if the model is one layer."""
+        if self._uses_first_layer and self._first_layer is not None and not len(self._later_layers):
+            self._first_layer.gradient_ABO = gradient_R.unflatten(0, (self._state.active, -1))
         else:
             output_R.backward(gradient_R)
 
     def narrow(self, active: int, weights: Sequence[float], sums: Sums) -> None:
-        """Continue with the first `active` clients; see `ClientParameters.narrow`."""
+        """Continue with the first `active` clients, and add the others' weighted updates of stacked parameters."""
         self._stacked.narrow(active, weights, sums)
 
     def step(self) -> None:
         """Update every client with the gradients of the last backward pass."""
         self._stacked.step()
         with torch.no_grad():
-            for layer in self._begun:
+            for layer in self._low_rank_in_use:
                 layer.step()
 
     def finish(self, weights: Sequence[float], sums: Sums) -> None:
-        """Add the clients' weighted changes to the sums."""
+        """Add the clients' weighted updates to the sums, except for what `narrow` has already added."""
         self._stacked.finish(weights, sums)
-        for layer in self._begun:
+        for layer in self._low_rank_in_use:
             layer.finish(weights, sums)
 
-    def _stacked_of(self, low: set[str]) -> dict[str, nn.Parameter]:
-        return {name: p for name, p in self._parameters.items() if name.rpartition(".")[0] not in low}
-
-    def _lean(self, rows: int, examples: int) -> set[str]:
-        """The layers that use the low-rank form for this many rows and examples per client."""
-        found = {
-            name
-            for name, low in self._low.items()
-            if rows * self._copies.rows[name] <= min(low.layer.in_features, low.layer.out_features)
+    def _parameters_to_stack(self, low_rank_names: set[str]) -> dict[str, nn.Parameter]:
+        """Return the trainable parameters outside these layers. Each client needs its own copy of them."""
+        return {
+            name: parameter
+            for name, parameter in self._parameters.items()
+            if name.rpartition(".")[0] not in low_rank_names
         }
-        if self._first is not None and examples <= self._first.layer.in_features:
-            found.add(self._first.name)
-        return found
 
-    def _find_low(self) -> None:
-        """Find the layers that may use the low-rank form: those used once per pass. Also check the first layer."""
+    def _low_rank_names(self, rows: int, examples: int) -> set[str]:
+        """Return the layers for which the low-rank form is smaller than a copy of the weights.
+
+        Args:
+            rows: The rows of all steps of a client.
+            examples: The size of its training data.
+        """
+        names = {
+            name
+            for name, low_rank in self._low_rank.items()
+            if rows * self._state.rows_per_example[name] <= min(low_rank.layer.in_features, low_rank.layer.out_features)
+        }
+        if self._first_layer is not None and examples <= self._first_layer.layer.in_features:
+            names.add(self._first_layer.name)
+        return names
+
+    def _find_low_rank_layers(self) -> None:
+        """Prepare the low-rank form for each linear layer that the trial step used exactly once.
+
+        This needs SGD without clipping, and is not done with vmap or CUDA graphs. If one of these layers takes the
+        examples themselves, it becomes a `FirstLayer`.
+        """
         sgd = Sgd.of(self._recipe.train, self._recipe.strategy.mu)
-        if sgd is None or not isinstance(self._made, nn.Module) or replays(self._device):
+        if sgd is None or not isinstance(self._batched_forward, nn.Module) or replays(self._device):
             return
-        for name in self._copies.rows:
-            layer = self._module.get_submodule(name)
-            if isinstance(layer, nn.Linear) and self._copies.uses[name] == 1:
-                self._low[name] = LowRank(name, layer, sgd, self._buffers)
-        name = first_linear(self._module)
-        if name in self._low and self._copies.rows[name] == 1:
-            self._first = FirstLayer(name, self._low.pop(name).layer, sgd, self._buffers)
-            self._rest = after(self._made, name)
 
-    def _try(self, sample: Sequence[Member]) -> None:
-        """Compare the outputs and gradients of these clients in a group with those of each alone."""
+        for name in self._state.rows_per_example:
+            layer = self._module.get_submodule(name)
+            if isinstance(layer, nn.Linear) and self._state.uses[name] == 1:
+                self._low_rank[name] = LowRank(name, layer, sgd, self._buffers)
+
+        first_name = first_linear(self._module)
+        if first_name in self._low_rank and self._state.rows_per_example[first_name] == 1:
+            self._first_layer = FirstLayer(first_name, self._low_rank.pop(first_name).layer, sgd, self._buffers)
+            self._later_layers = layers_after(self._batched_forward, first_name)
+
+    def _run_trial_step(self, sample: Sequence[Member]) -> None:
+        """Run the first step of these clients as a group and each alone, and compare outputs and gradients.
+
+        On the way, the replaced layers record how often they are used and how many rows they get per example.
+
+        Raises:
+            Unsuited: The results differ.
+        """
         recipe = self._recipe
         group = Group(sample, recipe.train, seed=recipe.seed, round=0, buffers=self._buffers, device=self._device)
         self._module.train()
-        self._copies.rows.clear()
-        self._copies.uses.clear()
+        self._state.rows_per_example.clear()
+        self._state.uses.clear()
         self.begin(group)
+
         step = next(iter(group))
-        together_AB = self.forward(step).unflatten(0, (step.active, -1))
-        loss = torch.stack([_trial_loss(rows[:size]) for rows, size in zip(together_AB, step.sizes, strict=True)]).sum()
-        gradients = torch.autograd.grad(loss, [*self._stacked.values.values()], materialize_grads=True)
-        given_AB = group.inputs_KN.flatten(0, 1)[step.at_R].unflatten(0, (step.active, -1))
-        each = zip(group.members, step.sizes, given_AB, together_AB.detach(), strict=False)
-        for k, (m, size, given, found) in enumerate(each):
-            output = self._alone(m, given[:size])
-            alone = output.detach()
-            if alone.shape != found[:size].shape:
-                raise Unsuited("its output has no row for each example")
-            if not isinstance(self._made, nn.Module) and not self._near(self._alone(m, given[:1]).detach(), alone[:1]):
+        output_AB = self.forward(step).unflatten(0, (step.active, -1))
+        losses = [_trial_loss(output_B[:size]) for output_B, size in zip(output_AB, step.sizes, strict=True)]
+        loss = torch.stack(losses).sum()
+        stacked_gradients = torch.autograd.grad(loss, [*self._stacked.values.values()], materialize_grads=True)
+
+        inputs_AB = group.inputs_KN.flatten(0, 1)[step.index_R].unflatten(0, (step.active, -1))
+        batches = zip(group.members, step.sizes, inputs_AB, output_AB.detach(), strict=False)
+        for k, (client, size, inputs_B, output_B) in enumerate(batches):
+            gradients = (gradient_A[k] for gradient_A in stacked_gradients)
+            self._compare_with_alone(client, inputs_B[:size], output_B[:size], gradients)
+
+    def _compare_with_alone(
+        self, client: Member, inputs: Tensor, group_output: Tensor, group_gradients: Iterable[Tensor]
+    ) -> None:
+        """Raise Unsuited unless the original model gives a client's batch the results that it got in the group.
+
+        Args:
+            inputs: The client's batch, without padding.
+            group_output: Its output in the group.
+            group_gradients: Its gradient of `_trial_loss` in the group, for each trainable parameter.
+        """
+        output = self._forward_alone(client, inputs)
+        expected_output = output.detach()
+        if expected_output.shape != group_output.shape:
+            raise Unsuited("its output has no row for each example")
+        if not isinstance(self._batched_forward, nn.Module):
+            # vmap keeps the clients apart, but a model that mixes the examples of a batch would also mix in padding.
+            single_output = self._forward_alone(client, inputs[:1]).detach()
+            if not _outputs_agree(single_output, expected_output[:1]):
                 raise Unsuited("its output for an example changes with the others of the batch")
-            if not self._near(found[:size], alone):
-                raise Unsuited("its output for a client changes with the others'")
-            own = torch.autograd.grad(_trial_loss(output), [*self._parameters.values()], materialize_grads=True)
-            noise = NEAR * max(float(gradient.to_dense().norm()) for gradient in own)
-            for name, gradient, gradient_A in zip(self._parameters, own, gradients, strict=True):
-                if (gradient_A[k] - gradient).norm() > NEAR_GRADIENT * gradient.to_dense().norm() + noise:
-                    raise Unsuited(f"the gradient of {name!r} differs from that of a client alone")
+        if not _outputs_agree(group_output, expected_output):
+            raise Unsuited("its output for a client changes with the others'")
 
-    def _near(self, found: Tensor, alone: Tensor) -> bool:
-        return torch.allclose(found, alone, rtol=NEAR, atol=NEAR * float(alone.abs().max()))
+        parameters = [*self._parameters.values()]
+        expected_gradients = torch.autograd.grad(_trial_loss(output), parameters, materialize_grads=True)
+        # A gradient near zero is mostly rounding, so the tolerance includes a share of the largest gradient.
+        noise = OUTPUT_TOLERANCE * max(float(gradient.to_dense().norm()) for gradient in expected_gradients)
+        for name, expected, actual in zip(self._parameters, expected_gradients, group_gradients, strict=True):
+            if (actual - expected).norm() > GRADIENT_TOLERANCE * expected.to_dense().norm() + noise:
+                raise Unsuited(f"the gradient of {name!r} differs from that of a client alone")
 
-    def _alone(self, m: Member, given: Tensor) -> Tensor:
-        """The model's output for one client alone; also measures the memory for gradients."""
-        kept = dict[int, int]()
-        weights = {p.data_ptr() for p in self._module.parameters()}
+    def _forward_alone(self, client: Member, inputs: Tensor) -> Tensor:
+        """Return the original model's output for one client, with the random seed that it has in the trial step.
 
-        def keep(t: Tensor) -> Tensor:
-            kept[t.data_ptr()] = 0 if t.data_ptr() in weights else t.nbytes // 4
-            return t
+        This also sets `_activations_per_example`, from the tensors that autograd saves for the backward pass.
+        """
+        saved_floats = dict[int, int]()  # by address, so that a tensor that is saved twice counts once
+        parameter_addresses = {parameter.data_ptr() for parameter in self._module.parameters()}
 
-        own = seeded(derive_seed("job", self._recipe.seed, 0, m.name, 0), self._device)
-        with own, saved_tensors_hooks(keep, lambda t: t), attention_by_products():
-            found = self._module(given.clone())
-        self._activations = sum(kept.values()) / len(given)
-        return found
+        def count_saved(tensor: Tensor) -> Tensor:
+            saved_floats[tensor.data_ptr()] = 0 if tensor.data_ptr() in parameter_addresses else tensor.nbytes // 4
+            return tensor
+
+        seed = derive_seed("job", self._recipe.seed, 0, client.name, 0)
+        with (
+            seeded(seed, self._device),
+            saved_tensors_hooks(count_saved, lambda tensor: tensor),
+            attention_by_products(),
+        ):
+            output = self._module(inputs.clone())
+        self._activations_per_example = sum(saved_floats.values()) / len(inputs)
+        return output
+
+
+def _outputs_agree(actual: Tensor, expected: Tensor) -> bool:
+    return torch.allclose(actual, expected, rtol=OUTPUT_TOLERANCE, atol=OUTPUT_TOLERANCE * float(expected.abs().max()))
 
 
 def _trial_loss(output: Tensor) -> Tensor:
-    """A scalar to which every output contributes differently."""
+    """Return a scalar to which every number of the output contributes with a different factor."""
     return (output.flatten() * torch.arange(output.numel(), device=output.device).cos()).sum()

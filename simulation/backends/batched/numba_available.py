@@ -11,12 +11,12 @@ log = logging.getLogger(__name__)
 
 
 @cache
-def usable(kernels: str) -> bool:
-    """Whether numba can compile this module."""
+def usable(module_name: str) -> bool:
+    """Return whether numba is installed and a module of kernels, such as "kernels.dense", can be imported."""
     if find_spec("numba") is None:
         return False
     try:
-        import_module(f".{kernels}", __package__)
+        import_module(f".{module_name}", __package__)
     except Exception as error:  # no writable cache folder, an incompatible numpy, …
         log.warning("numba is here but cannot be used", extra={"why": str(error)})
         return False
