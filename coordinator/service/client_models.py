@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from murmur.protocol.errors import NotFound
 from murmur.protocol.reasons import Why
-from murmur.protocol.views import VersionView
+from murmur.protocol.views import ClientView, VersionView
 from murmur.protocol.views.run_lists import RunQuery
 from murmur.protocol.views.run_request import NAMED, RunRequest
 
@@ -12,32 +12,62 @@ from .service import Service
 
 
 def run_request(service: Service, client: str, run_id: str) -> RunRequest:
-    """Raises NotFound unless the run may select the client."""
-    for run in service.some_runs([run_id]):
-        able = {
-            c.id: c for c in service.clients() if c.state == "active" and run.recipe.task in c.info.get("tasks", ())
+    """Return what a site is shown about a run that asks for its participation, including the other sites.
+
+    Raises:
+        NotFound: The run is unknown or a simulation, or it can't select this client.
+    """
+    for run in service.some_runs([run_id]):  # at most one
+        sites_with_task = {
+            site.id: site
+            for site in service.clients()
+            if site.state == "active" and run.recipe.task in site.info.get("tasks", ())
         }
-        if client in (cohort := run.recipe.cohort.among(list(able))) and not run.simulation:
-            others = [f"{able[n].display_name} ({n})" if able[n].display_name else n for n in cohort if n != client]
-            about = run.model_dump(include={"description", "tags", "rounds"})
-            return RunRequest(**about, requested_by=run.created_by, sites=tuple(others[:NAMED]), site_count=len(others))
+        cohort = run.recipe.cohort.among(list(sites_with_task))
+        if client in cohort and not run.simulation:
+            other_sites = [_site_label(sites_with_task[name]) for name in cohort if name != client]
+            run_fields = run.model_dump(include={"description", "tags", "rounds"})
+            return RunRequest(
+                **run_fields, requested_by=run.created_by, sites=tuple(other_sites[:NAMED]), site_count=len(other_sites)
+            )
     raise NotFound(Why.NO_RUN(run=run_id))
 
 
-def contributed_version(service: Service, client: str, wanted: str) -> VersionView:
-    """The version NAME@ALIAS, or one with which a run has finished: RUN, RUN@N, or the newest run with this NAME.
+def contributed_version(service: Service, client: str, reference: str) -> VersionView:
+    """Return the promoted or final version that a reference names, if the client contributed to it.
 
-    Raises NotFound unless the client contributed to that version, so that it can't probe for other models.
+    Otherwise, return the newest earlier version of the same run that the client contributed to.
+
+    Args:
+        service: The coordinator's service.
+        client: The client that asks.
+        reference: NAME@ALIAS for a promoted version. RUN, RUN@N or NAME for a version with which a run has finished,
+            where NAME stands for the newest finished run with this name.
+
+    Raises:
+        NotFound: There is no such version, or the client contributed neither to it nor to an earlier one. The error is
+            the same in both cases, so that a client can't probe for other models.
     """
-    name, _, alias = wanted.partition("@")
-    if alias and not alias.isdecimal():
-        places = [(one.version.run, one.version.n) for one in service.aliases(name) if one.alias == alias]
-    else:
-        runs = service.some_runs([name]) or service.run_page(RunQuery(name=name[:64], state="finished", limit=1)).runs
-        places = [(run.id, n) for run in runs if name in (run.id, run.name) for n in service.finished_versions(run)]
-        places = [(run, n) for run, n in places if alias in ("", str(n))]
-    for run, n in places:
-        for version in service.versions(run, n=n):
+    for run_id, n in _candidate_versions(service, reference):
+        for version in service.versions(run_id, n=n):  # all versions up to n, newest first
             if client in version.who:
                 return version
-    raise NotFound(f"{client} has not contributed to a finished or promoted model {wanted!r}")
+    raise NotFound(f"{client} has not contributed to a finished or promoted model {reference!r}")
+
+
+def _candidate_versions(service: Service, reference: str) -> list[tuple[str, int]]:
+    """Return the run id and number of each promoted or final version that a reference may mean, newest first."""
+    name, _, suffix = reference.partition("@")
+    if suffix and not suffix.isdecimal():
+        return [(alias.version.run, alias.version.n) for alias in service.aliases(name) if alias.alias == suffix]
+
+    runs = service.some_runs([name])
+    if not runs:
+        runs = service.run_page(RunQuery(name=name[:64], state="finished", limit=1)).runs
+    matching_runs = [run for run in runs if name in (run.id, run.name)]
+    final_versions = [(run.id, n) for run in matching_runs for n in service.finished_versions(run)]
+    return [(run_id, n) for run_id, n in final_versions if suffix in ("", str(n))]
+
+
+def _site_label(site: ClientView) -> str:
+    return f"{site.display_name} ({site.id})" if site.display_name else site.id

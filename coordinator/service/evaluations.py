@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -20,46 +22,33 @@ from ..store import Store
 from .model_registry import lineage
 
 
-def plan(store: Store, blobs: Blobs, wanted: Request) -> tuple[Recipe, str]:
-    """The run's recipe, and the blob of its first version, which contains the models' files.
+def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
+    """Turn a request for an evaluation into a run.
 
-    By default, the sites that measured the version are pooled, and those that its run held out are external. A file
-    that is no version is measured like the task's last model, or at all sites. Raises NotFound and OperatorError.
+    Returns:
+        The run's recipe, and the hash of its first version, which contains the files of the models to measure.
+
+    Raises:
+        NotFound: A model's file is missing.
+        OperatorError: The task is unclear, a site lacks it, or too few sites would be pooled.
     """
-    origin = _version(store, wanted.model, wanted.name)
-    tasks = {c.id: c.info.get("tasks", ()) for c in store.clients.all() if c.state == "active"}
-    installed = sorted({task for own in tasks.values() for task in own})
-    task = wanted.task or (origin.run.recipe.task if origin else installed[0] if len(installed) == 1 else "")
-    if task not in installed:
-        raise OperatorError(f"name the model's task with --task; the sites have: {', '.join(installed) or 'none'}")
-    able = [site for site, own in tasks.items() if task in own]
-    real = origin if origin and origin.run.recipe.task == task and not origin.run.simulation else None
-    usual = able
-    held_out = ()
-    if real:
-        usual = real.sites or real.version.who or real.run.recipe.cohort.among(able)
-        held_out = real.run.recipe.cohort.hold_out
-    elif last := store.evaluations.last_pooled(task):
-        usual = last.sites or ()
-        held_out = last.external or ()
-    external = {*held_out} - {*(wanted.sites or ())} if wanted.external is None else wanted.external
-    sites = sorted({*(usual if wanted.sites is None else wanted.sites)} - {*external})
-    if unable := sorted({*sites, *external} - {*able}):
-        raise OperatorError(f"{unable[0]} is not an approved site with the task {task}: choose from {', '.join(able)}")
-    if len(sites) < FEWEST_SITES and (sites or not external):
-        raise OperatorError(
-            f"pooled figures need {FEWEST_SITES} sites, not {len(sites)}: add sites with --site, or get the results "
-            "that sites share with --only-external --external SITE"
-        )
-    about = {"task": task, "sites": sites, "external": sorted({*external})}
-    about |= {"name": f"{origin.version.run}@{origin.version.n}"} if origin else {"name": wanted.name or wanted.model}
-    origins = filter(None, (origin, _version(store, wanted.against, wanted.against_name)))
-    private = any(one.run.recipe.dp.mode == "local" for one in origins)
-    question = Question.model_validate(wanted.model_dump() | about | {"private": private})
-    like = real.run if real else next(iter(store.runs.page(RunQuery(task=task, limit=1)).runs), None)
-    recipe = like.recipe.model_dump(include={"train": {"batch_size", "micro_batch", "precision"}}) if like else {}
-    if origin and origin.run.recipe.task == task:
-        recipe |= origin.run.recipe.model_dump(mode="json", include={"task_options", "task_sha256"})
+    origin = _find_version(store, request.model, request.name)  # None for a file that is not a version of any run
+    tasks_by_site = {site.id: site.info.get("tasks", ()) for site in store.clients.all() if site.state == "active"}
+    task = _choose_task(request, origin, tasks_by_site.values())
+    sites_with_task = [site for site, tasks in tasks_by_site.items() if task in tasks]
+
+    # A version's run suggests sites only if it trained this task at real sites.
+    task_origin = origin if origin and origin.run.recipe.task == task else None
+    real_origin = task_origin if task_origin and not task_origin.run.simulation else None
+    pooled, external = _choose_sites(store, request, task, real_origin, sites_with_task)
+
+    name = f"{origin.version.run}@{origin.version.n}" if origin else (request.name or request.model)
+    other_origin = _find_version(store, request.against, request.against_name)
+    uses_local_dp = any(version.run.recipe.dp.mode == "local" for version in (origin, other_origin) if version)
+    choices = {"task": task, "sites": pooled, "external": external, "name": name, "private": uses_local_dp}
+    question = Question.model_validate(request.model_dump() | choices)
+
+    recipe = _inherited_settings(store, task, task_origin, real_origin)
     recipe |= {
         "name": "evaluation",
         "task": task,
@@ -67,50 +56,167 @@ def plan(store: Store, blobs: Blobs, wanted: Request) -> tuple[Recipe, str]:
         "rounds": 3,
         "metrics": [],
         "cohort": {"min": len(question.cohort), "clients": question.cohort},
-        "secure": {"on": bool(sites)},
+        "secure": {"on": bool(pooled)},
         "strategy": {"name": EVALUATION, "options": {"question": question.model_dump_json()}},
     }
-    paths = {name: _file(blobs, sha) for name, sha in zip(MODELS, (wanted.model, wanted.against), strict=True) if sha}
-    files = {name: np.memmap(path, np.uint8, "r") for name, path in paths.items()}
-    with blobs.new() as first:
-        write_file(first, files, Layout(tuple(TensorSpec(name, "U8", file.shape) for name, file in files.items())))
-        return parse_recipe(recipe), blobs.adopt(first)
+
+    files, layout = _model_files_as_tensors(blobs, request)
+    with blobs.new() as first_version:
+        write_file(first_version, files, layout)
+        return parse_recipe(recipe), blobs.adopt(first_version)
 
 
 def with_history(store: Store, recipe: Recipe) -> Recipe:
-    """An evaluation's recipe with what is known about its model; any other as it is.
+    """Return an evaluation's recipe with the record of its model's earlier results. Other recipes are unchanged.
 
-    Raises Conflict if its pooled figures, minus earlier ones, would show the results of too few silent sites.
+    Subtracting two pooled results of one model gives the result of the sites that are in only one of them. So the new
+    pool is checked against the earlier pools, and against the sites whose own results are known, for the model and for
+    the one it is compared with.
+
+    Raises:
+        Conflict: Another evaluation of either model is unfinished, or a subtraction would reveal the results of too
+            few sites that have not shared theirs.
     """
-    if not (question := question_of(recipe.strategy)):
+    question = question_of(recipe.strategy)
+    if not question:
         return recipe
     question = question.model_copy(update={"sites": tuple(question.pooled(question.cohort))})
+
+    # The measured model comes last, so its history is the one that stays in the question.
     for sha256 in filter(None, (question.against, question.model)):
-        groups, named, running = store.evaluations.history(sha256)
-        if running:
-            raise Conflict(f"{running} is measuring this model: wait for it, or stop it")
-        question = question.model_copy(update={"groups": groups, "named": named})
-        if few := question.reveals():
-            remedy = f"pool the same sites as before ({', '.join(groups[0])}), and " if groups else ""
+        earlier_pools, known_sites, unfinished_run = store.evaluations.history(sha256)
+        if unfinished_run:
+            raise Conflict(f"{unfinished_run} is measuring this model: wait for it, or stop it")
+
+        question = question.model_copy(update={"groups": earlier_pools, "named": known_sites})
+        if exposed_sites := question.reveals():
+            remedy = f"pool the same sites as before ({', '.join(earlier_pools[0])}), and " if earlier_pools else ""
             raise Conflict(
-                f"subtracting this model's earlier results would reveal those of {', '.join(few)}: {remedy}name "
-                "other sites with --external"
+                f"subtracting this model's earlier results would reveal those of {', '.join(exposed_sites)}: "
+                f"{remedy}name other sites with --external"
             )
+
     strategy = recipe.strategy.model_copy(update={"options": {"question": question.model_dump_json()}})
     return recipe.model_copy(update={"strategy": strategy})
 
 
-def _version(store: Store, sha256: str, name: str) -> LineageView | None:
-    """The version with this file: the named one, if there are several."""
-    run, _, n = name.rpartition("@")
-    named = store.runs.versions(run, n=int(n), most=1) if run and n.isdecimal() and len(n) < 10 else []
-    place = (run, named[0].n) if named and named[0].sha256 == sha256 else sha256 and store.runs.with_hash(sha256)
-    return lineage(store, *place) if place else None
+def _choose_task(request: Request, origin: LineageView | None, tasks_of_sites: Collection[Sequence[str]]) -> str:
+    """Return the requested task, else the one that trained the model, else the only one that the sites have.
+
+    Raises:
+        OperatorError: None of these applies, or no site has the task.
+    """
+    installed = sorted({task for tasks in tasks_of_sites for task in tasks})
+    if request.task:
+        task = request.task
+    elif origin:
+        task = origin.run.recipe.task
+    elif len(installed) == 1:
+        task = installed[0]
+    else:
+        task = ""
+
+    if task not in installed:
+        raise OperatorError(f"name the model's task with --task; the sites have: {', '.join(installed) or 'none'}")
+    return task
 
 
-def _file(blobs: Blobs, sha256: str) -> Path:
+def _choose_sites(
+    store: Store, request: Request, task: str, real_origin: LineageView | None, sites_with_task: list[str]
+) -> tuple[list[str], list[str]]:
+    """Return the sites whose test data is pooled, and the external sites, which report by name. Both are sorted.
+
+    The request decides. By default, the sites that measured the version are pooled, and those that its run held out
+    are external. A model that no real run of this task has made (`real_origin` is None) is measured at the sites of the
+    task's last pooled evaluation, or else at all sites with the task.
+
+    Raises:
+        OperatorError: A site is not approved or lacks the task, or too few sites would be pooled.
+    """
+    default_pooled = sites_with_task
+    default_external = ()
+    if real_origin:
+        cohort = real_origin.run.recipe.cohort
+        default_pooled = real_origin.sites or real_origin.version.who or cohort.among(sites_with_task)
+        default_external = cohort.hold_out
+    elif last_evaluation := store.evaluations.last_pooled(task):
+        default_pooled = last_evaluation.sites or ()
+        default_external = last_evaluation.external or ()
+
+    # A site that the request pools is not external by default, and an external site is never pooled.
+    requested_pooled = set(request.sites or ())
+    external = set(default_external) - requested_pooled if request.external is None else set(request.external)
+    candidates = set(default_pooled) if request.sites is None else requested_pooled
+    pooled = candidates - external
+
+    if unavailable := sorted((pooled | external) - set(sites_with_task)):
+        raise OperatorError(
+            f"{unavailable[0]} is not an approved site with the task {task}: choose from {', '.join(sites_with_task)}"
+        )
+    only_external = external and not pooled
+    if len(pooled) < FEWEST_SITES and not only_external:
+        raise OperatorError(
+            f"pooled figures need {FEWEST_SITES} sites, not {len(pooled)}: add sites with --site, or get the results "
+            "that sites share with --only-external --external SITE"
+        )
+    return sorted(pooled), sorted(external)
+
+
+def _inherited_settings(
+    store: Store, task: str, task_origin: LineageView | None, real_origin: LineageView | None
+) -> dict[str, Any]:
+    """Return the part of an evaluation's recipe that is copied from earlier runs.
+
+    Args:
+        store: The coordinator's store.
+        task: The task whose test data is used.
+        task_origin: The model's lineage if its run trained this task. It provides the task's options and hash.
+        real_origin: The same, unless that run was a simulation. It provides the batch sizes and the precision, which
+            otherwise come from the task's newest run.
+    """
+    if real_origin:
+        template_run = real_origin.run
+    else:
+        runs_of_task = store.runs.page(RunQuery(task=task, limit=1)).runs
+        template_run = next(iter(runs_of_task), None)
+
+    settings: dict[str, Any] = {}
+    if template_run:
+        settings |= template_run.recipe.model_dump(include={"train": {"batch_size", "micro_batch", "precision"}})
+    if task_origin:
+        settings |= task_origin.run.recipe.model_dump(mode="json", include={"task_options", "task_sha256"})
+    return settings
+
+
+def _model_files_as_tensors(blobs: Blobs, request: Request) -> tuple[dict[str, np.ndarray], Layout]:
+    """Map the file of each requested model into memory as one tensor of bytes, and return these with their layout."""
+    hashes = zip(MODELS, (request.model, request.against), strict=True)
+    paths = {name: _model_file(blobs, sha256) for name, sha256 in hashes if sha256}
+    files: dict[str, np.ndarray] = {name: np.memmap(path, np.uint8, "r") for name, path in paths.items()}
+    layout = Layout(tuple(TensorSpec(name, "U8", file.shape) for name, file in files.items()))
+    return files, layout
+
+
+def _find_version(store: Store, sha256: str, name: str) -> LineageView | None:
+    """Return the lineage of the version whose file has this hash, or None if there is none.
+
+    Several versions can share a file. The one that `name` refers to as RUN@N is then preferred.
+    """
+    run, _, number = name.rpartition("@")
+    if run and number.isdecimal() and len(number) < 10:
+        versions = store.runs.versions(run, n=int(number), most=1)
+        if versions and versions[0].sha256 == sha256:
+            return lineage(store, run, versions[0].n)
+
+    run_and_number = store.runs.with_hash(sha256) if sha256 else None
+    return lineage(store, *run_and_number) if run_and_number else None
+
+
+def _model_file(blobs: Blobs, sha256: str) -> Path:
+    """Return a model's file after checking its header, and protect it from garbage collection."""
     try:
-        read_layout(path := blobs.keep(sha256))
+        path = blobs.keep(sha256)
+        read_layout(path)
     except NotFound:
         raise NotFound(f"the file of the model {sha256[:12]} was deleted, or never uploaded") from None
     return path

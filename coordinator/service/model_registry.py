@@ -1,4 +1,4 @@
-"""Lineage of versions, and their model cards."""
+"""The aliases and the lineage of versions."""
 
 from __future__ import annotations
 
@@ -10,25 +10,35 @@ from ..store import Store
 
 
 def named(store: Store, versions: list[VersionView]) -> list[VersionView]:
-    """The versions with the aliases that point to them."""
-    names: dict[tuple[str, int], tuple[str, ...]] = {}
-    for a in store.registry.aliases():
-        key = (a.version.run, a.version.n)
-        names[key] = (*names.get(key, ()), a.alias)
-    return [v.model_copy(update={"aliases": names[key]}) if (key := (v.run, v.n)) in names else v for v in versions]
+    """Return the versions, each with the aliases that point to it."""
+    aliases: dict[tuple[str, int], tuple[str, ...]] = {}
+    for alias in store.registry.aliases():
+        target = (alias.version.run, alias.version.n)
+        aliases[target] = (*aliases.get(target, ()), alias.alias)
+
+    def add_aliases(version: VersionView) -> VersionView:
+        names = aliases.get((version.run, version.n))
+        return version.model_copy(update={"aliases": names}) if names else version
+
+    return [add_aliases(version) for version in versions]
 
 
 def lineage(store: Store, run: str, n: int) -> LineageView:
-    """The lineage of a version; raises NotFound."""
-    view = store.runs.view(run)
-    versions = named(store, store.runs.versions(run, n=n, most=1))
+    """Return where version `n` of a run came from: its recipe, code, contributors, metrics and privacy cost.
+
+    Raises:
+        NotFound: There is no such run or version.
+    """
+    run_view = store.runs.view(run)
+    versions = named(store, store.runs.versions(run, n=n, most=1))  # the newest version up to n
     if not versions or versions[0].n != n:
         raise NotFound(f"the run {run!r} has no version {n}")
+
     version = versions[0]
     origin = store.registry.origin(run, n)
     return LineageView(
         version=version,
-        run=view,
+        run=run_view,
         aliases=version.aliases,
         contributors=len(store.runs.contributors(run, n)),
         code=origin.code,
@@ -37,16 +47,16 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         origin=origin.version,
         creator=origin.creator,
         metrics=store.runs.metrics(run, n, n),
-        privacy=_privacy(store, view, n),
+        privacy=_privacy_spent(store, run_view, n),
     )
 
 
-def _privacy(store: Store, run: RunView, n: int) -> PrivacyView | None:
-    """The privacy spent when version n was created: as recorded then, or the final value for the last version."""
+def _privacy_spent(store: Store, run: RunView, n: int) -> PrivacyView | None:
+    """Return the privacy cost of version `n`: as recorded when it was created, or the total for an ended run's last."""
     total = run.privacy
     if total is None or not n:
         return None
     if n == run.version and run.over:
         return total
-    told = store.registry.spent(run.id, n)
-    return PrivacyView.model_validate(total.model_dump() | told) if told else None
+    recorded = store.registry.spent(run.id, n)
+    return PrivacyView.model_validate(total.model_dump() | recorded) if recorded else None

@@ -15,14 +15,15 @@ from ..store import Store
 
 
 def budgets(store: Store, query: RunQuery) -> BudgetPage:
-    """A page of runs with their spent and expected privacy cost. Deleted runs have spent theirs, too."""
+    """Return a page of runs with their spent and expected privacy cost. Deleted runs have spent theirs, too."""
     page = store.runs.page(query, deleted=True)
     rounds = store.ledger.rounds([run.id for run in page.runs])
-    found = tuple(_budget(run, rounds.get(run.id, {})) for run in page.runs)
-    return BudgetPage(budgets=found, total=page.total, after=page.after, before=page.before)
+    run_budgets = tuple(_budget(run, rounds.get(run.id, {})) for run in page.runs)
+    return BudgetPage(budgets=run_budgets, total=page.total, after=page.after, before=page.before)
 
 
 def _budget(run: RunView, rounds: dict[str, int]) -> RunBudget:
+    """Return a run's row in the list of budgets. `rounds` counts the accepted updates of each client."""
     dp = run.recipe.dp
     return RunBudget(
         run=run.id,
@@ -41,15 +42,19 @@ def _budget(run: RunView, rounds: dict[str, int]) -> RunBudget:
 
 
 def forecast(run: RunView) -> float | None:
-    """Epsilon if each remaining round is summed once; None for an ended run, or one without a bound."""
+    """Return the final epsilon if each remaining round is summed once, or None if the run has ended or has no bound."""
     if not run.recipe.dp.of_clients or run.over:
         return None
-    sums = (run.privacy.spent if run.privacy else 0) + max(0, run.rounds - run.round)
+
+    spent_sums = run.privacy.spent if run.privacy else 0
+    remaining_rounds = max(0, run.rounds - run.round)
+    sums = spent_sums + remaining_rounds
     return _epsilon(run.recipe.model_dump_json(), sums) if sums else None
 
 
 @lru_cache(maxsize=256)
 def _epsilon(recipe_json: str, sums: int) -> float | None:
-    """The epsilon of this many sums of a recipe, computed with RDP in milliseconds."""
+    """Return the epsilon after `sums` noisy sums. Rényi DP accounting takes milliseconds; JSON makes a cache key."""
     recipe = Recipe.model_validate_json(recipe_json)
-    return view_of(recipe, [replace(event_of(recipe.dp_of_round()), count=sums)]).value
+    event = replace(event_of(recipe.dp_of_round()), count=sums)
+    return view_of(recipe, [event]).value

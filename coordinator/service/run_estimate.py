@@ -18,35 +18,51 @@ from murmur.protocol.thresholds import fewest
 from murmur.protocol.views import RunEstimate
 
 
-def estimate(recipe: Recipe, model: Layout, there: Sequence[str], custom: CustomAlgorithm | None = None) -> RunEstimate:
-    """The estimate of a run. model: its initial model; there: the available clients.
+def estimate(
+    recipe: Recipe, model: Layout, online: Sequence[str], custom: CustomAlgorithm | None = None
+) -> RunEstimate:
+    """Estimate a run's traffic, its memory at the coordinator, the clients it needs and its privacy cost.
 
-    custom: the recipe's custom algorithm, if it runs at the sites.
+    Args:
+        recipe: The run's settings.
+        model: The layout of the initial model.
+        online: The clients that could take part now.
+        custom: The recipe's custom algorithm, if it runs at the sites.
     """
+    # With SCAFFOLD, a version also contains the control variates.
     version = with_controls(model) if recipe.strategy.name == "scaffold" else model
-    asked = min(recipe.asked or len(there), len(there))
-    needed = max(recipe.cohort.min, 1)
-    if recipe.secure.on and asked >= needed and not recipe.secure.groups:
-        needed = fewest(asked, *recipe.mask_graph(asked), needed)
+
+    cohort_size = min(recipe.asked or len(online), len(online))  # 0 asks all that are online
+    min_clients = max(recipe.cohort.min, 1)
+    if recipe.secure.on and cohort_size >= min_clients and not recipe.secure.groups:
+        # Unmasking may need more clients than the recipe's minimum.
+        degree, threshold = recipe.mask_graph(cohort_size)
+        min_clients = fewest(cohort_size, degree, threshold, min_clients)
+
     privacy = None
     if recipe.dp.of_clients:
-        privacy = view_of(recipe, [replace(event_of(recipe.dp_of_round()), count=recipe.rounds)])
+        event = replace(event_of(recipe.dp_of_round()), count=recipe.rounds)
+        privacy = view_of(recipe, [event])
+
     return RunEstimate(
         worker_bytes=worker_bytes(recipe, version),
         rounds=recipe.rounds,
         download_bytes=version.file_bytes,
-        upload_bytes=_upload(recipe, custom.upload(version) if custom else version).file_bytes,
-        needed=needed,
+        upload_bytes=_upload_layout(recipe, custom.upload(version) if custom else version).file_bytes,
+        needed=min_clients,
         asked=recipe.asked if recipe.cohort.asked else 0,
-        online=len(there),
+        online=len(online),
         privacy=privacy,
     )
 
 
-def _upload(recipe: Recipe, version: Layout) -> Layout:
+def _upload_layout(recipe: Recipe, version: Layout) -> Layout:
+    """Return the layout of a client's upload. A masked one has an auxiliary block with metrics and integers."""
     if not recipe.secure.on:
         return version.update(recipe.train.wire)
-    trained = OF_TRAINING if recipe.strategy.name == "fednova" else (TRAIN_LOSS,)
-    block = Block(metrics=(*trained, *recipe.metrics), integers=version.integer_numel, long=True)
-    block = block if recipe.dp.of_clients else with_tensors(block, version)
+
+    training_metrics = OF_TRAINING if recipe.strategy.name == "fednova" else (TRAIN_LOSS,)
+    block = Block(metrics=(*training_metrics, *recipe.metrics), integers=version.integer_numel, long=True)
+    if not recipe.dp.of_clients:
+        block = with_tensors(block, version)
     return masked_layout(version.float_numel, block.size, recipe.secure.ring_bits)

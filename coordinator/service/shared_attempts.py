@@ -21,7 +21,7 @@ from ..core.rounds import State
 from ..store import Store
 from ..store.attempts import Attempt, Key
 
-KEPT = 256  # runs and groups
+MAX_CACHED = 256  # pairs of a run and a group; a full cache is emptied
 
 
 class SharedAttempt:
@@ -40,13 +40,14 @@ class SharedAttempt:
     @cached_property
     def small_model(self) -> str:
         """The model in base64; empty if it is too large for a message."""
-        small = self.attempt.base_bytes <= INLINE_BYTES
-        return b64(self._blobs.path(self.attempt.base).read_bytes()) if small else ""
+        if self.attempt.base_bytes > INLINE_BYTES:
+            return ""
+        return b64(self._blobs.path(self.attempt.base).read_bytes())
 
     @cached_property
     def upload_layout(self) -> Layout:
         """The required layout of an upload."""
-        if self.attempt.threshold:
+        if self.attempt.threshold:  # a masked round
             return masked_layout(self._context.dim, self._context.aux, self._context.ring_bits)
         if self.attempt.kind != Kind.TRAIN:
             return Layout(())
@@ -55,6 +56,7 @@ class SharedAttempt:
 
     @cached_property
     def session(self) -> ServerSession:
+        """The coordinator's side of secure aggregation for this cohort."""
         return ServerSession(self._context, self._store.clients.identities(self.attempt.cohort))
 
     @cached_property
@@ -63,36 +65,42 @@ class SharedAttempt:
 
     @cached_property
     def adverts(self) -> dict[str, str]:
-        return self._after(State.KEYS).answers(AnswerKind.ADVERT)
+        """The messages in which the clients advertised their keys, by client."""
+        return self._attempt_after(State.KEYS).answers(AnswerKind.ADVERT)
 
     @cached_property
     def roster(self) -> str:
+        """The message that tells every client the cohort's keys."""
         return self.session.roster(self.adverts)
 
     @cached_property
     def shares(self) -> dict[str, str]:
-        return self._after(State.SHARES).answers(AnswerKind.SHARES)
+        """The messages with the clients' encrypted secret shares, by sender."""
+        return self._attempt_after(State.SHARES).answers(AnswerKind.SHARES)
 
     @cached_property
     def survivors(self) -> str:
-        uploaded = [part.client for part in self._after(State.COLLECTING).uploaded]
+        """The message that lists the clients whose updates are in the sum."""
+        uploaded = [participation.client for participation in self._attempt_after(State.COLLECTING).uploaded]
         return self.session.survivors(self.adverts, self.shares, uploaded)
 
     @cached_property
     def agrees(self) -> dict[str, str]:
-        return self._after(State.AGREEING).answers(AnswerKind.AGREE)
+        """The messages in which the clients signed the list of survivors, by client."""
+        return self._attempt_after(State.AGREEING).answers(AnswerKind.AGREE)
 
-    def _after(self, state: State) -> Attempt:
-        """The attempt with all messages of a state that it has left."""
+    def _attempt_after(self, state: State) -> Attempt:
+        """Return the attempt with all messages of a state that it has left, reloading it if the cached one is older."""
         attempt = self.attempt
         if not attempt.state.after(state):
-            self.attempt = attempt = self._store.rounds.load(attempt.key).group(attempt.parts[0].group)
+            attempt = self._store.rounds.load(attempt.key).group(attempt.parts[0].group)
+            self.attempt = attempt
         assert attempt.state.after(state), "a state's messages are used only when they are final"
         return attempt
 
 
 class SharedAttempts:
-    """The last used attempt of each run and group; thread-safe."""
+    """A thread-safe cache of the last used attempt of each run and group."""
 
     def __init__(self, store: Store, blobs: Blobs) -> None:
         self._store = store
@@ -101,19 +109,25 @@ class SharedAttempts:
         self._lock = threading.Lock()
 
     def get(self, key: Key, group: int) -> SharedAttempt:
+        """Return the shared data of an attempt's group. It replaces that of the run's other attempts in the cache."""
         with self._lock:
             shared = self._attempts.get((key.run, group))
-            if shared is None or shared.attempt.key != key:
-                attempt = self._store.rounds.head_of(key)
-                if attempt.threshold:
-                    attempt = self._store.rounds.load(key).group(group)
-                if len(self._attempts) >= KEPT:
-                    self._attempts.clear()
-                shared = self._attempts[key.run, group] = SharedAttempt(self._store, self._blobs, attempt)
+            if shared is not None and shared.attempt.key == key:
+                return shared
+
+            attempt = self._store.rounds.head_of(key)
+            if attempt.threshold:  # only a masked round needs its clients and their messages
+                attempt = self._store.rounds.load(key).group(group)
+
+            if len(self._attempts) >= MAX_CACHED:
+                self._attempts.clear()
+            shared = SharedAttempt(self._store, self._blobs, attempt)
+            self._attempts[key.run, group] = shared
             return shared
 
     def forget(self, key: Key, group: int) -> None:
-        """Free the messages of an attempt that needs no more."""
+        """Free the messages of an attempt that no longer needs them."""
         with self._lock:
-            if (shared := self._attempts.get((key.run, group))) and shared.attempt.key == key:
+            shared = self._attempts.get((key.run, group))
+            if shared and shared.attempt.key == key:
                 del self._attempts[key.run, group]

@@ -12,18 +12,37 @@ from murmur.protocol.views import ClientView
 
 
 def with_task_defaults(recipe: Recipe, clients: Sequence[ClientView]) -> Recipe:
-    """The recipe with the app's values for settings that it leaves out. Raises OperatorError if sites differ in one."""
-    reported = {c.id: c.info.get("defaults", {}).get(recipe.task, {}) for c in clients if c.state == "active"}
-    sites = recipe.cohort.among([*reported])
-    found = dict[str, Any]()
+    """Return the recipe with the training settings that it leaves out taken from the sites' Flower apps.
+
+    Raises:
+        OperatorError: The sites that may take part report different values for such a setting.
+    """
+    defaults_by_site = {
+        client.id: client.info.get("defaults", {}).get(recipe.task, {})
+        for client in clients
+        if client.state == "active"
+    }
+    sites = recipe.cohort.among([*defaults_by_site])
+
+    defaults = dict[str, Any]()
     for name in TrainDefaults.model_fields:
-        if name in recipe.train.model_fields_set or (name == "epochs" and recipe.train.steps):
+        is_replaced_by_steps = name == "epochs" and recipe.train.steps
+        if name in recipe.train.model_fields_set or is_replaced_by_steps:
             continue
-        values = {value: site for site in sites if (value := reported[site].get(name)) is not None}
-        if len(values) > 1:
-            which = ", ".join(f"{value} at {site}" for value, site in [*values.items()][:3])
+
+        site_by_value = dict[Any, str]()
+        for site in sites:
+            value = defaults_by_site[site].get(name)
+            if value is not None:
+                site_by_value[value] = site
+
+        if len(site_by_value) > 1:
+            examples = ", ".join(f"{value} at {site}" for value, site in [*site_by_value.items()][:3])
             key = f"train.{name}"
-            raise OperatorError(f"the sites' Flower apps differ in {key} ({which}): set it in the recipe", key=key)
-        if values:
-            (found[name],) = values
-    return recipe.model_copy(update={"train": recipe.train.model_copy(update=found)}) if found else recipe
+            raise OperatorError(f"the sites' Flower apps differ in {key} ({examples}): set it in the recipe", key=key)
+        if site_by_value:
+            defaults[name] = next(iter(site_by_value))
+
+    if not defaults:
+        return recipe
+    return recipe.model_copy(update={"train": recipe.train.model_copy(update=defaults)})

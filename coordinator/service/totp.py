@@ -14,30 +14,36 @@ RECOVERY_CODES = 10
 
 
 def secret_for(session_token: str) -> str:
-    """The key, in base32, that a session may set up. It stays the same when the page is reloaded."""
-    return base64.b32encode(hmac.digest(session_token.encode(), b"totp", "sha256")[:20]).decode()
+    """Return the key, in base32, with which a session may set up an app. It stays the same when the page reloads."""
+    key = hmac.digest(session_token.encode(), b"totp", "sha256")[:20]
+    return base64.b32encode(key).decode()
 
 
 def uri(secret: str, name: str, issuer: str) -> str:
-    """What the QR code contains."""
+    """Return the URI that the QR code contains."""
     return _totp(secret).get_provisioning_uri(name, issuer)
 
 
 def step_of(secret: str, code: str, now: float) -> int | None:
-    """The time step whose code this is: the current one or a neighbor, for slow typing and clocks that differ."""
+    """Return the time step that has this code, or None if the code is wrong.
+
+    The steps before and after the current one are accepted too, for slow typing and clocks that differ.
+    """
     totp = _totp(secret)
     current = int(now // STEP_S)
-    steps = (current + 1, current, current - 1)
-    return next((s for s in steps if hmac.compare_digest(totp.generate(s * STEP_S), plain(code).encode())), None)
+    for step in (current + 1, current, current - 1):
+        if hmac.compare_digest(totp.generate(step * STEP_S), plain(code).encode()):
+            return step
+    return None
 
 
 def recovery_codes() -> list[str]:
-    """Each has 80 random bits, so a plain hash protects it."""
+    """Return new recovery codes. Each has 80 random bits, so a plain hash protects it."""
     return [secrets.token_bytes(10).hex("-", 2) for _ in range(RECOVERY_CODES)]
 
 
 def plain(code: str) -> str:
-    """A code without the spaces and dashes that make it readable."""
+    """Return a code in lowercase, without the spaces and dashes that make it readable."""
     return "".join(code.split()).replace("-", "").lower()
 
 
