@@ -11,30 +11,40 @@ import httpx
 from murmur.protocol.errors import BadRequest, Unavailable
 from murmur.protocol.system.delivery import NEVER
 
-SHOWN = 200  # maximum characters of a response in messages
-LONGEST_S = 86_400.0
+MAX_QUOTED_CHARACTERS = 200  # of a response, in an error message
+MAX_RETRY_AFTER_S = 86_400.0
 
 
-def check(response: httpx.Response, who: str) -> None:
-    """Raise BadRequest if the server will never accept the request, and Unavailable if it may accept it later.
+def check(response: httpx.Response, server: str) -> None:
+    """Raise an error unless the response is a success. `server` names its sender in the message.
 
-    Unavailable says `retry_after_s` if the server does; after 410, Gone, that is infinite.
+    Raises:
+        BadRequest: The server will never accept this request.
+        Unavailable: The server may accept it later. `retry_after_s` is the wait that the server asks for, and is
+            infinite after 410 Gone.
     """
     if response.is_success:
         return
-    readable = response.text and "html" not in response.headers.get("content-type", "")
-    said = f"{who} answered {response.status_code}" + (f": {response.text[:SHOWN]}" if readable else "")
+
+    message = f"{server} answered {response.status_code}"
+    if response.text and "html" not in response.headers.get("content-type", ""):
+        message += f": {response.text[:MAX_QUOTED_CHARACTERS]}"
+
     if response.status_code in NEVER:
-        raise BadRequest(said)
+        raise BadRequest(message)
     if response.status_code == 410:
-        raise Unavailable(f"{said}. The coordinator retries at its next start", retry_after_s=math.inf)
-    raise Unavailable(said, retry_after_s=_wait_s(response.headers.get("retry-after", "")))
+        raise Unavailable(f"{message}. The coordinator retries at its next start", retry_after_s=math.inf)
+    raise Unavailable(message, retry_after_s=_parse_retry_after(response.headers.get("retry-after", "")))
 
 
-def _wait_s(text: str) -> float:
-    """Seconds in a Retry-After header, which has a number or a date; 0 if missing."""
+def _parse_retry_after(header: str) -> float:
+    """Return the seconds to wait from a Retry-After header, which has a number or a date; 0 if it has neither."""
     try:
-        wait_s = float(text) if text.isdecimal() else (parsedate_to_datetime(text) - datetime.now(UTC)).total_seconds()
+        if header.isdecimal():
+            wait_s = float(header)
+        else:
+            retry_at = parsedate_to_datetime(header)
+            wait_s = (retry_at - datetime.now(UTC)).total_seconds()
     except (TypeError, ValueError):
         return 0.0
-    return min(max(wait_s, 0.0), LONGEST_S)
+    return min(max(wait_s, 0.0), MAX_RETRY_AFTER_S)

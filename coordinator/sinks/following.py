@@ -21,15 +21,16 @@ from murmur.protocol.views import OVER, EventView, RunDetail, RunView, VersionVi
 
 log = logging.getLogger(__name__)
 
-LOOK_S, LONGEST_S = 1.0, 60.0  # between two looks at the log; after failures that follow each other
-BATCH = 200  # events between two notes of how far a sink has come
-REJECTED_S = 3600.0  # between two events about what a tracker rejects
-AGAIN = 60  # failures after which one is reported again: about an hour
-STUCK = 10  # failures after which later events no longer wait for the failing one: about six minutes
+POLL_S = 1.0  # between two reads of the event log
+MAX_BACKOFF_S = 60.0  # the longest wait after consecutive failures
+BATCH = 200  # events that are sent before a sink's position is stored
+REJECTION_REPORT_S = 3600.0  # minimum time between two reports that a tracker rejects events
+FAILURES_PER_REPORT = 60  # consecutive failures after which one is reported again: about an hour
+FAILURES_UNTIL_STUCK = 10  # failures after which later events no longer wait for the failing one: about six minutes
 
 
 class LeftOut(BadRequest):
-    """A sink has taken an event, except for a part that its server cannot take."""
+    """A sink has accepted an event, except for a part that its server cannot store."""
 
 
 class Source(Protocol):
@@ -43,23 +44,30 @@ class Source(Protocol):
 
 
 class Sink(Protocol):
-    """A tracker. Methods may raise; the events are then repeated, so handling must be idempotent.
+    """A tracker. Its methods may raise; the events are then repeated, so handling must be idempotent.
 
-    BadRequest is for an event that will never be accepted: it is skipped. Unavailable may say `retry_after_s`, or
-    `unreachable` if no other event would be accepted either.
-    model: writes the version's safetensors file to a path.
+    BadRequest means that an event will never be accepted, so it is skipped. Unavailable may have the fact
+    `retry_after_s`, or `unreachable` if no other event would be accepted either.
     """
 
-    def event(self, event: EventView) -> None: ...
+    def event(self, event: EventView) -> None:
+        """Handle an event. This is called for every event, before any of the methods that are derived from it."""
+        ...
 
-    def began(self, run: RunView) -> None: ...
+    def began(self, run: RunView) -> None:
+        """Handle the start of a run."""
+        ...
 
-    def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None: ...
+    def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None:
+        """Handle some metrics of a version. A version's metrics arrive in several calls."""
+        ...
 
-    def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None: ...
+    def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None:
+        """Handle the end of a run. `version` is its newest, and `model` writes that version's file to a path."""
+        ...
 
     def flush(self) -> None:
-        """All previous events are durable when this returns."""
+        """Return when all previous events are durable."""
         ...
 
     def close(self) -> None: ...
@@ -69,7 +77,10 @@ Pull = Callable[[str, Path], None]  # writes the blob of this SHA-256 to a file
 
 
 class Say(Protocol):
-    """Log why a sink fails, empty once it works again; or why it has rejected an event for good."""
+    """A function that logs why a sink fails, with an empty `why` once it works again.
+
+    With `rejected`, `why` is the reason why the sink has rejected an event permanently.
+    """
 
     def __call__(self, sink: str, why: str, /, *, rejected: bool = False) -> object: ...
 
@@ -77,102 +88,134 @@ class Say(Protocol):
 def tell(
     sink: Sink, source: Source, pull: Pull, events: Sequence[EventView], *, note: Callable[[str], None] | None = None
 ) -> list[str]:
-    """Send events with their metrics to a sink; returns why it rejected some of them permanently.
+    """Send events to a sink, with the runs and metrics that they refer to, and flush it.
 
-    note: called with what the sink left out; without it, that counts as a rejection.
-    Passes on other exceptions of the sink: then all of the events must be repeated.
+    An event that the sink rejects permanently is skipped. Other exceptions of the sink are passed on, and all of the
+    events must then be repeated.
+
+    Args:
+        sink: The tracker.
+        source: Where the events' runs are read.
+        pull: A function that downloads a model's file.
+        events: The events, oldest first.
+        note: A function to call when the sink leaves out a part of an event. Without it, that is a rejection.
+
+    Returns:
+        The reason for each rejection.
     """
-    known = _Runs(source, events)
-    rejected: list[str] = []
+    runs = _RunCache(source, events)
+    rejections: list[str] = []
     for event in events:
         try:
-            _tell(sink, source, pull, event, known)
+            _send_event(sink, source, pull, event, runs)
         except (BadRequest, NotFound) as error:  # NotFound: the run or its file was deleted meanwhile
             if note and isinstance(error, LeftOut):
                 note(error.detail)
             else:
-                rejected.append(f"event {event.id}: {error.detail}")
+                rejections.append(f"event {event.id}: {error.detail}")
     sink.flush()
-    return rejected
+    return rejections
 
 
-def _tell(sink: Sink, source: Source, pull: Pull, event: EventView, known: _Runs) -> None:
+def _send_event(sink: Sink, source: Source, pull: Pull, event: EventView, runs: _RunCache) -> None:
+    """Send one event to a sink, and then what it implies: the start of a run, new metrics, or the end of a run."""
     sink.event(event)
     if event.run is None:
         return
+
     state = event.data.get("state")
-    if event.kind == "run" and "name" in event.data:
-        sink.began(known.run(event.run).run)
+    if event.kind == "run" and "name" in event.data:  # only the event of a run's start has its name
+        sink.began(runs.detail(event.run).run)
     elif event.kind == "phase" and state == "committed":
-        detail = known.run(event.run, event.data["round"])
-        for version, values in _numbers(detail, event.data["round"]).items():
+        round = event.data["round"]
+        detail = runs.detail(event.run, round)
+        for version, values in _metrics_of_round(detail, round).items():
             sink.measured(detail.run, version, event.at, values)
-    elif event.kind == "model" and event.data["version"]:
-        detail = known.run(event.run)
-        values = {n: float(event.data[n]) for n in ("contributors", "clipped", "rounding") if n in event.data}
+    elif event.kind == "model" and event.data["version"]:  # version 0 is not the result of a round
+        detail = runs.detail(event.run)
+        names = ("contributors", "clipped", "rounding")
+        values = {name: float(event.data[name]) for name in names if name in event.data}
         sink.measured(detail.run, event.data["version"], event.at, values)
     elif event.kind == "run" and state in OVER:
-        newest = next(iter(source.versions(event.run)), None)  # none if no client has created the first model
-        sink.ended(known.run(event.run).run, newest, partial(pull, newest.sha256 if newest else ""))
+        newest = next(iter(source.versions(event.run)), None)  # None if no client has created the first model
+        write_model = partial(pull, newest.sha256 if newest else "")
+        sink.ended(runs.detail(event.run).run, newest, write_model)
 
 
-class _Runs:
-    """Reads the runs of some events, with the rounds that the events name."""
+class _RunCache:
+    """The runs of a batch of events, each read with only the range of rounds that the batch commits."""
 
     def __init__(self, source: Source, events: Sequence[EventView]) -> None:
         self._source = source
-        self._found = dict[str, RunDetail]()
-        self._rounds: dict[str, set[int]] = {}
+        self._details = dict[str, RunDetail]()
+        self._committed_rounds: dict[str, set[int]] = {}
         for event in events:
             if event.run and event.kind == "phase" and event.data.get("state") == "committed":
-                self._rounds.setdefault(event.run, set()).add(event.data["round"])
+                self._committed_rounds.setdefault(event.run, set()).add(event.data["round"])
 
-    def run(self, id: str, round: int = 0) -> RunDetail:
-        """The run's current state, read again only for a round that was not committed at the last read."""
-        found = self._found.get(id)
-        if found is None or (round and not any(r.n >= round and r.state == "committed" for r in found.rounds)):
-            named = self._rounds.get(id, {0})
-            first = min(named)
-            last = max(named)
-            self._found[id] = self._source.run(id, rounds=last - first + 1, before=last + 1)
-        return self._found[id]
+    def detail(self, run_id: str, round: int = 0) -> RunDetail:
+        """Return a run. It is read again only if `round` is given and was not committed at the last read."""
+        cached = self._details.get(run_id)
+        if cached is None or (round and not _has_committed(cached, round)):
+            rounds = self._committed_rounds.get(run_id, {0})
+            first = min(rounds)
+            last = max(rounds)
+            self._details[run_id] = self._source.run(run_id, rounds=last - first + 1, before=last + 1)
+        return self._details[run_id]
 
 
-def _numbers(detail: RunDetail, round: int) -> dict[int, dict[str, float]]:
-    """Metrics known after a committed round, by version: evaluation of the previous one, training of this one."""
-    found: dict[int, dict[str, float]] = {}
+def _has_committed(detail: RunDetail, round: int) -> bool:
+    """Return whether this round or a later one is committed."""
+    return any(view.n >= round and view.state == "committed" for view in detail.rounds)
+
+
+def _metrics_of_round(detail: RunDetail, round: int) -> dict[int, dict[str, float]]:
+    """Return the metrics that a committed round has produced, by version and name.
+
+    Round n evaluates version n - 1 and then trains version n. So its evaluation metrics belong to the former, and its
+    training metrics to the latter, as do its duration, the number of clients asked and the privacy cost.
+    """
+    metrics: dict[int, dict[str, float]] = {}
     for point in detail.metrics:
-        if point.version == (round if point.name in OF_TRAINING else round - 1):
-            found.setdefault(point.version, {})[point.name] = point.value
-    r = next((r for r in detail.rounds if r.n == round), None)
-    if r and r.kind == "train" and r.closed_at:
-        mine = found.setdefault(round, {})
-        mine["round_s"] = (r.closed_at - r.opened_at).total_seconds()
-        mine["asked"] = float(len(r.assignments))
-        if r.world:
-            mine |= {"world_s": r.world.ends_s}
-            mine |= {"world_down_bytes": float(r.world.down_bytes), "world_up_bytes": float(r.world.up_bytes)}
-        if detail.run.privacy and detail.run.privacy.value is not None and detail.run.round == round:
-            mine["epsilon"] = detail.run.privacy.value
-    return found
+        version = round if point.name in OF_TRAINING else round - 1
+        if point.version == version:
+            metrics.setdefault(point.version, {})[point.name] = point.value
+
+    round_view = next((view for view in detail.rounds if view.n == round), None)
+    if not round_view or round_view.kind != "train" or not round_view.closed_at:
+        return metrics
+
+    new_version = metrics.setdefault(round, {})
+    new_version["round_s"] = (round_view.closed_at - round_view.opened_at).total_seconds()
+    new_version["asked"] = float(len(round_view.assignments))
+    if round_view.world:  # the time and traffic of a simulation
+        new_version["world_s"] = round_view.world.ends_s
+        new_version["world_down_bytes"] = float(round_view.world.down_bytes)
+        new_version["world_up_bytes"] = float(round_view.world.up_bytes)
+
+    # The run has only its current epsilon, which is this round's unless a later one has completed.
+    privacy = detail.run.privacy
+    if privacy and privacy.value is not None and detail.run.round == round:
+        new_version["epsilon"] = privacy.value
+    return metrics
 
 
 @dataclass
-class _Told:
-    """State of one sink: its position, and when to retry after failures."""
+class _SinkState:
+    """The position of one sink in the event log, and when to retry after failures."""
 
     name: str
     open: Callable[[], Sink]
-    sink: Sink | None = None
-    after: int = 0
+    sink: Sink | None = None  # opened when it is first needed
+    after: int = 0  # id of the last event that was sent or postponed
     postponed: list[int] = field(default_factory=list[int])  # ids of events up to `after` that are still to be sent
-    failures: int = 0
-    rejects_until: float = 0.0  # monotonic time up to which rejected events are not announced again
-    due: float = field(default=0.0)
+    failures: int = 0  # since the last success
+    report_rejections_at: float = 0.0  # monotonic time before which rejected events are not reported again
+    retry_at: float = 0.0  # monotonic time before which nothing is sent
 
 
 class Follower:
-    """A thread that exports events, independently for each sink; positions are stored in `folder`.
+    """A thread that exports events, independently for each sink.
 
     A failing sink is retried from the failed event, less and less often, and logged once an hour. An event that keeps
     failing is postponed, never dropped: an outage may look the same.
@@ -186,134 +229,173 @@ class Follower:
         sinks: Mapping[str, Callable[[], Sink]],
         say: Say = lambda sink, why, rejected=False: None,
     ) -> None:
-        """sinks: functions that open them, by name."""
+        """Load the sinks' positions, without opening the sinks or starting the thread.
+
+        Args:
+            source: The event log and its runs.
+            pull: A function that downloads a model's file.
+            folder: Where each sink's position is stored.
+            sinks: The functions that open the sinks, by name.
+            say: A function that reports a sink's failure or recovery in the event log.
+        """
         self._source = source
         self._pull = pull
         self._folder = folder
         self._say = say
-        self._told = [self._read(name, opened) for name, opened in sinks.items()]
-        self._ended = threading.Event()
+        self._states = [self._load_position(name, open_sink) for name, open_sink in sinks.items()]
+        self._stopping = threading.Event()
         self.leads: Callable[[], bool] = lambda: True  # of several coordinators, only the leader exports
         self._thread = threading.Thread(target=self._run, name="sinks", daemon=True)
 
     def skip_history(self, name: str, newest: int) -> None:
         """Let a sink start after the event `newest`, unless it has a position."""
-        for told in self._told:
-            if told.name == name and not (self._folder / f"{name}.json").exists():
-                told.after = newest
-                self._write(told)
+        for state in self._states:
+            if state.name == name and not (self._folder / f"{name}.json").exists():
+                state.after = newest
+                self._save_position(state)
 
     def start(self) -> None:
-        if self._told:
+        """Start the thread, if there are any sinks."""
+        if self._states:
             self._thread.start()
 
     def close(self) -> None:
-        """Export remaining events and stop; rejected ones are repeated at the next start."""
-        self._ended.set()
+        """Export the remaining events and stop. Events that fail are repeated at the next start."""
+        self._stopping.set()
         if self._thread.is_alive():
             self._thread.join()
 
     def _run(self) -> None:
-        while not self._ended.wait(LOOK_S):
+        while not self._stopping.wait(POLL_S):
             self.look()
         self.look()
-        for told in self._told:
-            if told.sink is not None:
+
+        for state in self._states:
+            if state.sink is not None:
                 with suppress(Exception):
-                    told.sink.close()
+                    state.sink.close()
 
     def look(self, now: float | None = None) -> None:
-        """Send new events to every sink that is due."""
+        """Send new events to every sink that is not waiting for a retry. `now` is in monotonic seconds."""
         now = time.monotonic() if now is None else now
-        for told in self._told if self.leads() else ():
-            if told.due <= now:
-                self._tell(told, now)
-
-    def _tell(self, told: _Told, now: float) -> None:
-        try:
-            failure = self._send_postponed(told, now)
-            self._send_new(told, now)
-            if failure:
-                raise failure
-        except Exception as error:  # an error of any sink must not affect runs
-            told.failures += 1
-            asked_s = error.facts.get("retry_after_s", 0) if isinstance(error, Unavailable) else 0
-            told.due = now + max(asked_s, min(LONGEST_S, LOOK_S * 2**told.failures))
-            if told.failures % AGAIN == 1:
-                self._report(told, error)
+        if not self.leads():
             return
-        if told.failures:
-            log.info("a sink takes events again", extra={"sink": told.name})
+        for state in self._states:
+            if state.retry_at <= now:
+                self._export(state, now)
+
+    def _export(self, state: _SinkState, now: float) -> None:
+        """Send a sink its postponed and its new events. If any fails, schedule a retry with exponential backoff.
+
+        The first failure is reported, then one about every hour, and finally the recovery.
+        """
+        try:
+            postponed_error = self._send_postponed(state, now)
+            self._send_new(state, now)
+            if postponed_error:
+                raise postponed_error
+        except Exception as error:  # an error of any sink must not affect runs
+            state.failures += 1
+            requested_wait_s = error.facts.get("retry_after_s", 0) if isinstance(error, Unavailable) else 0
+            backoff_s = min(MAX_BACKOFF_S, POLL_S * 2**state.failures)
+            state.retry_at = now + max(requested_wait_s, backoff_s)
+            if state.failures % FAILURES_PER_REPORT == 1:
+                self._report_failure(state, error)
+            return
+
+        if state.failures:
+            log.info("a sink takes events again", extra={"sink": state.name})
             with suppress(MurmurError):
-                self._say(told.name, "")
-        told.failures = 0
+                self._say(state.name, "")
+        state.failures = 0
 
-    def _send_new(self, told: _Told, now: float) -> None:
-        stuck = told.failures >= STUCK  # then one by one, to find the failing event
-        while events := self._source.events(told.after)[:BATCH]:
-            for batch in [[event] for event in events] if stuck else [events]:
+    def _send_new(self, state: _SinkState, now: float) -> None:
+        """Send the events after the sink's position in batches, and store the position after each. Raises on failure.
+
+        A sink that has failed many times in a row gets the events one by one, to find the one that fails. Unless the
+        cause is an outage, that event is postponed, so that the next call continues after it.
+        """
+        is_stuck = state.failures >= FAILURES_UNTIL_STUCK
+        while events := self._source.events(state.after)[:BATCH]:
+            batches = [[event] for event in events] if is_stuck else [events]
+            for batch in batches:
                 try:
-                    self._send(told, batch, now)
+                    self._send(state, batch, now)
                 except Exception as error:
-                    if stuck and not _is_outage(error):
-                        told.after = batch[0].id
-                        told.postponed.append(told.after)
-                        self._write(told)
-                        if len(told.postponed) == 1:  # the report is an event, which may fail as well
-                            self._report(told, error)
+                    if is_stuck and not _is_outage(error):
+                        self._postpone(state, batch[0], error)
                     raise
-                told.after = batch[-1].id
-                self._write(told)
+                state.after = batch[-1].id
+                self._save_position(state)
 
-    def _send_postponed(self, told: _Told, now: float) -> Exception | None:
-        """Retry in order up to the first failure, which is returned; all of them at the start and once an hour."""
-        failure = None
-        for id in [*told.postponed]:
+    def _postpone(self, state: _SinkState, event: EventView, error: Exception) -> None:
+        """Move the sink's position past a failing event, and remember to retry that event."""
+        state.after = event.id
+        state.postponed.append(event.id)
+        self._save_position(state)
+
+        # Only the first one is reported, because the report is an event, which may fail as well.
+        if len(state.postponed) == 1:
+            self._report_failure(state, error)
+
+    def _send_postponed(self, state: _SinkState, now: float) -> Exception | None:
+        """Retry the postponed events in order, and return the first error, if any. An outage is raised instead.
+
+        The retries usually stop at the first failure. At the start and about once an hour, all events are tried.
+        """
+        try_all = state.failures % FAILURES_PER_REPORT == 0
+        first_error = None
+        for event_id in [*state.postponed]:
             try:
-                self._send(told, [event for event in self._source.events(id - 1) if event.id == id], now)
+                events = [event for event in self._source.events(event_id - 1) if event.id == event_id]
+                self._send(state, events, now)
             except Exception as error:
-                failure = failure or error
+                first_error = first_error or error
                 if _is_outage(error):
                     raise
-                if told.failures % AGAIN:
+                if not try_all:
                     break
             else:
-                told.postponed.remove(id)
-                self._write(told)
-        return failure
+                state.postponed.remove(event_id)
+                self._save_position(state)
+        return first_error
 
-    def _send(self, told: _Told, events: Sequence[EventView], now: float) -> None:
-        told.sink = told.sink or told.open()
-        rejected = tell(told.sink, self._source, self._pull, events)
-        for why in rejected:
-            log.warning("a tracker rejected an event, which is skipped", extra={"sink": told.name, "why": why})
-        if rejected and now >= told.rejects_until:  # to say so is an event, which it may reject as well
-            told.rejects_until = now + REJECTED_S
+    def _send(self, state: _SinkState, events: Sequence[EventView], now: float) -> None:
+        """Send events to a sink, opening it if necessary, and log those that it rejects permanently."""
+        state.sink = state.sink or state.open()
+        rejections = tell(state.sink, self._source, self._pull, events)
+        for reason in rejections:
+            log.warning("a tracker rejected an event, which is skipped", extra={"sink": state.name, "why": reason})
+
+        # Reports are rate-limited, because a report is an event, which the sink may reject as well.
+        if rejections and now >= state.report_rejections_at:
+            state.report_rejections_at = now + REJECTION_REPORT_S
             with suppress(MurmurError):
-                self._say(told.name, rejected[0], rejected=True)
+                self._say(state.name, rejections[0], rejected=True)
 
-    def _report(self, told: _Told, error: Exception) -> None:
-        why = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
-        if told.postponed:
-            why += f". Event {told.postponed[0]} is retried, and later events no longer wait for it"
-        log.warning("tracker failed, retrying", extra={"sink": told.name, "why": why})
+    def _report_failure(self, state: _SinkState, error: Exception) -> None:
+        reason = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
+        if state.postponed:
+            reason += f". Event {state.postponed[0]} is retried, and later events no longer wait for it"
+        log.warning("tracker failed, retrying", extra={"sink": state.name, "why": reason})
         with suppress(MurmurError):  # the database itself may be unavailable
-            self._say(told.name, why)
+            self._say(state.name, reason)
 
-    def _read(self, name: str, opened: Callable[[], Sink]) -> _Told:
+    def _load_position(self, name: str, open_sink: Callable[[], Sink]) -> _SinkState:
+        """Return a sink's state at its stored position, or at the start of the log if it has none."""
         try:
             position = json.loads((self._folder / f"{name}.json").read_text())
         except FileNotFoundError:
-            return _Told(name, opened)
-        return _Told(name, opened, after=int(position["after"]), postponed=position.get("postponed", []))
+            return _SinkState(name, open_sink)
+        return _SinkState(name, open_sink, after=int(position["after"]), postponed=position.get("postponed", []))
 
-    def _write(self, told: _Told) -> None:
+    def _save_position(self, state: _SinkState) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
-        write_json(self._folder / f"{told.name}.json", {"after": told.after, "postponed": told.postponed})
+        write_json(self._folder / f"{state.name}.json", {"after": state.after, "postponed": state.postponed})
 
 
 def _is_outage(error: Exception) -> bool:
-    """Whether any other event would fail too."""
+    """Return whether any other event would fail too."""
     if isinstance(error, Unavailable):
         return bool(error.facts.get("unreachable") or error.facts.get("retry_after_s"))
     return isinstance(error, OSError | OperatorError)  # a file that cannot be opened or written

@@ -7,7 +7,11 @@ from .settings import CsvSettings, JsonlSettings, MlflowSettings, SinkSettings, 
 
 
 def open_sink(settings: SinkSettings) -> Sink:
-    """Raises OperatorError if a package is missing or a file can't be written."""
+    """Return the sink that the settings describe.
+
+    Raises:
+        OperatorError: A package is missing, or a file can't be written.
+    """
     match settings:
         case CsvSettings(path=path):
             from .files import CsvSink

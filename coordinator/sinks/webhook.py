@@ -21,13 +21,13 @@ from .answers import check
 from .following import BATCH
 from .settings import WebhookSettings
 
-TONES = {"bad": ("bad",), "warn": ("bad", "warn")}
-SHARE = 0.8  # of a privacy budget, at which an alert is sent
+TONES_OF_LEVEL = {"bad": ("bad",), "warn": ("bad", "warn")}  # which events a level sends; "all" sends every one
+BUDGET_ALERT_SHARE = 0.8  # of a privacy budget, at which an alert is sent
 NEWS_S = 3 * 86_400  # maximum age of events for a webhook that was unreachable
 
 
 class WebhookSink:
-    """Posts {"text", "level", "run", "event"} or only the text; any 2xx response accepts a message.
+    """A sink that posts {"text", "level", "run", "event"}, or only the text. Any 2xx response accepts a message.
 
     With a secret, messages are signed according to https://www.standardwebhooks.com. A repeated message keeps its id.
     """
@@ -42,36 +42,43 @@ class WebhookSink:
         self._settings = settings
         self._now = now
         self._http = httpx.Client(timeout=15, transport=transport, **proxy_options(settings.url))
-        self._warned: set[str] = set()
-        self._heard = deque[int](maxlen=BATCH)  # sent events, not repeated if a later one of their batch fails
-        self._planned: dict[str, int] = {}  # number of rounds by run, to recognize the final evaluation
+        self._alerted: set[str] = set()  # alerts that are sent only once: keys of refusals, and run ids for budgets
+        self._handled_ids = deque[int](maxlen=BATCH)  # events not to send again if a later one of their batch fails
+        self._planned_rounds: dict[str, int] = {}  # by run, to recognize the final evaluation
 
     def event(self, event: EventView) -> None:
-        if event.id in self._heard or event.at.timestamp() < self._now() - NEWS_S:
+        """Post an event if it is recent and reaches the level in the settings.
+
+        A site's refusal recurs in every round of a run, so it is posted only once, except at the level "all".
+        """
+        if event.id in self._handled_ids or event.at.timestamp() < self._now() - NEWS_S:
             return
-        sentence, tone = labels.event(event, self._planned)
-        refusal = _refusal(event)
-        if self._settings.level == "all" or (tone in TONES[self._settings.level] and refusal not in self._warned):
+
+        sentence, tone = labels.event(event, self._planned_rounds)
+        refusal = _refusal_key(event)
+        level = self._settings.level
+        if level == "all" or (tone in TONES_OF_LEVEL[level] and refusal not in self._alerted):
             self._post(f"event-{event.id}", sentence, tone, event.run, event.model_dump(mode="json"))
             if refusal:
-                self._warned.add(refusal)
-        self._heard.append(event.id)
+                self._alerted.add(refusal)
+        self._handled_ids.append(event.id)
 
     def began(self, run: RunView) -> None:
-        self._planned[run.id] = run.rounds
+        self._planned_rounds[run.id] = run.rounds
 
     def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None:
-        self._planned[run.id] = run.rounds  # its start event may have been handled by an earlier process
+        """Warn once per run when it has used most of its privacy budget."""
+        self._planned_rounds[run.id] = run.rounds  # its start event may have been handled by an earlier process
         privacy = run.privacy
-        if self._settings.level == "bad" or not privacy or not privacy.budget or run.id in self._warned:
+        if self._settings.level == "bad" or not privacy or not privacy.budget or run.id in self._alerted:
             return
-        if privacy.value is None or privacy.value >= SHARE * privacy.budget:
-            said = f"has used most of its privacy budget: {privacy.text}"
-            self._post(f"budget-{run.id}", said, "warn", run.id, None)
-            self._warned.add(run.id)
+        if privacy.value is None or privacy.value >= BUDGET_ALERT_SHARE * privacy.budget:  # None: epsilon is unbounded
+            text = f"has used most of its privacy budget: {privacy.text}"
+            self._post(f"budget-{run.id}", text, "warn", run.id, None)
+            self._alerted.add(run.id)
 
     def ended(self, run: RunView, version: VersionView | None, model: Callable[[Path], None]) -> None:
-        self._planned.pop(run.id, None)
+        self._planned_rounds.pop(run.id, None)
 
     def flush(self) -> None: ...
 
@@ -79,7 +86,9 @@ class WebhookSink:
         self._http.close()
 
     def _post(self, id: str, text: str, level: str, run: str | None, event: object) -> None:
-        notice = Notice(id, text, f"{run}: {text}" if run else text, {"level": level, "run": run, "event": event})
+        """Post one message. Raises BadRequest if the webhook will never accept it, and otherwise Unavailable."""
+        full_text = f"{run}: {text}" if run else text
+        notice = Notice(id, text, full_text, {"level": level, "run": run, "event": event})
         try:
             response = self._http.post(**self._settings.request(notice, self._now()))
         except httpx.TransportError as error:
@@ -87,6 +96,8 @@ class WebhookSink:
         check(response, "the webhook")
 
 
-def _refusal(event: EventView) -> str:
-    """A client's refusal that recurs in every round of a run, so that it is sent once. Empty for any other event."""
-    return f"{event.run} {event.data.get('client')} {event.why}" if event.why.code is Why.SITE_REFUSED else ""
+def _refusal_key(event: EventView) -> str:
+    """Return a key that is the same whenever a site refuses a run for the same reason; empty for other events."""
+    if event.why.code is not Why.SITE_REFUSED:
+        return ""
+    return f"{event.run} {event.data.get('client')} {event.why}"
