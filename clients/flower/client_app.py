@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from flwr.app import ArrayRecord, Context, Message
     from flwr.clientapp import ClientApp
 
-# Flower's names by Murmur's
-KEYS = {"lr": "lr", "learning-rate": "lr", "local-epochs": "epochs", "batch-size": "batch_size"}
+# Flower's name of a setting -> Murmur's name in [train]
+SETTING_NAMES = {"lr": "lr", "learning-rate": "lr", "local-epochs": "epochs", "batch-size": "batch_size"}
 
 
 def flower_app(
@@ -31,7 +31,7 @@ def flower_app(
     metrics: Sequence[str] = ("loss", "accuracy"),
     seed: int = 0,
 ) -> ClientApp:
-    """A Flower ClientApp that trains and evaluates a task with Murmur's engine.
+    """Return a Flower ClientApp that trains and evaluates a task with Murmur's engine.
 
     Start the ServerApp with `ArrayRecord(task.model().state_dict())`.
 
@@ -46,14 +46,15 @@ def flower_app(
     from flwr.clientapp import ClientApp
 
     app = ClientApp()
-    node = _Node(task, train if isinstance(train, Train) else Train(**(train or {})), tuple(metrics), seed)
+    settings = train if isinstance(train, Train) else Train(**(train or {}))
+    node = _Node(task, settings, tuple(metrics), seed)
     app.train()(node.train)
     app.evaluate()(node.evaluate)
     return app
 
 
 class _Node:
-    """State of one Flower process: the model, which is created once."""
+    """The state of one Flower process: the model, which is created once."""
 
     def __init__(self, task: Any, train: Train, metrics: tuple[str, ...], seed: int) -> None:
         from ..engine.session import Session
@@ -66,12 +67,17 @@ class _Node:
         self._layout = Layout(())
 
     def train(self, message: Message, context: Context) -> Message:
-        return self._answer("train", message, context)
+        return self._handle("train", message, context)
 
     def evaluate(self, message: Message, context: Context) -> Message:
-        return self._answer("evaluate", message, context)
+        return self._handle("evaluate", message, context)
 
-    def _answer(self, kind: Literal["train", "evaluate"], message: Message, context: Context) -> Message:
+    def _handle(self, kind: Literal["train", "evaluate"], message: Message, context: Context) -> Message:
+        """Run Murmur's engine on the model in one of Flower's messages, and return the reply.
+
+        The reply has the mean of each metric and the number of examples. After training, it has the trained arrays,
+        and the training loss as its only metric.
+        """
         from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 
         from ..engine.loop import run_job
@@ -81,21 +87,24 @@ class _Node:
         config: dict[str, Any] = {}
         for record in message.content.config_records.values():
             config |= record
+
+        # The engine reads its model from a file.
         with TemporaryDirectory(prefix="murmur-flower-") as folder:
             job = Job(
                 id="flower",
                 kind=kind,
                 model=Path(folder, "model"),
                 update=Path(folder, "update"),
-                train=self._settings(context.run_config | config),
+                train=self._train_settings(context.run_config | config),
                 mu=float(config.get("proximal-mu", 0.0)),
                 metrics=self._metrics,
                 seed=self._seed,
                 round=int(config.get("server-round", 1)),
                 client=str(context.node_config.get("partition-id", context.node_id)),
             )
-            self._write(task, arrays, job.model)
+            self._write_model(task, arrays, job.model)
             result = run_job(task, job, session=self._session)
+
         means = {name: total / count for name, (total, count) in result.metrics.items() if count}
         content = RecordDict()
         if kind == "train":
@@ -105,16 +114,19 @@ class _Node:
         content["metrics"] = MetricRecord({**means, WEIGHT: result.examples})
         return Message(content, reply_to=message)
 
-    def _settings(self, config: Mapping[str, Any]) -> Train:
-        return self._train.model_validate(
-            self._train.model_dump() | {ours: config[theirs] for theirs, ours in KEYS.items() if theirs in config}
-        )
+    def _train_settings(self, config: Mapping[str, Any]) -> Train:
+        """Return the training settings, with those that Flower's config has replaced by its values."""
+        overrides = {setting: config[key] for key, setting in SETTING_NAMES.items() if key in config}
+        return self._train.model_validate(self._train.model_dump() | overrides)
 
-    def _write(self, task: Task, arrays: ArrayRecord, path: Path) -> None:
+    def _write_model(self, task: Task, arrays: ArrayRecord, path: Path) -> None:
+        """Write a message's arrays as a file of the task's model. Raises OperatorError if one is missing."""
         if not self._layout.tensors:
             from ..engine.state import built, layout_of
 
             self._layout = layout_of(built(task))
-        if missing := [t.name for t in self._layout.tensors if t.name not in arrays]:
+
+        names = [tensor.name for tensor in self._layout.tensors]
+        if missing := [name for name in names if name not in arrays]:
             raise OperatorError(f"the message's arrays lack {missing[0]!r} of the task's model: start from its own")
-        write_file(path, {t.name: arrays[t.name].numpy() for t in self._layout.tensors}, self._layout)
+        write_file(path, {name: arrays[name].numpy() for name in names}, self._layout)

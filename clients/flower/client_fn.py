@@ -1,4 +1,4 @@
-"""Lets apps with a `client_fn`, Flower's older kind, answer today's messages. Imports flwr.
+"""Lets legacy apps, those with a `client_fn`, answer the messages of Flower's current API. Imports flwr.
 
 Their clients get and return a list of arrays: "0", "1", … in an ArrayRecord.
 """
@@ -15,73 +15,88 @@ from murmur.protocol.errors import OperatorError
 
 from .reply import WEIGHT
 
-Answer = Callable[[Message, Context], Message]
-MASKS = ("secagg_mod", "secaggplus_mod")  # Flower's own secure aggregation, which needs Flower's server
+Handler = Callable[[Message, Context], Message]
+SECURE_AGGREGATION_MODS = ("secagg_mod", "secaggplus_mod")  # Flower's own, which need Flower's server
 
 
-def is_earlier(app: ClientApp) -> bool:
-    """Whether the app was made with a client_fn."""
+def is_legacy_app(app: ClientApp) -> bool:
+    """Return whether the app was made with a client_fn."""
     return getattr(app, "_call", None) is not None
 
 
-def adapted(app: ClientApp) -> Answer:
-    """Adapts an app with a client_fn to "train" and "evaluate" messages."""
-    call = _without_masks(app)
+def adapt_legacy_app(app: ClientApp) -> Handler:
+    """Return a function that answers "train" and "evaluate" messages by calling an app with a client_fn.
 
-    def answer(message: Message, context: Context) -> Message:
+    Such an app expects its records under the names of the legacy instructions: "fitins" or "evaluateins".
+    """
+    legacy_handler = _without_secure_aggregation(app)
+
+    def handle(message: Message, context: Context) -> Message:
         kind = message.metadata.message_type
-        asked, answered = ("fitins", "fitres") if kind == "train" else ("evaluateins", "evaluateres")
-        given = message.content
-        content = {f"{asked}.parameters": given["arrays"], f"{asked}.config": given["config"]}
-        made: Any = Message
-        reply = call(made(RecordDict(content), metadata=message.metadata), context)
+        prefix = "fitins" if kind == "train" else "evaluateins"
+        records = {f"{prefix}.parameters": message.content["arrays"], f"{prefix}.config": message.content["config"]}
+        make_message: Any = Message  # its public signatures lack `metadata`
+        reply = legacy_handler(make_message(RecordDict(records), metadata=message.metadata), context)
         if reply.has_error():
             return reply
-        found: Any = reply.content
-        status = found.config_records[f"{answered}.status"]
-        examples: Any = found.metric_records[f"{answered}.num_examples"]["num_examples"]
-        metrics: dict[str, Any] = _numbers(found.config_records[f"{answered}.metrics"])
-        if status["code"] and kind == "train":
-            raise OperatorError(f"the app's client did not train: {status['message']}")
-        if kind == "evaluate":
-            metrics = {"loss": float(found.metric_records[f"{answered}.loss"]["loss"]), **metrics}
-            content = {"metrics": MetricRecord({**metrics, WEIGHT: 0 if status["code"] else examples})}
-        else:
-            arrays = found.array_records[f"{answered}.parameters"]
-            content = {"arrays": as_list(arrays), "metrics": MetricRecord({**metrics, WEIGHT: examples})}
-        return Message(RecordDict({**content}), reply_to=message)
+        return Message(_convert_result(reply.content, kind), reply_to=message)
 
-    return answer
+    return handle
 
 
 def first_arrays(app: ClientApp, context: Context, metadata: Any) -> ArrayRecord:
-    """The client's initial arrays, for apps whose server asks a client for them."""
-    made: Any = Message
-    reply = app(made(RecordDict({"getparametersins.config": ConfigRecord()}), metadata=metadata), context)
+    """Return the client's initial arrays, for apps whose server asks a client for them."""
+    make_message: Any = Message
+    request = make_message(RecordDict({"getparametersins.config": ConfigRecord()}), metadata=metadata)
+    reply = app(request, context)
     return as_list(reply.content.array_records["getparametersres.parameters"])
 
 
 def as_list(arrays: ArrayRecord) -> ArrayRecord:
-    """The arrays with their dtypes and shapes, which records of the older kind lack."""
+    """Return the arrays as "0", "1", … with their dtypes and shapes, which legacy records lack."""
     return ArrayRecord([array.numpy() for name, array in arrays.items() if name != "_empty"])
 
 
-def _numbers(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    """Flower allows these clients a bool, but not a MetricRecord: it counts as 0 or 1."""
+def _convert_result(legacy: Any, kind: str) -> RecordDict:
+    """Convert the records of a legacy reply ("fitres" or "evaluateres") to "metrics" and, after training, "arrays".
+
+    A status code other than 0 means that the client did not do the work. An evaluation then counts with no examples,
+    and training raises OperatorError.
+    """
+    prefix = "fitres" if kind == "train" else "evaluateres"
+    status = legacy.config_records[f"{prefix}.status"]
+    examples: Any = legacy.metric_records[f"{prefix}.num_examples"]["num_examples"]
+    metrics: dict[str, Any] = _numeric_metrics(legacy.config_records[f"{prefix}.metrics"])
+    if status["code"] and kind == "train":
+        raise OperatorError(f"the app's client did not train: {status['message']}")
+
+    if kind == "evaluate":
+        loss = float(legacy.metric_records[f"{prefix}.loss"]["loss"])
+        weight = 0 if status["code"] else examples
+        return RecordDict({"metrics": MetricRecord({"loss": loss, **metrics, WEIGHT: weight})})
+
+    arrays = legacy.array_records[f"{prefix}.parameters"]
+    return RecordDict({"arrays": as_list(arrays), "metrics": MetricRecord({**metrics, WEIGHT: examples})})
+
+
+def _numeric_metrics(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numeric metrics as floats. A bool, which a MetricRecord does not allow, becomes 0 or 1."""
     return {name: float(value) for name, value in metrics.items() if isinstance(value, int | float)}
 
 
-def _without_masks(app: ClientApp) -> Answer:
-    """The app's function without Flower's secure aggregation: Murmur masks the update itself."""
+def _without_secure_aggregation(app: ClientApp) -> Handler:
+    """Return the app's handler without Flower's mods for secure aggregation, because Murmur masks the update itself."""
     from flwr.client.mod import make_ffn
 
-    private: Any = app
-    call = private._call
-    mods = [*private._mods]
-    kept = [mod for mod in mods if getattr(mod, "__name__", "") not in MASKS]
-    if len(kept) == len(mods):
-        return call
-    for _ in mods:  # each `call` is a closure over the next one
-        cells = zip(call.__code__.co_freevars, call.__closure__, strict=True)
-        call = next(cell.cell_contents for name, cell in cells if name == "_ffn")
-    return make_ffn(call, kept)
+    internals: Any = app
+    handler = internals._call
+    mods = [*internals._mods]
+    other_mods = [mod for mod in mods if getattr(mod, "__name__", "") not in SECURE_AGGREGATION_MODS]
+    if len(other_mods) == len(mods):
+        return handler
+
+    # Each mod wraps the handler in a closure, whose variable `_ffn` is the next handler. Unwrap all, then wrap again.
+    for _ in mods:
+        cells = zip(handler.__code__.co_freevars, handler.__closure__, strict=True)
+        handler = next(cell.cell_contents for name, cell in cells if name == "_ffn")
+    return make_ffn(handler, other_mods)

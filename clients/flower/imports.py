@@ -12,9 +12,9 @@ from murmur.protocol.errors import OperatorError
 from ..task import find
 
 
-def loaded(reference: str) -> Any:
-    """The object that a reference names. Raises OperatorError, also for names that flwr no longer has."""
-    _provide_moved()
+def load_reference(reference: str) -> Any:
+    """Import and return the object that a reference names. Raises OperatorError, also for names that flwr dropped."""
+    _restore_moved_names()
     try:
         return find(reference)
     except OperatorError as error:
@@ -27,15 +27,16 @@ def loaded(reference: str) -> Any:
         ) from error
 
 
-def _provide_moved() -> None:
+def _restore_moved_names() -> None:
     """Provide names at the old places from which Flower's own examples still import them."""
     import flwr.app
     import flwr.clientapp.typing
     import flwr.common.typing
 
-    earlier: Any = flwr.common.typing
-    if not hasattr(earlier, "UserConfig"):
-        earlier.UserConfig = flwr.app.UserConfig
+    legacy_typing: Any = flwr.common.typing
+    if not hasattr(legacy_typing, "UserConfig"):
+        legacy_typing.UserConfig = flwr.app.UserConfig
+
     try:
         importlib.import_module("flwr.client.typing")
     except ImportError:

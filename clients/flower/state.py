@@ -20,52 +20,62 @@ if TYPE_CHECKING:
 
 
 def write_state(path: Path, state: RecordDict) -> None:
-    """Write the records atomically."""
+    """Write the records atomically.
+
+    In the JSON index, a row of an ArrayRecord is [key, number of its blob, dtype, shape, stype], and a row of any other
+    record is [key, value].
+    """
     from flwr.app import ArrayRecord, MetricRecord
 
-    records = list[Any]()
-    blobs = [b""]
+    index = list[Any]()
+    blobs = [b""]  # blob 0 is reserved for the index
     for name, record in state.items():
-        rows = list[Any]()
         if isinstance(record, ArrayRecord):
+            kind = "arrays"
+            rows = list[Any]()
             for key, array in record.items():
                 rows.append([key, len(blobs), array.dtype, [*array.shape], array.stype])
                 blobs.append(array.data)
-            records.append([name, "arrays", rows])
         else:
             kind = "metrics" if isinstance(record, MetricRecord) else "config"
-            records.append([name, kind, [[key, _plain(value)] for key, value in record.items()]])
-    blobs[0] = json.dumps(records).encode()
-    arrays = {str(number): np.frombuffer(blob, np.uint8) for number, blob in enumerate(blobs)}
-    write_file(path, arrays, Layout(tuple(TensorSpec(name, "U8", a.shape) for name, a in arrays.items())))
+            rows = [[key, _to_json(value)] for key, value in record.items()]
+        index.append([name, kind, rows])
+    blobs[0] = json.dumps(index).encode()
+
+    tensors = {str(number): np.frombuffer(blob, np.uint8) for number, blob in enumerate(blobs)}
+    layout = Layout(tuple(TensorSpec(name, "U8", tensor.shape) for name, tensor in tensors.items()))
+    write_file(path, tensors, layout)
 
 
 def read_state(path: Path) -> RecordDict:
-    """Read the records; equal to those that were written."""
+    """Return records equal to those that `write_state` has written. Blob "0" is the JSON index of all others."""
     from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
     blobs = map_file(path, read_layout(path))
+    index = json.loads(blobs["0"].tobytes())
+
     state = RecordDict()
-    for name, kind, rows in json.loads(blobs["0"].tobytes()):
+    for name, kind, rows in index:
         if kind == "arrays":
             record = ArrayRecord()
             for key, number, dtype, shape, stype in rows:
                 record[key] = Array(dtype, tuple(shape), stype, blobs[str(number)].tobytes())
             state[name] = record
         else:
-            values: dict[str, Any] = {key: _value(value) for key, value in rows}
+            values: dict[str, Any] = {key: _from_json(value) for key, value in rows}
             state[name] = MetricRecord(values) if kind == "metrics" else ConfigRecord(values)
     return state
 
 
-def _plain(value: Any) -> Any:
-    """A record's value as JSON; bytes become an object."""
+def _to_json(value: Any) -> Any:
+    """Return a record's value in a form that JSON can hold. Bytes become {"bytes": base64}."""
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_to_json(element) for element in value]
     return {"bytes": b64(value)} if isinstance(value, bytes) else value
 
 
-def _value(value: Any) -> Any:
+def _from_json(value: Any) -> Any:
+    """Reverse `_to_json`."""
     if isinstance(value, list):
-        return [_value(one) for one in value]
+        return [_from_json(element) for element in value]
     return unb64(value["bytes"]) if isinstance(value, dict) else value

@@ -20,31 +20,33 @@ class StepWatch:
     """
 
     def __init__(self, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> None:
-        self.steps = self._reports = 0
+        self.steps = 0
+        self._report_count = 0
         self._report = report
         self._stop = stop
         self._reported_at = 0.0
 
-    def look(self) -> None:
-        """Report progress if it is due; raises Cancelled if the job must stop."""
+    def check_in(self) -> None:
+        """Report progress if that is due. Raises Cancelled if the job must stop."""
         if self._stop is not None and self._stop():
             raise Cancelled(f"stopped after {self.steps} of the app's steps")
         if self._report is not None and monotonic() - self._reported_at >= REPORT_EVERY_S:
-            self._reports, self._reported_at = self._reports + 1, monotonic()
-            self._report(JobProgress(step=self._reports, steps=0, loss=0.0, examples_per_s=0.0))
+            self._report_count += 1
+            self._reported_at = monotonic()
+            self._report(JobProgress(step=self._report_count, steps=0, loss=0.0, examples_per_s=0.0))
 
     def after_step(self, *_: Any) -> None:
         self.steps += 1
-        self.look()
+        self.check_in()
 
 
 @contextmanager
-def watched(report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Generator[StepWatch]:
-    """Watch all optimizers inside the block."""
+def watch_steps(report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Generator[StepWatch]:
+    """Watch the steps of all of torch's optimizers inside the block."""
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     watch = StepWatch(report, stop)
-    watch.look()
+    watch.check_in()
     hook = register_optimizer_step_post_hook(watch.after_step)
     try:
         yield watch

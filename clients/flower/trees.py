@@ -19,39 +19,50 @@ if TYPE_CHECKING:
     from flwr.app import Message
 
 ALGORITHM = "fedxgb"
-SENT = "trees"
+TREES_TENSOR = "trees"  # the name of the only tensor that a site sends
 
 
 def has_trees(layout: Layout) -> bool:
-    """Whether a model is one array of bytes, as in Flower's XGBoost apps."""
-    return [(t.name, t.dtype) for t in layout.tensors] == [("0", "U8")]
+    """Return whether a model is one array of bytes, as in Flower's XGBoost apps."""
+    return [(tensor.name, tensor.dtype) for tensor in layout.tensors] == [("0", "U8")]
 
 
 def sends_trees(job: Job) -> bool:
-    """Whether the run's algorithm is fedxgb, or a copy of it."""
-    return job.custom is not None and [t.name for t in job.custom.sends] == [SENT]
+    """Return whether the run's algorithm is fedxgb, or a copy of it."""
+    return job.custom is not None and [tensor.name for tensor in job.custom.sends] == [TREES_TENSOR]
 
 
 def declaration(model: Path, strategy: Strategy) -> CustomAlgorithm:
-    """What a run of fedxgb declares for this model, for trying an app without a coordinator."""
+    """Return what a run of fedxgb declares for this model, for trying an app without a coordinator."""
     from murmur.aggregation.algorithm.declared import declared  # imports torch
     from murmur.aggregation.algorithm.files import read_version
 
     file = installed({})[ALGORITHM]
-    return declared(make(file, strategy.options), read_version(model), name=ALGORITHM, sha256=digest(file))
+    algorithm = make(file, strategy.options)
+    return declared(algorithm, read_version(model), name=ALGORITHM, sha256=digest(file))
 
 
 def write_trees(reply: Message, job: Job, layout: Layout) -> None:
-    """Write the reply's bytes as the job's update. Raises OperatorError for other arrays, or too many bytes."""
+    """Write the trees in the app's reply as the job's update.
+
+    An update has a fixed size, so the trees' JSON is padded with spaces, and packed with four bytes in each integer.
+
+    Raises:
+        OperatorError: The reply is not one array of bytes, or it has too many bytes.
+    """
     assert job.custom is not None, "see sends_trees"
     arrays = [array for record in reply.content.array_records.values() for array in record.values()]
     if [array.dtype for array in arrays] != ["uint8"]:
         raise OperatorError('the app must answer train with one array of bytes, from save_raw("json")')
-    text = arrays[0].numpy().tobytes()
-    wire = job.custom.upload(layout).update()
-    size = 4 * wire.integer_numel
-    if len(text) > size:
+    trees_json = arrays[0].numpy().tobytes()
+
+    upload_layout = job.custom.upload(layout).update()
+    capacity_bytes = 4 * upload_layout.integer_numel
+    if len(trees_json) > capacity_bytes:
+        excess_bytes = len(trees_json) - capacity_bytes
         raise OperatorError(
-            f"the app's trees are {len(text) - size:,} bytes too large: raise max_bytes in strategy.options"
+            f"the app's trees are {excess_bytes:,} bytes too large: raise max_bytes in strategy.options"
         )
-    write_file(job.update, {SENT: np.frombuffer(text.ljust(size), "<i4").astype(np.int64)}, wire)
+
+    packed = np.frombuffer(trees_json.ljust(capacity_bytes), "<i4").astype(np.int64)
+    write_file(job.update, {TREES_TENSOR: packed}, upload_layout)
