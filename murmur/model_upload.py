@@ -6,68 +6,92 @@ import hashlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, BinaryIO, Protocol
 
 import httpx
 
 from murmur.protocol.errors import MurmurError, StorageFull, TooLarge, Unavailable, WrongOffset
 
 PIECE_BYTES = 8 << 20
-LEAST_PIECE_BYTES = 256 << 10  # a proxy that takes no more is misconfigured
-AWAY_S = 120.0  # without progress, after which the upload fails; the next upload continues there
-PAUSE_S = 1.0
-UNKNOWN = (404, 405)  # response of 0.1 coordinators to these requests
+LEAST_PIECE_BYTES = 256 << 10  # a proxy that refuses a piece of this size is misconfigured
+MAX_STALL_S = 120.0  # without progress for this long, the upload fails; the next upload resumes it
+PAUSE_S = 1.0  # between attempts while the coordinator is unavailable
+UNKNOWN_ROUTE_STATUSES = (404, 405)  # the responses of a coordinator of version 0.1 to routes that it lacks
 
 
 class SendRequest(Protocol):
-    """Send a request to the coordinator; raises the error in its response."""
+    """A function that sends a request to the coordinator, and raises the error in its response."""
 
     def __call__(self, method: str, path: str, **options: Any) -> httpx.Response: ...
 
 
-def send_model(ask: SendRequest, path: Path) -> str:
-    """Upload a canonical safetensors file unless the coordinator has it; returns its SHA-256."""
+def send_model(request: SendRequest, path: Path) -> str:
+    """Upload a canonical safetensors file, and return its SHA-256.
+
+    The coordinator says how many bytes of the file it already has, and only the rest is sent.
+    """
     with path.open("rb") as file:
         sha256 = hashlib.file_digest(file, "sha256").hexdigest()
         size = file.tell()
         try:
-            offset = int(ask("POST", "/uploads", json={"sha256": sha256, "size": size}).json()["offset"])
+            response = request("POST", "/uploads", json={"sha256": sha256, "size": size})
+            offset = int(response.json()["offset"])
         except MurmurError as error:
-            if error.facts.get("gateway") not in UNKNOWN:
+            if error.facts.get("gateway") not in UNKNOWN_ROUTE_STATUSES:
                 raise
+            # A coordinator of version 0.1 only accepts the whole file in one request.
             file.seek(0)
-            return str(ask("PUT", "/models", content=file).json()["sha256"])
-        piece = PIECE_BYTES
-        moved_at = time.monotonic()
-        while offset < size:
-            file.seek(offset)
-            data = file.read(piece)
-            try:
-                headers = {"Upload-Offset": str(offset)}
-                answer = ask("PATCH", f"/uploads/{sha256}", params={"size": size}, headers=headers, content=data)
-                offset, moved_at = int(answer.json()["offset"]), time.monotonic()
-            except WrongOffset as error:  # the response to the previous piece was lost
-                offset = int(error.facts["offset"])
-            except TooLarge:
-                if len(data) <= LEAST_PIECE_BYTES:
-                    raise
-                piece = max(LEAST_PIECE_BYTES, len(data) // 2)
-            except Unavailable as error:
-                if isinstance(error, StorageFull) or time.monotonic() - moved_at > AWAY_S:
-                    raise
-                time.sleep(PAUSE_S)
-    return str(until_done(lambda: ask("POST", f"/uploads/{sha256}/complete")).json()["sha256"])
+            response = request("PUT", "/models", content=file)
+            return str(response.json()["sha256"])
+        _send_pieces(request, file, sha256, size, offset)
+
+    response = repeat_until_done(lambda: request("POST", f"/uploads/{sha256}/complete"))
+    return str(response.json()["sha256"])
 
 
-def until_done(ask: Callable[[], httpx.Response]) -> httpx.Response:
-    """Repeat the request while the coordinator is still working (202) or unreachable for a short time."""
+def repeat_until_done(send: Callable[[], httpx.Response]) -> httpx.Response:
+    """Repeat a request while the coordinator is still working on it (202), and return the final response.
+
+    Raises:
+        Unavailable: The coordinator has been unavailable for `MAX_STALL_S`, or its storage is full.
+    """
     answered_at = time.monotonic()
     while True:
         try:
-            if (answer := ask()).status_code != 202:
-                return answer
+            response = send()
+            if response.status_code != 202:
+                return response
             answered_at = time.monotonic()
         except Unavailable as error:
-            if isinstance(error, StorageFull) or time.monotonic() - answered_at > AWAY_S:
+            if isinstance(error, StorageFull) or time.monotonic() - answered_at > MAX_STALL_S:
+                raise
+            time.sleep(PAUSE_S)
+
+
+def _send_pieces(request: SendRequest, file: BinaryIO, sha256: str, size: int, offset: int) -> None:
+    """Send the bytes of a file from `offset` to `size`. Each response says where the next piece starts.
+
+    Raises:
+        TooLarge: Even the smallest piece is refused. Larger ones that are refused are halved.
+        Unavailable: There has been no progress for `MAX_STALL_S`, or the coordinator's storage is full.
+    """
+    piece_bytes = PIECE_BYTES
+    progressed_at = time.monotonic()
+    while offset < size:
+        file.seek(offset)
+        piece = file.read(piece_bytes)
+        try:
+            headers = {"Upload-Offset": str(offset)}
+            response = request("PATCH", f"/uploads/{sha256}", params={"size": size}, headers=headers, content=piece)
+            offset = int(response.json()["offset"])
+            progressed_at = time.monotonic()
+        except WrongOffset as error:  # the response to the previous piece was lost
+            offset = int(error.facts["offset"])
+        except TooLarge:
+            if len(piece) <= LEAST_PIECE_BYTES:
+                raise
+            piece_bytes = max(LEAST_PIECE_BYTES, len(piece) // 2)
+        except Unavailable as error:
+            if isinstance(error, StorageFull) or time.monotonic() - progressed_at > MAX_STALL_S:
                 raise
             time.sleep(PAUSE_S)

@@ -1,0 +1,104 @@
+"""How the Python client and the commands find a coordinator's address and API token."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import environment
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Access:
+    """The address and API token of a coordinator.
+
+    Attributes:
+        url: The coordinator's public address.
+        token: The API token.
+        ca: A PEM file with the certificate authority to trust; empty for those of the system.
+        local: The address at which commands on the coordinator's machine reach it, whatever DNS says about `url`.
+            It is empty on other machines.
+        file: The file that these values were read from, if any. Each start of the coordinator writes a new token there.
+    """
+
+    url: str
+    token: str
+    ca: str = ""
+    local: str = ""
+    file: Path | None = None
+
+
+def find_access(data: Path | None = None) -> Access:
+    """Find a coordinator's address and token, in environment variables or in its data folder on this machine.
+
+    Args:
+        data: The coordinator's data folder. Without it, `MURMUR_URL` is used with `MURMUR_TOKEN` and the optional
+            `MURMUR_CA`. If `MURMUR_URL` is not set either, the coordinator's settings name the folder.
+
+    Raises:
+        OperatorError: No coordinator or no token was found. The message says what to set.
+    """
+    url = os.environ.get("MURMUR_URL")
+    if url and data is None:
+        token = environment.variable("MURMUR_TOKEN")
+        if not token:
+            raise OperatorError(
+                "MURMUR_URL is set, but MURMUR_TOKEN is not: create a token with `murmur coordinator token`"
+            )
+        return Access(url=url, token=token, ca=os.environ.get("MURMUR_CA", ""))
+
+    folder = data
+    if folder is None:
+        from murmur.coordinator.settings import Settings
+
+        folder = Settings.read().data
+
+    try:
+        return read_access(folder / "operator.json")
+    except FileNotFoundError:
+        if (folder / "murmur.db").exists():
+            raise OperatorError(
+                f"the coordinator in {folder} has never been started: run `murmur coordinator serve`"
+            ) from None
+        raise OperatorError(
+            f"there is no coordinator in {folder}: name its data folder with --data, or set MURMUR_URL and "
+            "MURMUR_TOKEN for another machine"
+        ) from None
+    except PermissionError:
+        raise OperatorError(
+            f"no permission to read {folder}/operator.json: run this as the coordinator's user"
+        ) from None
+
+
+def choose_access(coordinator: str | Access | None, token: str | None, ca: str | Path | None) -> Access:
+    """Return the access that the arguments of `Client` describe.
+
+    Args:
+        coordinator: An address, a complete `Access`, or None to use `find_access`.
+        token: The API token for an address; by default `MURMUR_TOKEN`.
+        ca: The PEM file to trust for an address; by default `MURMUR_CA`.
+
+    Raises:
+        OperatorError: The address lacks its scheme or a token, or `token` or `ca` come without an address.
+    """
+    if not isinstance(coordinator, str):
+        if token or ca:
+            raise OperatorError("token and ca need the coordinator's address: Client(url, token)")
+        return coordinator or find_access()
+
+    if not coordinator.startswith(("https://", "http://")):
+        raise OperatorError("a coordinator's address starts with https://, as in https://coordinator.example:8443")
+    token = token or environment.variable("MURMUR_TOKEN")
+    if not token:
+        raise OperatorError(
+            "an address needs a token: create one with `murmur coordinator token`, and pass it or set MURMUR_TOKEN"
+        )
+    return Access(url=coordinator, token=token, ca=str(ca or os.environ.get("MURMUR_CA", "")))
+
+
+def read_access(file: Path) -> Access:
+    """Read the `operator.json` that a coordinator writes into its data folder when it starts."""
+    return Access(**json.loads(file.read_text()), file=file)

@@ -1,0 +1,171 @@
+"""The HTTP layer of the Python client: TLS, the token, a retry after a restart, and errors from responses."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any, TypeVar
+
+import httpx
+from pydantic import BaseModel
+
+from murmur.client_access import Access, read_access
+from murmur.protocol.errors import (
+    MurmurError,
+    NotAllowed,
+    NotAuthenticated,
+    OperatorError,
+    TooLarge,
+    Unavailable,
+    from_problem,
+)
+from murmur.protocol.joining import without_credentials
+from murmur.protocol.system.proxies import proxy_options, tls_hint
+
+V = TypeVar("V", bound=BaseModel)
+READ_S = 60.0  # the default timeout for reading from a response
+TIMEOUT = httpx.Timeout(30, read=READ_S)
+
+
+class Transport:
+    """The base class of `Client`, which sends authenticated requests to a coordinator's API under `/v1/admin`."""
+
+    _access = Access(url="", token="")
+
+    def __init__(self, access: Access, timeout_s: float | None) -> None:
+        """Prepare the HTTP client, without connecting yet.
+
+        Args:
+            access: The coordinator's address and token. Requests go to its local address if it has one.
+            timeout_s: The timeout of requests; None for the default.
+
+        Raises:
+            OperatorError: The file with the certificate authority can't be read.
+        """
+        try:
+            verify: Any = ssl.create_default_context(cafile=access.ca) if access.ca else True
+        except OSError as error:  # includes SSLError
+            raise OperatorError(f"cannot read the certificates in {access.ca}: {error.strerror}") from None
+
+        self.url = access.url
+        base_url = access.local or access.url
+        if base_url.startswith("http://"):  # no TLS, and loading the system's certificates would take 50 ms
+            verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+        self._access = access
+        self._http = httpx.Client(
+            base_url=base_url,
+            event_hooks={"request": [self._sign]},
+            verify=verify,
+            timeout=timeout_s or TIMEOUT,
+            **proxy_options(base_url),
+        )
+
+    def _request(self, method: str, path: str, **options: Any) -> httpx.Response:
+        """Send a request, and return its successful response.
+
+        A restart of the coordinator on this machine replaces the token. So if the token is rejected and its file has
+        changed, the request is sent once more, unless its body is an open file, which has already been read.
+
+        Args:
+            method: The HTTP method.
+            path: The path after `/v1/admin`.
+            **options: Arguments of `httpx.Client.request`.
+
+        Raises:
+            Unavailable: The coordinator can't be reached.
+            MurmurError: The response reports an error.
+        """
+        try:
+            response = self._http.request(method, f"/v1/admin{path}", **options)
+            has_new_access = response.status_code == 401 and self._reload_access()
+            if has_new_access and not hasattr(options.get("content"), "read"):
+                response = self._http.request(method, f"/v1/admin{path}", **options)
+        except httpx.TransportError as error:
+            address = without_credentials(self.url)
+            self._reload_access()  # for the next request
+            raise Unavailable(f"the coordinator at {address} cannot be reached: {error}{tls_hint(error)}") from None
+
+        raise_for_error(response)
+        return response
+
+    def _request_json(self, method: str, path: str, **options: Any) -> Any:
+        """Send a request, and return the JSON document in its response."""
+        return parse_json(self._request(method, path, **options))
+
+    def _get_many(self, view_type: type[V], path: str, **options: Any) -> list[V]:
+        """Get a JSON list, and return its elements as objects of this type."""
+        return [view_type.model_validate(row) for row in self._request_json("GET", path, **options)]
+
+    def _sign(self, request: httpx.Request) -> None:
+        """Add the token to a request. One to the local address also gets the public name, which the certificate has."""
+        request.headers["Authorization"] = f"Bearer {self._access.token}"
+        if self._access.local:
+            public_url = httpx.URL(self._access.url)
+            request.headers["Host"] = public_url.netloc.decode()
+            request.extensions = {**request.extensions, "sni_hostname": public_url.host}
+
+    def _reload_access(self) -> bool:
+        """Read the address and the token from their file again, if they have one, and return whether they changed.
+
+        A restart of the coordinator on this machine rewrites that file.
+        """
+        if self._access.file is None:
+            return False
+        try:
+            access = read_access(self._access.file)
+        except (OSError, ValueError):  # the file is being written
+            return False
+
+        has_changed = access != self._access
+        self._access = access
+        self.url = access.url
+        self._http.base_url = access.local or access.url
+        return has_changed
+
+
+def raise_for_error(response: httpx.Response) -> None:
+    """Raise the `MurmurError` that an unsuccessful response stands for; do nothing for a successful one.
+
+    A coordinator describes each error in a JSON problem document with a `code`. Any other body is taken for a proxy's.
+    """
+    if response.is_success:
+        return
+
+    response.read()  # a streamed response has not loaded its body yet
+    try:
+        document = response.json()
+    except ValueError:
+        document = None
+    if not isinstance(document, dict) or "code" not in document:
+        raise _gateway_error(response)
+
+    error = from_problem(document)
+    if isinstance(error, NotAuthenticated):
+        raise NotAuthenticated("the coordinator rejects this token: create another one with `murmur coordinator token`")
+    raise error
+
+
+def parse_json(response: httpx.Response) -> Any:
+    """Return the JSON document in a response. Raise a `MurmurError` for any other body, such as a proxy's page."""
+    try:
+        return response.json()
+    except ValueError:
+        raise _gateway_error(response) from None
+
+
+def _gateway_error(response: httpx.Response) -> MurmurError:
+    """Return the error for a response that is not in the coordinator's format, with its status as the fact `gateway`.
+
+    Such a response usually comes from a proxy. Its text is left out, because it is a page for browsers.
+    """
+    status = response.status_code
+    if status == 413:
+        return TooLarge(
+            "a proxy refuses an upload of this size (413): raise its limit, in nginx client_max_body_size, or run the "
+            "command on the coordinator's machine",
+            gateway=status,
+        )
+
+    error_type = NotAllowed if 400 <= status < 500 else Unavailable
+    message = f"the answer {status} is not a coordinator's: check the address, and any proxy on the way"
+    return error_type(message, gateway=status)
