@@ -10,20 +10,26 @@ import time
 from pathlib import Path
 from types import TracebackType
 
-GRACE_S = 8.0
+GRACE_S = 8.0  # the time that children have to exit after SIGTERM, before they are killed
 
 
 class Children:
-    """Starts `python -m …` children with their output in log files, and ends all of them when the block ends."""
+    """A context manager that starts `python -m …` children with log files, and ends all of them with its block."""
 
     def __init__(self, logs: Path) -> None:
-        self._logs = logs
-        self._running: list[subprocess.Popen[bytes]] = []
+        self._log_folder = logs
+        self._processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, name: str, *arguments: str, environment: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
-        """Start a child in its own session, so that Ctrl-C does not reach it."""
-        self._logs.mkdir(parents=True, exist_ok=True)
-        with (self._logs / f"{name}.log").open("wb") as log:
+        """Start a child in its own session, so that Ctrl-C does not reach it.
+
+        Args:
+            name: The stem of the log file for its output.
+            *arguments: The arguments after `python -m`.
+            environment: Variables to set in addition to those of this process.
+        """
+        self._log_folder.mkdir(parents=True, exist_ok=True)
+        with (self._log_folder / f"{name}.log").open("wb") as log:
             child = subprocess.Popen(
                 [sys.executable, "-m", *arguments],
                 stdin=subprocess.DEVNULL,
@@ -32,22 +38,25 @@ class Children:
                 start_new_session=True,
                 env=os.environ | (environment or {}),
             )
-        self._running.append(child)
+        self._processes.append(child)
         return child
 
     def dead(self) -> list[int]:
-        """Exit codes of children that have ended by themselves."""
-        return [code for child in self._running if (code := child.poll()) is not None]
+        """Return the exit codes of the children that have ended."""
+        exit_codes = [child.poll() for child in self._processes]
+        return [code for code in exit_codes if code is not None]
 
     def __enter__(self) -> Children:
         return self
 
     def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
-        for child in reversed(self._running):
+        """Ask all children to stop, the newest first, and kill the process groups of those that don't in time."""
+        for child in reversed(self._processes):
             if child.poll() is None:
                 child.send_signal(signal.SIGTERM)
+
         deadline = time.monotonic() + GRACE_S
-        for child in self._running:
+        for child in self._processes:
             try:
                 child.wait(max(0.1, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:

@@ -40,73 +40,113 @@ def compare_at_site(
     save: Path | None = None,
     on_step: Callable[[str], object] = lambda _: None,
 ) -> SiteComparison:
-    """Train alone, fine-tune the model, and measure all three; keeps the result for the site's page. Sends nothing.
+    """Compare a federated model with one trained at this site alone, and with a copy that is fine-tuned here.
 
-    model, name: the federated model's file, and what to call it. recipe: of its run; by default from the site's record.
-    init: the run's first model, if that was not the task's own. fine_tune: in rounds. save: file for the fine-tuned
-    model. on_step: called with what is done next. Raises OperatorError if the models can't be compared.
+    All three are measured on the site's test data. The comparison is stored for the site's page. Nothing is sent.
+
+    Args:
+        settings: The site's settings.
+        model: The federated model's file.
+        name: What to call that model.
+        recipe: The recipe of its run; by default, it is rebuilt from the site's record of assignments.
+        init: The run's first model, if that was not the one that the task creates.
+        fine_tune: The number of rounds of fine-tuning.
+        save: The file for the fine-tuned model. Its local parts, if any, go next to it as `.own.safetensors`.
+        on_step: Called with a description of each training before it starts.
+
+    Raises:
+        OperatorError: The models can't be compared, or `save` is not a file in an existing folder.
     """
-    sha256 = _sha256(model)
-    first, last = _assignments(settings, sha256)
-    if first and last:
-        values = first.model_dump(include={"task", "task_options", "seed", "train"})
-        recipe = recipe or parse_recipe(values | {"name": first.task, "rounds": last.round - 1})
+    sha256 = _hash_file(model)
+    first_training, model_assignment = _find_assignments(settings, sha256)
+    if first_training and model_assignment:
+        values = first_training.model_dump(include={"task", "task_options", "seed", "train"})
+        trained_rounds = model_assignment.round - 1  # a round starts from the model of the previous one
+        recipe = recipe or parse_recipe(values | {"name": first_training.task, "rounds": trained_rounds})
+
     if recipe is None:
         raise OperatorError(f"this site's record does not show how {name} was trained: give its recipe with --recipe")
     if recipe.task not in settings.tasks or not recipe.rounds:
         raise OperatorError(f"the recipe needs at least one round of a task of this site: {', '.join(settings.tasks)}")
     if save and (save.is_dir() or not save.parent.is_dir()):
         raise OperatorError(f"can't save the fine-tuned model as {save}: name a file in an existing folder")
-    if last and last.custom:
-        refuse_personal_weights(load(installed(settings.algorithms)[last.custom.name], last.custom))
+    if model_assignment and model_assignment.custom:
+        algorithm_file = installed(settings.algorithms)[model_assignment.custom.name]
+        refuse_personal_weights(load(algorithm_file, model_assignment.custom))
+
     entry = settings.tasks[recipe.task]
-    me = settings.name
+    site = settings.name
     task = load_task(entry.reference, entry.options, recipe.task_options)
-    own = LocalState(settings.workdir / "own").before(last.run, last.round) if last and local_of(task) else None
-    if local_of(task) and own is None:
+
+    # Tensors that the task keeps at the site are not in the model's file, but in the site's local state.
+    local_parts = None
+    if model_assignment and local_of(task):
+        local_parts = LocalState(settings.workdir / "own").before(model_assignment.run, model_assignment.round)
+    if local_of(task) and local_parts is None:
         raise OperatorError(f"this site no longer has its local parts of {name}: compare the run's last version")
+
     with TemporaryDirectory(prefix="murmur-") as folder:
-        place = Path(folder)
+        workdir = Path(folder)
         try:
             read_layout(model)
-        except BadUpdate:  # from another program
-            model = as_model_file(model, place / FEDERATED, task)
-        (federated,) = predictions(task, recipe, [Weights(model, own)])
+        except BadUpdate:  # the file is from another program, so convert it
+            model = as_model_file(model, workdir / FEDERATED, task)
+        (federated_predictions,) = predictions(task, recipe, [Weights(model, local_parts)])
+
         on_step("training alone")
-        alone = train_alone(task, me, recipe, place / ALONE, init)
+        alone = train_alone(task, site, recipe, workdir / ALONE, init)
         on_step("fine-tuning")
-        tuned = train_alone(task, me, recipe.model_copy(update={"rounds": fine_tune}), place / TUNED, model, own)
-        models = dict(zip((ALONE, TUNED), predictions(task, recipe, [alone, tuned]), strict=True))
-        start = place / "start"
-        strategy = Strategy(name="scaffold") if first and first.algorithm == "scaffold" else Strategy()
-        first_version(start, initial_model(task, recipe.seed, start), strategy, start)
+        tuning_recipe = recipe.model_copy(update={"rounds": fine_tune})
+        tuned = train_alone(task, site, tuning_recipe, workdir / TUNED, model, local_parts)
+        alone_predictions, tuned_predictions = predictions(task, recipe, [alone, tuned])
+
+        # Rebuild the version 0 that the task creates. Its hash shows whether the run also started from it.
+        start_file = workdir / "start"
+        used_scaffold = first_training and first_training.algorithm == "scaffold"
+        strategy = Strategy(name="scaffold") if used_scaffold else Strategy()
+        start_layout = initial_model(task, recipe.seed, start_file)
+        first_version(start_file, start_layout, strategy, start_file)
+
         comparison = SiteComparison.of(
-            {ALONE: models[ALONE], FEDERATED: federated, TUNED: models[TUNED]},
+            {ALONE: alone_predictions, FEDERATED: federated_predictions, TUNED: tuned_predictions},
             task=recipe.task,
             model=name,
             sha256=sha256,
             created_at=datetime.now(UTC),
             rounds=recipe.rounds,
             fine_tune=fine_tune,
-            other_start=not init and not (first and first.model == _sha256(start)),
+            other_start=not init and not (first_training and first_training.model == _hash_file(start_file)),
         )
         keep_comparison(settings, comparison)
+
         if save:
             shutil.copyfile(tuned.model, save)
-        if save and own and tuned.own:
+        if save and local_parts and tuned.own:
             shutil.copyfile(tuned.own, save.with_suffix(".own.safetensors"))
     return comparison
 
 
-def _assignments(settings: Settings, sha256: str) -> tuple[Assignment | None, Assignment | None]:
-    """Of the run that made this model: the site's first training, and its assignment with the model."""
+def _find_assignments(settings: Settings, sha256: str) -> tuple[Assignment | None, Assignment | None]:
+    """Look up the run that made this model in the site's record.
+
+    Returns:
+        The site's first training in that run, and the earliest assignment after round 1 that came with the model.
+        Both are None if the site did not receive the model in a run in which it trained.
+    """
     with closing(Record(settings.directory / FILE)) as record:
-        asked = [one.about for one in record.assignments()]
-    trainings = {one.run: one for one in reversed(asked) if one.kind is Kind.TRAIN}
-    last = next((one for one in asked if one.model == sha256 and one.round > 1 and one.run in trainings), None)
-    return (trainings[last.run] if last else None), last
+        assignments = [entry.about for entry in record.assignments()]  # oldest first
+
+    first_trainings: dict[str, Assignment] = {}
+    for assignment in assignments:
+        if assignment.kind is Kind.TRAIN:
+            first_trainings.setdefault(assignment.run, assignment)
+
+    for assignment in assignments:
+        if assignment.model == sha256 and assignment.round > 1 and assignment.run in first_trainings:
+            return first_trainings[assignment.run], assignment
+    return None, None
 
 
-def _sha256(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()

@@ -12,45 +12,59 @@ if TYPE_CHECKING:
     from murmur.client import Client
     from murmur.protocol.views import RunView
 
-Offered = tuple[str, str]  # the completion and its description
-ANSWER_S = 1.0  # the user is waiting for the completion
+Completion = tuple[str, str]  # the text to insert, and its description
+TIMEOUT_S = 1.0  # short, because the user is waiting for the completion
 
 
-def run_ids(ctx: typer.Context, incomplete: str) -> list[Offered]:
-    """Matching run ids, newest first."""
-    return _fitting(ctx, incomplete, lambda c: ((r.id, f"{r.name}, {r.state}") for r in _newest(c, incomplete)))
+def run_ids(ctx: typer.Context, incomplete: str) -> list[Completion]:
+    """Complete a run's id, newest first."""
+
+    def list_candidates(client: Client) -> Iterable[Completion]:
+        return ((run.id, f"{run.name}, {run.state}") for run in _search_runs(client, incomplete))
+
+    return _complete(ctx, incomplete, list_candidates)
 
 
-def _newest(client: Client, incomplete: str) -> Iterable[RunView]:
+def model_names(ctx: typer.Context, incomplete: str) -> list[Completion]:
+    """Complete a model's name, which is that of its recipe."""
+
+    def list_candidates(client: Client) -> Iterable[Completion]:
+        return ((run.name, "model") for run in _search_runs(client, incomplete))
+
+    return _complete(ctx, incomplete, list_candidates)
+
+
+def versions(ctx: typer.Context, incomplete: str) -> list[Completion]:
+    """Complete a version's name: NAME@ALIAS, NAME or RUN@N."""
+
+    def list_candidates(client: Client) -> Iterable[Completion]:
+        newest_versions = client.versions(limit=500)
+        for version in newest_versions:
+            for alias in version.aliases:
+                yield f"{version.run_name}@{alias}", f"{version.run}@{version.n}"
+        for version in newest_versions:
+            yield version.run_name, "latest version"
+        for version in newest_versions:
+            yield f"{version.run}@{version.n}", f"{version.run_name}, {version.contributors} clients"
+
+    return _complete(ctx, incomplete, list_candidates)
+
+
+def _search_runs(client: Client, incomplete: str) -> Iterable[RunView]:
     return client.runs(search=incomplete[:64], limit=500)
 
 
-def model_names(ctx: typer.Context, incomplete: str) -> list[Offered]:
-    """Model names, which are those of recipes."""
-    return _fitting(ctx, incomplete, lambda c: ((r.name, "model") for r in _newest(c, incomplete)))
-
-
-def versions(ctx: typer.Context, incomplete: str) -> list[Offered]:
-    """Names of versions: NAME@ALIAS, NAME, RUN@N."""
-
-    def names(client: Client) -> Iterable[Offered]:
-        found = client.versions(limit=500)
-        yield from ((f"{v.run_name}@{alias}", f"{v.run}@{v.n}") for v in found for alias in v.aliases)
-        yield from ((v.run_name, "latest version") for v in found)
-        yield from ((f"{v.run}@{v.n}", f"{v.run_name}, {v.contributors} clients") for v in found)
-
-    return _fitting(ctx, incomplete, names)
-
-
-def _fitting(ctx: typer.Context, incomplete: str, ask: Callable[[Client], Iterable[Offered]]) -> list[Offered]:
-    """Matching completions without duplicates; empty if the coordinator does not respond."""
+def _complete(
+    ctx: typer.Context, incomplete: str, list_candidates: Callable[[Client], Iterable[Completion]]
+) -> list[Completion]:
+    """Return the candidates that start with `incomplete`, without duplicates; none if the coordinator can't be read."""
     from murmur.client import Client, find_access
 
-    offered: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     try:
-        with Client(find_access(ctx.params.get("data")), answer_s=ANSWER_S) as client:
-            for name, what in ask(client):
-                offered.setdefault(name, what)  # the newest comes first
+        with Client(find_access(ctx.params.get("data")), answer_s=TIMEOUT_S) as client:
+            for name, description in list_candidates(client):
+                descriptions.setdefault(name, description)  # keep the newest, which comes first
     except Exception:  # a traceback would disturb the user's command line
         return []
-    return [given for given in offered.items() if given[0].startswith(incomplete)]
+    return [(name, description) for name, description in descriptions.items() if name.startswith(incomplete)]

@@ -1,4 +1,4 @@
-"""Checks a machine for training: Python and packages, GPUs with torch and the driver, memory, disk."""
+"""Checks of a machine for training: Python and packages, GPUs with torch and the driver, memory, disk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from murmur import __version__
 from murmur.clients.checks.check_result import CheckResult, green, red, yellow
 
-EXTRAS = {  # packages and purpose of each extra
+EXTRAS = {  # by the package that shows whether an extra is installed: the extra's name and its purpose
     "opacus": ("dp", "local differential privacy"),
     "optuna": ("tune", "murmur tune"),
     "numba": ("compiled", "fast simulations of small networks"),
@@ -23,27 +23,45 @@ EXTRAS = {  # packages and purpose of each extra
     "obstore": ("s3", "models in S3"),
     "ray": ("ray", "simulations on several machines"),
 }
-LEAST_SHARED, LEAST_MEMORY, LEAST_DISK = 1 << 30, 2 << 30, 5 << 30  # bytes; smaller values cause a warning
-NETWORK = ("nfs", "cifs", "smb", "9p", "fuse.sshfs", "glusterfs", "ceph", "lustre", "beegfs", "afs")
+# With fewer bytes than these, a check warns.
+MIN_SHARED_MEMORY_BYTES = 1 << 30
+MIN_MEMORY_BYTES = 2 << 30
+MIN_DISK_BYTES = 5 << 30
+NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "9p", "fuse.sshfs", "glusterfs", "ceph", "lustre", "beegfs", "afs")
 
 
 def machine() -> Iterator[CheckResult]:
-    """All checks of a machine that need no Murmur installation."""
+    """Yield the results of all checks that need no coordinator or client set up on this machine."""
     yield green("murmur", f"{__version__}, Python {platform.python_version()}, {platform.platform(terse=True)}")
-    yield from _torch()
-    missing = [f"{extra} ({use})" for package, (extra, use) in EXTRAS.items() if find_spec(package) is None]
-    yield green("extras", "not installed: " + ", ".join(missing) if missing else "all installed")
-    yield from memory(_meminfo())
-    shared = Path("/dev/shm")
-    if shared.is_dir() and (size := shutil.disk_usage(shared).total) < LEAST_SHARED:
-        yield yellow("shared memory", f"{size >> 20} MB: simulations would write models to the disk instead",
-                     "start the container with --shm-size=2g")  # fmt: skip
+    yield from _check_torch()
+
+    missing = [f"{extra} ({purpose})" for package, (extra, purpose) in EXTRAS.items() if find_spec(package) is None]
+    if missing:
+        yield green("extras", "not installed: " + ", ".join(missing))
+    else:
+        yield green("extras", "all installed")
+
+    yield from memory(_read_meminfo())
+    shared_memory = Path("/dev/shm")
+    if shared_memory.is_dir():
+        shared_bytes = shutil.disk_usage(shared_memory).total
+        if shared_bytes < MIN_SHARED_MEMORY_BYTES:
+            message = f"{shared_bytes >> 20} MB: simulations would write models to the disk instead"
+            yield yellow("shared memory", message, "start the container with --shm-size=2g")
+
     yield disk(Path.cwd())
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Cuda:
-    """GPUs as seen by torch and by the system. built_for: CUDA version of the torch build; None: a CPU build."""
+    """The GPUs as torch and the system see them.
+
+    Attributes:
+        driver: The version of NVIDIA's driver; None if it is not loaded.
+        built_for: The CUDA version of the torch build; None for a CPU build.
+        names: The names of the GPUs that torch can use.
+        warned: The warnings that torch gave while it looked for them.
+    """
 
     driver: str | None
     built_for: str | None
@@ -51,48 +69,53 @@ class Cuda:
     warned: str
 
 
-def _torch() -> Iterator[CheckResult]:
+def _check_torch() -> Iterator[CheckResult]:
+    """Yield the check of torch's installation and, if it is installed, that of the GPUs."""
     try:
-        found = version("torch")
+        torch_version = version("torch")
     except PackageNotFoundError:
         yield red("torch", "not installed: this machine can run a coordinator, but not train", "pip install torch")
         return
+
+    # torch reports a driver that is too old only in a warning.
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         import torch
 
-        names = tuple(torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count()))
+        gpu_names = tuple(torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count()))
         available = torch.cuda.is_available()
+
     threads = f"{torch.get_num_threads()} threads on {os.cpu_count()} processors"
-    yield green("torch", f"{found}, {threads}")
-    yield gpus(
-        Cuda(
-            driver=_driver(),
-            built_for=torch.version.cuda,
-            names=names if available else (),
-            warned=" ".join(str(w.message) for w in caught),
-        )
+    yield green("torch", f"{torch_version}, {threads}")
+
+    cuda = Cuda(
+        driver=_read_driver_version(),
+        built_for=torch.version.cuda,
+        names=gpu_names if available else (),
+        warned=" ".join(str(warning.message) for warning in caught),
     )
+    yield gpus(cuda)
 
 
 def gpus(cuda: Cuda) -> CheckResult:
-    """Whether torch can use the machine's GPUs, with advice if not."""
+    """Check whether torch can use the machine's GPUs, and give advice if not. A machine without a driver passes."""
     if cuda.names:
         return green("GPU", f"{len(cuda.names)} x {cuda.names[0]}, driver {cuda.driver or '?'}, CUDA {cuda.built_for}")
     if cuda.driver is None:
         return green("GPU", "none: training runs on the CPU")
+
     if cuda.built_for is None:
-        return red("GPU", f"the driver {cuda.driver} is installed, but this PyTorch is the CPU build",
-                   "install PyTorch for the driver's CUDA version from https://pytorch.org/get-started")  # fmt: skip
+        message = f"the driver {cuda.driver} is installed, but this PyTorch is the CPU build"
+        return red("GPU", message, "install PyTorch for the driver's CUDA version from https://pytorch.org/get-started")
     if "too old" in cuda.warned:
-        said = f"the driver {cuda.driver} is too old for this PyTorch, which needs CUDA {cuda.built_for}"
-        return red("GPU", said, "update the driver, or install PyTorch for an older CUDA version")
-    return red("GPU", f"PyTorch for CUDA {cuda.built_for} finds no device; the driver is {cuda.driver}",
-               "check nvidia-smi and CUDA_VISIBLE_DEVICES; start containers with --gpus all")  # fmt: skip
+        message = f"the driver {cuda.driver} is too old for this PyTorch, which needs CUDA {cuda.built_for}"
+        return red("GPU", message, "update the driver, or install PyTorch for an older CUDA version")
+    message = f"PyTorch for CUDA {cuda.built_for} finds no device; the driver is {cuda.driver}"
+    return red("GPU", message, "check nvidia-smi and CUDA_VISIBLE_DEVICES; start containers with --gpus all")
 
 
-def _driver() -> str | None:
-    """The version of NVIDIA's kernel module, if it is loaded."""
+def _read_driver_version() -> str | None:
+    """Return the version of NVIDIA's kernel module: None if it is not loaded, and "?" if it names no version."""
     try:
         words = Path("/proc/driver/nvidia/version").read_text().split()
     except OSError:
@@ -100,50 +123,65 @@ def _driver() -> str | None:
     return next((word for word in words if word[:1].isdigit() and "." in word), "?")
 
 
-def _meminfo() -> dict[str, int]:
+def _read_meminfo() -> dict[str, int]:
+    """Return the sizes in /proc/meminfo in bytes, by name; nothing if the file can't be read."""
     try:
         lines = Path("/proc/meminfo").read_text().splitlines()
     except OSError:
         return {}
-    return {name: int(rest.split()[0]) << 10 for name, _, rest in (line.partition(":") for line in lines)}
+
+    sizes: dict[str, int] = {}
+    for line in lines:  # such as "MemTotal:  16384 kB"
+        name, _, amount = line.partition(":")
+        sizes[name] = int(amount.split()[0]) << 10
+    return sizes
 
 
-def memory(info: dict[str, int]) -> Iterator[CheckResult]:
-    """info: bytes by their name in /proc/meminfo; empty if there is none."""
-    if "MemAvailable" not in info:
+def memory(meminfo: dict[str, int]) -> Iterator[CheckResult]:
+    """Check the free memory, given the bytes by their name in /proc/meminfo. Yield nothing if they are unknown."""
+    if "MemAvailable" not in meminfo:
         return
-    free = info["MemAvailable"]
-    total = info["MemTotal"]
-    said = f"{free / 1e9:.1f} of {total / 1e9:.1f} GB free"
-    if free < LEAST_MEMORY:
-        yield yellow("memory", said, "close other programs: a training process needs at least 0.5 GB")
+
+    free_bytes = meminfo["MemAvailable"]
+    total_bytes = meminfo["MemTotal"]
+    message = f"{free_bytes / 1e9:.1f} of {total_bytes / 1e9:.1f} GB free"
+    if free_bytes < MIN_MEMORY_BYTES:
+        yield yellow("memory", message, "close other programs: a training process needs at least 0.5 GB")
     else:
-        yield green("memory", said)
+        yield green("memory", message)
 
 
-def disk(place: Path, subject: str = "disk") -> CheckResult:
-    """Free space on a folder's disk."""
-    free = shutil.disk_usage(place).free
-    said = f"{free / 1e9:.1f} GB free at {place}"
-    return (
-        yellow(subject, said, "free some space, or choose another folder")
-        if free < LEAST_DISK
-        else green(subject, said)
-    )
+def disk(folder: Path, subject: str = "disk") -> CheckResult:
+    """Check the free space on a folder's disk. `subject` is the label of the result."""
+    free_bytes = shutil.disk_usage(folder).free
+    message = f"{free_bytes / 1e9:.1f} GB free at {folder}"
+    if free_bytes < MIN_DISK_BYTES:
+        return yellow(subject, message, "free some space, or choose another folder")
+    return green(subject, message)
 
 
-def network_disk(place: Path, mounts: str | None = None) -> str:
-    """The type of a folder's network file system; empty for a local disk. mounts: content of /proc/mounts."""
+def network_disk(folder: Path, mounts: str | None = None) -> str:
+    """Return the type of a folder's network file system; empty for a local disk, or if the mounts are unknown.
+
+    Args:
+        folder: The folder to look up.
+        mounts: The content of /proc/mounts; by default, it is read.
+    """
     if mounts is None:
         try:
             mounts = Path("/proc/mounts").read_text()
         except OSError:
             return ""
-    best = ""
-    kind = ""
-    for fields in (line.split() for line in mounts.splitlines()):
-        at = fields[1].replace("\\040", " ") if len(fields) > 2 else ""
-        if at and len(at) >= len(best) and place.resolve().is_relative_to(at):
-            best = at
-            kind = fields[2]
-    return kind if kind.startswith(NETWORK) else ""
+
+    # The folder is on the longest mount point that contains it. Of two equal ones, the later hides the earlier.
+    longest_mount_point = ""
+    file_system = ""
+    for line in mounts.splitlines():
+        fields = line.split()  # device, mount point, file system, …
+        if len(fields) <= 2:
+            continue
+        mount_point = fields[1].replace("\\040", " ")  # the file escapes spaces
+        if len(mount_point) >= len(longest_mount_point) and folder.resolve().is_relative_to(mount_point):
+            longest_mount_point = mount_point
+            file_system = fields[2]
+    return file_system if file_system.startswith(NETWORK_FILE_SYSTEMS) else ""

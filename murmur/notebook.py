@@ -13,14 +13,18 @@ class Run(RunDetail):
     """A run with its rounds and metrics; notebooks show it like the dashboard."""
 
     def values(self) -> dict[str, list[tuple[float, float]]]:
-        """(version, value) pairs by metric, in the order of versions."""
-        found: dict[str, list[tuple[float, float]]] = {}
-        for point in sorted(self.metrics, key=lambda p: p.version):
-            found.setdefault(point.name, []).append((point.version, point.value))
-        return found
+        """Return the (version, value) pairs of each metric, in the order of versions."""
+        series: dict[str, list[tuple[float, float]]] = {}
+        for point in sorted(self.metrics, key=lambda point: point.version):
+            series.setdefault(point.name, []).append((point.version, point.value))
+        return series
 
     def frame(self) -> Any:
-        """A pandas.DataFrame with a row for each version and a column for each metric. Raises without pandas."""
+        """Return a `pandas.DataFrame` with a row for each version and a column for each metric.
+
+        Raises:
+            OperatorError: pandas is not installed.
+        """
         from murmur.web.charts.notebook import frame
 
         return frame(self.values())
@@ -31,19 +35,25 @@ class Run(RunDetail):
 
         run = self.run
         kind = "masked" if run.recipe.secure.on else "plain"
-        said = f"{run.recipe.strategy.name}, {kind}, {run.round} of {run.rounds} rounds, {standing(run)}"
+        summary = f"{run.recipe.strategy.name}, {kind}, {run.round} of {run.rounds} rounds, {standing(run)}"
         if run.privacy:
-            said += f", {run.privacy.text}"
-        return shown(run.id, said, self.values())
+            summary += f", {run.privacy.text}"
+        return shown(run.id, summary, self.values())
 
 
 def overview(url: str, page: RunPage) -> str:
-    """A coordinator's newest runs as HTML."""
+    """Return an HTML table of the first 20 runs on a page, under the coordinator's address."""
     from murmur.web.charts.notebook import table
 
     columns = ("run", "state", "rounds", "accuracy", "started")
     rows = [
-        (r.id, r.word, f"{r.round} of {r.rounds}", r.latest.get("accuracy"), f"{r.created_at:%Y-%m-%d %H:%M}")
-        for r in page.runs[:20]
+        (
+            run.id,
+            run.word,
+            f"{run.round} of {run.rounds}",
+            run.latest.get("accuracy"),
+            f"{run.created_at:%Y-%m-%d %H:%M}",
+        )
+        for run in page.runs[:20]
     ]
     return table(f"{without_credentials(url)}, {page.total} runs", columns, rows)

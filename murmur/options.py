@@ -17,47 +17,48 @@ Set = Annotated[
     list[str] | None, typer.Option("--set", help="override a recipe setting, for example train.lr=0.1; repeatable")
 ]
 
-SECURE = ("real", "ideal", "off")
+SECURE = ("real", "ideal", "off")  # the values of --secure
 
 
-def parse_pairs(given: list[str] | None) -> dict[str, str]:
-    """Each key with its value, as text."""
-    found: dict[str, str] = {}
-    for item in given or ():
-        key, equals, value = item.partition("=")
+def parse_pairs(pairs: list[str] | None) -> dict[str, str]:
+    """Split each `key=value` of a repeated option, and exit with a usage error if one has no equals sign."""
+    texts: dict[str, str] = {}
+    for pair in pairs or ():
+        key, equals, text = pair.partition("=")
         if not equals:
-            fail(f"{item!r} is not key=value", USAGE)
-        found[key] = value
-    return found
+            fail(f"{pair!r} is not key=value", USAGE)
+        texts[key] = text
+    return texts
 
 
-def parse_values(given: list[str] | None) -> dict[str, Any]:
-    """Pairs whose values are parsed as TOML, or else used as text."""
+def parse_values(pairs: list[str] | None) -> dict[str, Any]:
+    """Split each `key=value`, and parse the value as TOML. A value that is not valid TOML stays text."""
 
-    def value(text: str) -> Any:
+    def parse_value(text: str) -> Any:
         try:
             return toml.parse(f"v = {text}")["v"]
         except ValueError:
             return text
 
-    return {key: value(text) for key, text in parse_pairs(given).items()}
+    return {key: parse_value(text) for key, text in parse_pairs(pairs).items()}
 
 
-def parse_changes(given: list[str] | None) -> dict[str, Any]:
-    """Convert `--set train.lr=0.1` to arguments of load_recipe."""
-    return {key.replace(".", "__"): value for key, value in parse_values(given).items()}
+def parse_changes(pairs: list[str] | None) -> dict[str, Any]:
+    """Convert `--set train.lr=0.1` to keyword arguments of `load_recipe`, here `train__lr=0.1`."""
+    return {key.replace(".", "__"): value for key, value in parse_values(pairs).items()}
 
 
 class SecureCommand(TyperCommand):
     """A command where `--secure` without a value means `--secure real`, and `--plain` means `--secure off`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        given: list[str] = []
-        for arg, following in zip(args, [*args[1:], ""], strict=False):
+        expanded: list[str] = []
+        next_args = [*args[1:], ""]
+        for arg, next_arg in zip(args, next_args, strict=False):
             if arg == "--plain":
-                given += ["--secure", "off"]
-            elif arg == "--secure" and following not in SECURE:
-                given += ["--secure", "real"]
+                expanded += ["--secure", "off"]
+            elif arg == "--secure" and next_arg not in SECURE:
+                expanded += ["--secure", "real"]
             else:
-                given.append(arg)
-        return super().parse_args(ctx, given)
+                expanded.append(arg)
+        return super().parse_args(ctx, expanded)

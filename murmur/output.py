@@ -29,7 +29,7 @@ TIMED_OUT = 3
 UNREACHABLE = 4
 INTERRUPTED = 130
 
-OF_FILES = {  # errors that the user can correct: disk, path or permissions
+FILE_ERRNOS = {  # errors that the user can correct: disk, path or permissions
     errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES, errno.EPERM,
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG,
 }  # fmt: skip
@@ -42,7 +42,7 @@ class Terminal(Console):
     """
 
     def render_str(self, text: str, **options: Any) -> Text:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return super().render_str(_visible(text), **options)
+        return super().render_str(_escape_controls(text), **options)
 
 
 out = Terminal(highlight=False, emoji=False)
@@ -51,21 +51,22 @@ err = Terminal(stderr=True, highlight=False, emoji=False)
 
 def replace_unprintable() -> None:
     """Replace characters that the terminal's encoding lacks by similar ones or "?", instead of failing."""
-    codecs.register_error("murmur.similar", _similar)
+    codecs.register_error("murmur.similar", _replace_by_similar)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="murmur.similar")
 
 
-def _similar(error: UnicodeError) -> tuple[str, int]:
+def _replace_by_similar(error: UnicodeError) -> tuple[str, int]:
+    """Handle an encoding error: return the replacement text, and the position at which encoding continues."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    return error.object[error.start : error.end].translate(_SIMILAR), error.end
+    return error.object[error.start : error.end].translate(_REPLACEMENTS), error.end
 
 
 @contextmanager
 def exit_on_error() -> Generator[None]:
-    """Convert errors of Murmur and of the file system to one line and an exit code; others keep their traceback."""
+    """Convert errors of Murmur, timeouts and file errors to one line and an exit code; others keep their traceback."""
     from murmur.protocol.errors import MurmurError
 
     try:
@@ -75,7 +76,7 @@ def exit_on_error() -> Generator[None]:
     except TimeoutError as error:
         fail(str(error), TIMED_OUT)
     except OSError as error:
-        if error.errno not in OF_FILES:
+        if error.errno not in FILE_ERRNOS:
             raise
         fail(f"{error.filename}: {error.strerror}" if error.filename else f"{error.strerror}")
 
@@ -87,87 +88,108 @@ def _exit_code(error: Exception) -> int:
 
 
 def fail(text: str, code: int = FAILED) -> NoReturn:
+    """Print an error on standard error, and end the command with this exit code."""
     err.print(f"[bold red]error[/]: {plain(text)}", soft_wrap=True)
     raise typer.Exit(code)
 
 
 def plain(text: object) -> str:
-    """Text without markup interpretation."""
-    return _BRACKET.sub(_escaped, str(text))
+    """Return the text escaped, so that Rich prints it literally instead of reading it as markup."""
+    return _BRACKET.sub(_escape_bracket, str(text))
 
 
 def shell_command(*words: object) -> str:
-    """A command to copy into a shell, without markup interpretation."""
+    """Return a command to copy into a shell, with its words quoted and Rich's markup escaped."""
     return plain(shlex.join(map(str, words)))
 
 
-class _Similar(dict[int, str]):
+class _Replacements(dict[int, str]):
+    """A table for `str.translate` that replaces each character without an entry by "?"."""
+
     def __missing__(self, key: int) -> str:
         return "?"
 
 
-_SIMILAR = _Similar({ord("–"): "-", ord("—"): "-", ord("−"): "-", ord("…"): "...", ord("·"): "-", ord("→"): "->"})
+_REPLACEMENTS = _Replacements(
+    {ord("–"): "-", ord("—"): "-", ord("−"): "-", ord("…"): "...", ord("·"): "-", ord("→"): "->"}
+)
 # Unicode classes that change the writing direction
-_TURNS = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
+_DIRECTION_CLASSES = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
 _BRACKET = re.compile(r"(\\*)(\[|\Z)")
 
 
-def _escaped(found: re.Match[str]) -> str:
-    """A bracket, or the end of a text, with the preceding backslashes, escaped for Rich.
+def _escape_bracket(match: re.Match[str]) -> str:
+    """Escape for Rich an opening bracket, or the end of a text, with the backslashes before it.
 
-    Rich interprets a backslash before a bracket as an escape, but two as one backslash only before a tag: hence
-    "[none]".
+    Rich interprets a backslash before a bracket as an escape, but two as one backslash only before a tag. So doubled
+    backslashes are followed by the tag "[none]", which has no effect.
     """
-    slashes, bracket = found.groups()
-    return (f"{slashes * 2}[none][/none]" if slashes else "") + ("\\[" if bracket else "")
+    backslashes, bracket = match.groups()
+    escaped = ""
+    if backslashes:
+        escaped += f"{backslashes * 2}[none][/none]"
+    if bracket:
+        escaped += "\\["
+    return escaped
 
 
-def _visible(text: str) -> str:
-    """The text with control characters, and those that change the writing direction, as escapes such as \\x1b."""
+def _escape_controls(text: str) -> str:
+    """Write control characters, and those that change the writing direction, as escapes such as \\x1b."""
     if text.isprintable():
         return text
-    return "".join(c.encode("unicode_escape").decode() if _is_control(c) else c for c in text)
+    return "".join(char.encode("unicode_escape").decode() if _is_control(char) else char for char in text)
 
 
-def _is_control(c: str) -> bool:
-    if c in "\n\t":
+def _is_control(char: str) -> bool:
+    if char in "\n\t":
         return False
-    return unicodedata.category(c) in ("Cc", "Cs", "Zl", "Zp") or unicodedata.bidirectional(c) in _TURNS
+    # These categories are controls, surrogates, and the separators of lines and paragraphs.
+    return (
+        unicodedata.category(char) in ("Cc", "Cs", "Zl", "Zp") or unicodedata.bidirectional(char) in _DIRECTION_CLASSES
+    )
 
 
 def print_json(value: Any) -> None:
-    """One line of JSON on standard output."""
+    """Print a value as one line of JSON on standard output."""
     sys.stdout.write(json.dumps(value, default=str) + "\n")
     sys.stdout.flush()
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Print a table; names in the first column are not wrapped if there is enough space."""
-    cells = [[_cell(value) for value in row] for row in rows]
+    """Print a table; names in the first column are not wrapped if there is enough space.
+
+    Args:
+        title: The heading, as Rich markup. Without rows, it is followed by "none" instead of a table.
+        columns: The headers, as Rich markup.
+        rows: The values, which are formatted by their type and printed literally.
+    """
+    cells = [[_format_cell(value) for value in row] for row in rows]
     if not cells:
         return out.print(f"[bold]{title}[/]: none")
+
     out.print(f"[bold]{title}[/]", soft_wrap=True)  # the title of a Table would be wrapped to the table's width
-    whole = max(len(row[0]) for row in cells) <= out.width // 3
+    first_column_fits = max(len(row[0]) for row in cells) <= out.width // 3
     table = Table(header_style="dim", box=None, pad_edge=False)
-    for n, column in enumerate(columns):
-        table.add_column(column, overflow="fold", no_wrap=whole and n == 0)
+    for index, column in enumerate(columns):
+        table.add_column(column, overflow="fold", no_wrap=first_column_fits and index == 0)
     for row in cells:
         table.add_row(*map(plain, row))
     out.print(table)
 
 
-def print_beside(head: str, text: str) -> None:
+def print_beside(label: str, text: str) -> None:
     """Print a sentence after its label; on a narrow terminal, further lines are indented."""
     if not out.is_terminal:
-        return out.print(head + text, soft_wrap=True)
+        return out.print(label + text, soft_wrap=True)
+
     grid = Table.grid()
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")
-    grid.add_row(head, text)
+    grid.add_row(label, text)
     out.print(grid)
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "–"
     if isinstance(value, bool):

@@ -38,7 +38,8 @@ class SavedResult(Result):
         from murmur.aggregation.algorithm.files import write_tensors
         from murmur.studies.xgboost_file import xgboost_json
 
-        check_files(self.kind, save=(path := Path(path)))
+        path = Path(path)
+        check_files(self.kind, save=path)
         if path.suffix == ".json":
             path.write_text(xgboost_json(self._tensors), encoding="utf-8")
         else:
@@ -87,22 +88,33 @@ class SavedModel(SavedResult, Model):
         out = Path(out)
         if out.suffix.lower() in (".xlsx", ".xls", ".ods", ".parquet") or out.resolve() == table.resolve():
             raise OperatorError("--out needs a .csv file other than the table, for example risk.csv")
+
         model, study = load_model(self._tensors)
         with whole_file(out) as file:
-            text = io.TextIOWrapper(file, encoding="utf-8", newline="")
-            counts = write_predictions(model, study, table, load_mapping(Path(mapping)) if mapping else Mapping(), text)
-            text.detach()  # flushes
+            text_file = io.TextIOWrapper(file, encoding="utf-8", newline="")
+            column_mapping = load_mapping(Path(mapping)) if mapping else Mapping()
+            counts = write_predictions(model, study, table, column_mapping, text_file)
+            text_file.detach()  # flushes, and leaves the file open for `whole_file`
         return counts
 
-    def _write_csv(self, path: str | Path, header: Sequence[str], rows: Iterable[Sequence[Any]], *keys: str) -> None:
-        """Each row also says what was modelled, so that it can be copied alone."""
+    def _write_csv(
+        self, path: str | Path, header: Sequence[str], rows: Iterable[Sequence[Any]], *extra_attributes: str
+    ) -> None:
+        """Write rows as CSV. Each also says what was modelled, so that it can be copied alone.
+
+        For that, each row ends with the same attributes of this result, including `extra_attributes`, and its notes.
+        """
         from murmur.protocol.export import write_rows
 
         check_files(self.kind, csv=Path(path))
-        keys = ("outcome", "event", "event_label", "events", "rows", "sites", *keys)
-        about = [*(getattr(self, key) for key in keys), " ".join(self.notes)]
+        attributes = ("outcome", "event", "event_label", "events", "rows", "sites", *extra_attributes)
+        shared_cells = [getattr(self, attribute) for attribute in attributes]
+        shared_cells.append(" ".join(self.notes))
+
         with Path(path).open("w", encoding="utf-8", newline="") as file:
-            write_rows(file, [[*header, *keys, "notes"], *([*row, *about] for row in rows)])
+            full_header = [*header, *attributes, "notes"]
+            full_rows = [[*row, *shared_cells] for row in rows]
+            write_rows(file, [full_header, *full_rows])
 
 
 class StatisticsResult(SavedResult, Summary):
@@ -114,9 +126,9 @@ class StatisticsResult(SavedResult, Summary):
         from murmur.web.paper.sections import Table, section
 
         check_files(self.kind, csv=Path(path))
-        shown = section(self)
-        table = next(part for part in shown.parts if isinstance(part, Table))
-        Path(path).write_bytes(table_csv(table, shown).encode())
+        report_section = section(self)
+        table = next(part for part in report_section.parts if isinstance(part, Table))
+        Path(path).write_bytes(table_csv(table, report_section).encode())
 
 
 class SurvivalResult(SavedResult, SurvivalCurves):
@@ -150,7 +162,7 @@ class RegressionResult(SavedModel, Fit):
 
     def to_csv(self, path: str | Path) -> None:
         """Write a row for each term."""
-        rows = [[*one.model_dump().values(), self.references.get(one.column)] for one in self.estimates]
+        rows = [[*estimate.model_dump().values(), self.references.get(estimate.column)] for estimate in self.estimates]
         self._write_csv(path, [*Estimate.model_fields, "reference"], rows, "people", "time", "effect")
 
     def plot(self, path: str | Path) -> None:
@@ -168,11 +180,14 @@ class RiskModelResult(SavedModel, RiskFit):
     """Fitted curves, trees or a network; see `RiskFit` for its attributes."""
 
     def to_csv(self, path: str | Path) -> None:
-        """Write a row for each bin of the curves. Raises OperatorError for trees and networks."""
+        """Write a row for the intercept, and one for each bin of the curves.
+
+        Raises:
+            OperatorError: The model consists of trees or is a network.
+        """
         points = [(name, *point) for name, curve in self.curves.items() for point in curve]
-        self._write_csv(
-            path, ("column", "value", "log_odds"), [("", "constant", float(self._tensors["base"])), *points]
-        )
+        intercept = ("", "constant", float(self._tensors["base"]))
+        self._write_csv(path, ("column", "value", "log_odds"), [intercept, *points])
 
 
 StudyResult = StatisticsResult | SurvivalResult | RegressionResult | RiskModelResult
@@ -196,33 +211,52 @@ def load_result(path: str | Path) -> StudyResult:
 
 
 def result_of(tensors: dict[str, Tensor]) -> StudyResult:
-    """The result in a version's tensors. Raises OperatorError if there is none."""
-    values = read_result(tensors)
-    kinds = {Summary: StatisticsResult, SurvivalCurves: SurvivalResult, Fit: RegressionResult, RiskFit: RiskModelResult}
-    result = kinds[type(values)](**{name: getattr(values, name) for name in values.model_fields_set})
+    """Return the result in a version's tensors, as the class that can save and export it.
+
+    Raises:
+        OperatorError: The tensors contain no result.
+    """
+    stored = read_result(tensors)
+    classes = {
+        Summary: StatisticsResult,
+        SurvivalCurves: SurvivalResult,
+        Fit: RegressionResult,
+        RiskFit: RiskModelResult,
+    }
+    result_class = classes[type(stored)]
+    fields = {name: getattr(stored, name) for name in stored.model_fields_set}
+    result = result_class(**fields)
     result._tensors = tensors  # pyright: ignore[reportPrivateUsage]  # pydantic takes no private attributes as arguments
     return result
 
 
 def download(client: Client, sha256: str) -> dict[str, Tensor]:
-    """The tensors of a coordinator's version."""
+    """Download a coordinator's version, and return its tensors."""
     from murmur.aggregation.algorithm.files import read_tensors
 
     with tempfile.TemporaryDirectory() as folder:
-        client.pull(sha256, file := Path(folder) / "version.safetensors")
+        file = Path(folder) / "version.safetensors"
+        client.pull(sha256, file)
         return read_tensors(file)
 
 
 def check_files(kind: str, *, csv: Path | None = None, plot: Path | None = None, save: Path | None = None) -> None:
-    """Raise OperatorError if a file can't be written for this kind of result."""
+    """Check that the files of the options --csv, --plot and --save can be written for this kind of result.
+
+    Raises:
+        OperatorError: The kind has no such format, a file has the wrong suffix, or its folder does not exist.
+    """
     if csv and kind in ("trees", "network"):
         raise OperatorError("--csv is for statistics, survival curves, regressions and curves")
     if plot and kind not in ("regression", "survival"):
         raise OperatorError("--plot is for regressions and survival curves; the study's page shows the other results")
     if plot and plot.suffix.lower() != ".svg":
         raise OperatorError(f"the plot is an SVG file, which Word and browsers open: use {plot.stem}.svg")
-    if save and save.suffix not in (".safetensors", ".json" if kind in ("trees", "curves") else None):
+
+    save_suffixes = (".safetensors", ".json") if kind in ("trees", "curves") else (".safetensors",)
+    if save and save.suffix not in save_suffixes:
         raise OperatorError("--save writes .safetensors for murmur predict, or trees and curves as xgboost's .json")
+
     for path in (csv, plot, save):
         if path and not path.parent.is_dir():
             raise OperatorError(f"there is no folder {path.parent}")

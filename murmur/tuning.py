@@ -20,7 +20,7 @@ from murmur.simulation.search.space import Value, parse_space
 if TYPE_CHECKING:
     from murmur.simulation import Federation, Round
 
-TABLE = ("metric", "trials", "seed", "pruner", "budget", "space")
+TUNE_KEYS = ("metric", "trials", "seed", "pruner", "budget", "space")  # of a recipe's table [tune]
 
 
 def tune(
@@ -50,59 +50,74 @@ def tune(
         federation: As for `simulate`, with `clients` and `options`; by default, the recipe's folder.
         space: Values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
         metric: "accuracy", "loss", or with a direction "name:min" or "name:max".
+        trials: The number of trials, including those of earlier calls; by default one for each point of a grid, or 20.
+        seed: The seed of the search; by default the recipe's.
+        pruner: The rule that ends unpromising trials early; by default "median".
         budget: Maximum epsilon of all trials together; by default dp.budget of the recipe.
         folder: Where the search is stored. The same call continues an interrupted search.
         clients: As for `simulate`.
         options: As for `simulate`.
         coordinator: Runs the trials on this coordinator instead.
-        first_model: The model that trials on a coordinator start from.
+        first_model: The model that trials on a coordinator start from: for a recipe, a context manager with its file.
+        on_start: Called with the number and the values of each trial before it runs.
+        on_trial: Called with each finished trial.
+
+    Returns:
+        The search with its trials.
 
     Raises:
         OperatorError: For invalid settings.
     """
-    values, place = recipe_values(recipe)
-    said = _table(values.pop("tune", {}))
-    varied, base = parse_space({**_flat(said.get("space", {})), **_flat(space or {})}, values)
-    settled = parse_recipe(dict(base))
+    values, recipe_folder = read_recipe_values(recipe)
+    tune_table = _validate_tune_table(values.pop("tune", {}))
+    # With dotted names, each of the caller's entries replaces only that entry of the file.
+    flat_space = _flatten(tune_table.get("space", {})) | _flatten(space or {})
+    search_space, base_values = parse_space(flat_space, values)
+    base_recipe = parse_recipe(dict(base_values))
+
+    backend: SimulatedTrials | CoordinatorTrials
     if coordinator is not None:
-        if settled.dp.mode == "local" and (budget or said.get("budget")):
+        if base_recipe.dp.mode == "local" and (budget or tune_table.get("budget")):
             raise OperatorError(
                 'with dp.mode = "local", every site has its own ledger and budget: leave out the search\'s '
                 "budget, or simulate"
             )
         if first_model is None:
             raise OperatorError("runs on a coordinator need a first model: use first_model, --task or --init")
-        backend: SimulatedTrials | OnCoordinator = OnCoordinator(coordinator, first_model, Path(folder).resolve().name)
+        backend = CoordinatorTrials(coordinator, first_model, Path(folder).resolve().name)
     else:
-        source = federation if federation is not None else place
+        source = federation if federation is not None else recipe_folder
         if source is None:
             raise OperatorError("name a federation to simulate, as for murmur.simulate")
-        backend = SimulatedTrials(_federation(source, clients, options))
+        backend = SimulatedTrials(_load_federation(source, clients, options))
 
-    def chosen(name: str, given: Any, otherwise: Any) -> Any:
-        return given if given is not None else said.get(name, otherwise)
+    def choose_setting(name: str, argument: Any, default: Any) -> Any:
+        """Prefer the argument, then the table [tune], then the default."""
+        return argument if argument is not None else tune_table.get(name, default)
 
     return search(
-        base,
-        varied,
+        base_values,
+        search_space,
         backend,
         folder=Path(folder),
-        metric=chosen("metric", metric, settled.selects_by or "accuracy"),
-        trials=chosen("trials", trials, 0),
-        seed=chosen("seed", seed, settled.seed),
-        pruner=chosen("pruner", pruner, "median"),
-        budget=chosen("budget", budget, settled.dp.budget),
+        metric=choose_setting("metric", metric, base_recipe.selects_by or "accuracy"),
+        trials=choose_setting("trials", trials, 0),
+        seed=choose_setting("seed", seed, base_recipe.seed),
+        pruner=choose_setting("pruner", pruner, "median"),
+        budget=choose_setting("budget", budget, base_recipe.dp.budget),
         on_start=on_start,
         on_trial=on_trial,
     )
 
 
-def recipe_values(recipe: Path | str | Mapping[str, Any]) -> tuple[dict[str, Any], Path | None]:
-    """The unvalidated values of a recipe file, and its folder."""
+def read_recipe_values(recipe: Path | str | Mapping[str, Any]) -> tuple[dict[str, Any], Path | None]:
+    """Return a recipe's unvalidated values, and the folder of its file; None if it was given as values."""
     if isinstance(recipe, Mapping):
         return dict(recipe), None
+
     path = Path(recipe).expanduser()
-    path = path / "recipe.toml" if path.is_dir() else path
+    if path.is_dir():
+        path = path / "recipe.toml"
     try:
         return toml.parse(path.read_bytes()), path.parent
     except OSError as error:
@@ -111,29 +126,44 @@ def recipe_values(recipe: Path | str | Mapping[str, Any]) -> tuple[dict[str, Any
         raise OperatorError(f"{path} is not valid TOML: {error}") from None
 
 
-def _flat(given: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten to dotted names, so that the caller's values replace those of the file."""
-    found: dict[str, Any] = {}
-    for name, value in given.items():
-        found |= _flat(value, f"{prefix}{name}.") if isinstance(value, Mapping) else {f"{prefix}{name}": value}
-    return found
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten nested tables to dotted names: `{"train": {"lr": 1}}` becomes `{"train.lr": 1}`."""
+    flat: dict[str, Any] = {}
+    for name, value in table.items():
+        if isinstance(value, Mapping):
+            flat |= _flatten(value, f"{prefix}{name}.")
+        else:
+            flat[f"{prefix}{name}"] = value
+    return flat
 
 
-def _table(said: Any) -> Mapping[str, Any]:
-    kinds: dict[str, Any] = {"metric": str, "trials": int, "seed": int, "pruner": str, "budget": (int, float)}
-    if not isinstance(said, Mapping):
+def _validate_tune_table(table: Any) -> Mapping[str, Any]:
+    """Return a recipe's table [tune] unchanged, or raise OperatorError for an unknown key or an invalid value."""
+    if not isinstance(table, Mapping):
         raise OperatorError("[tune] is a table of a recipe")
-    if unknown := set(said) - set(TABLE):
-        raise OperatorError(f"[tune] has no {min(unknown)!r}; it has {', '.join(TABLE)}")
-    for name, kind in (kinds | {"space": Mapping}).items():
-        if name in said and (not isinstance(said[name], kind) or isinstance(said[name], bool)):
-            raise OperatorError(f"[tune] {name} = {said[name]!r} has the wrong type")
-    if said.get("pruner", "none") not in get_args(Pruner):
-        raise OperatorError(f"[tune] pruner = {said['pruner']!r}: {', '.join(get_args(Pruner))}")
-    return said
+    if unknown_keys := set(table) - set(TUNE_KEYS):
+        raise OperatorError(f"[tune] has no {min(unknown_keys)!r}; it has {', '.join(TUNE_KEYS)}")
+
+    types: dict[str, Any] = {
+        "metric": str,
+        "trials": int,
+        "seed": int,
+        "pruner": str,
+        "budget": (int, float),
+        "space": Mapping,
+    }
+    for name, expected_type in types.items():
+        # A bool would pass as an int.
+        if name in table and (not isinstance(table[name], expected_type) or isinstance(table[name], bool)):
+            raise OperatorError(f"[tune] {name} = {table[name]!r} has the wrong type")
+
+    if table.get("pruner", "none") not in get_args(Pruner):
+        raise OperatorError(f"[tune] pruner = {table['pruner']!r}: {', '.join(get_args(Pruner))}")
+    return table
 
 
-def _federation(source: Any, clients: int | None, options: Mapping[str, Any] | None) -> Federation:
+def _load_federation(source: Any, clients: int | None, options: Mapping[str, Any] | None) -> Federation:
+    """Return the federation that a path or name refers to, or that an object given to `simulate` stands for."""
     from murmur.simulation import as_federation, find_federation
 
     if isinstance(source, str | Path):
@@ -142,108 +172,138 @@ def _federation(source: Any, clients: int | None, options: Mapping[str, Any] | N
 
 
 class SimulatedTrials:
-    """Runs trials in the simulator, with clients that are created once."""
+    """A search's backend that runs trials in the simulator, with clients that are created once."""
 
     def __init__(self, federation: Federation) -> None:
         self._federation = federation
-        self._examples: dict[str, int] = {}
+        self._example_counts: dict[str, int] = {}
 
     def cost(self, recipe: Recipe) -> Spent:
+        """Return the privacy events of a whole run by ledger: one ledger for all clients, or with local DP one each."""
         if recipe.dp.of_clients:
             return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds}
-        return {client: found * recipe.rounds for client, found in self._training(recipe, self._federation.ids).items()}
+        round_cost = self._local_round_cost(recipe, self._federation.ids)
+        return {client: events * recipe.rounds for client, events in round_cost.items()}
 
     def run(self, attempt: RunningTrial) -> Mapping[str, float]:
+        """Simulate a trial's recipe, and return the metrics of its final version.
+
+        After each round, the trial gets its total privacy cost so far, and the new metrics. Reporting these raises
+        `Pruned` if the trial should end early.
+        """
         from murmur.simulation import simulate
 
         recipe = attempt.recipe
-        before = dict(attempt.spent)
+        total_cost = dict(attempt.spent)  # includes what the trial spent before a restart
 
-        def on_round(done: Round) -> None:
-            now: Spent = self._training(recipe, done.cohort)
+        def on_round(finished_round: Round) -> None:
+            round_cost: Spent = self._local_round_cost(recipe, finished_round.cohort)
             if recipe.dp.of_clients:
-                now = {ALL_CLIENTS: (event_of(recipe.dp),)}
-            for whose, events in now.items():
-                before[whose] = joined((*before.get(whose, ()), *events))
-            if now:
-                attempt.spend(before)
-            if done.n > 1:  # a round measures its initial version
-                attempt.report(done.n - 1, done.metrics)
+                round_cost = {ALL_CLIENTS: (event_of(recipe.dp),)}
+            for ledger, events in round_cost.items():
+                earlier_events = total_cost.get(ledger, ())
+                total_cost[ledger] = joined((*earlier_events, *events))
+            if round_cost:
+                attempt.spend(total_cost)
+
+            # Round n measures version n - 1, which it starts from. The untrained version 0 is not reported.
+            if finished_round.n > 1:
+                attempt.report(finished_round.n - 1, finished_round.metrics)
 
         needs_masks = recipe.dp.mode == "distributed" or recipe.secure.groups
-        return simulate(
-            self._federation, recipe, secure=None if needs_masks else False, on_round=on_round, progress=False
-        ).final
+        secure = None if needs_masks else False  # None keeps the recipe's setting
+        history = simulate(self._federation, recipe, secure=secure, on_round=on_round, progress=False)
+        return history.final
 
-    def _training(self, recipe: Recipe, clients: tuple[str, ...]) -> dict[str, tuple[Any, ...]]:
-        """The privacy cost of one round of DP-SGD for each of these clients; empty without it."""
+    def _local_round_cost(self, recipe: Recipe, clients: tuple[str, ...]) -> dict[str, tuple[Any, ...]]:
+        """Return the privacy cost of one round of DP-SGD for each of these clients; nothing without local DP."""
         from murmur.clients.site.privacy_ledger import training_event
 
         if recipe.dp.mode != "local":
             return {}
-        return {c: (training_event(recipe.train, recipe.dp, self._count(c)),) for c in clients}
+        return {client: (training_event(recipe.train, recipe.dp, self._count_examples(client)),) for client in clients}
 
-    def _count(self, client: str) -> int:
-        if client not in self._examples:
-            train: Any = self._federation.task(client).data("train")
-            self._examples[client] = len(train) if train is not None else 0
-        return self._examples[client]
+    def _count_examples(self, client: str) -> int:
+        if client not in self._example_counts:
+            train_data: Any = self._federation.task(client).data("train")
+            self._example_counts[client] = len(train_data) if train_data is not None else 0
+        return self._example_counts[client]
 
 
-class OnCoordinator:
-    """Runs trials one after the other as runs on a coordinator; stops pruned ones.
+class CoordinatorTrials:
+    """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
 
     If a search is interrupted, its run continues, and is found again when the search resumes.
     """
 
     def __init__(
-        self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search: str
+        self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search_name: str
     ) -> None:
         self._client = client
         self._first_model = first_model
-        self._search = search
+        self._search_name = search_name
 
     def cost(self, recipe: Recipe) -> Spent:
-        """The cost of client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
+        """Return a run's cost in client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
         return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds} if recipe.dp.of_clients else {}
 
     def run(self, attempt: RunningTrial) -> Mapping[str, float]:
+        """Start a trial's run or find it again, follow it to its end, and return the metrics of its final version.
+
+        Raises:
+            Pruned: The reported metrics show that the trial should end early. Its run has been stopped.
+            OperatorError: The run failed, or someone else stopped it.
+        """
         run = attempt.kept("run") or self._start(attempt)
-        attempt.keep("run", run)
+        attempt.keep("run", run)  # stored with the trial, so that a resumed search finds the run
+
         try:
             for event in self._client.watch(run):
-                if event.kind == "model" or (event.kind == "phase" and event.data.get("state") == "committed"):
-                    self._tell(attempt, self._client.run(run))
+                is_commit = event.kind == "phase" and event.data.get("state") == "committed"
+                if event.kind == "model" or is_commit:
+                    self._report_progress(attempt, self._client.run(run))
         except Pruned:
             self._client.stop_run(run)
-            self._spend(attempt, self._client.run(run))
+            self._record_cost(attempt, self._client.run(run))
             raise
+
         detail = self._client.run(run)
-        self._spend(attempt, detail)
+        self._record_cost(attempt, detail)
         if detail.run.state != "finished":
             raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
-        return {m.name: m.value for m in detail.metrics if m.version == detail.run.version}
+        return _metrics_of_version(detail, detail.run.version)
 
     def _start(self, attempt: RunningTrial) -> str:
-        """Start the attempt's run, or find the one that was started just before this search was killed."""
-        name = f"{attempt.recipe.name[:30]}.{_name(self._search)[:24]}.{attempt.n}"
-        recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed})  # the same in all trials
-        going = (r.id for r in self._client.runs(name=name) if r.recipe == recipe and r.state not in OVER)
-        if found := next(going, None):
-            return found
+        """Start the trial's run, or find the one that was started just before this search was killed; return its id."""
+        name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
+        # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
+        recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed})
+
+        active_ids = (run.id for run in self._client.runs(name=name) if run.recipe == recipe and run.state not in OVER)
+        if active_id := next(active_ids, None):
+            return active_id
         with self._first_model(recipe) as path:
             return self._client.start_run(recipe, path)
 
-    def _tell(self, attempt: RunningTrial, detail: RunDetail) -> None:
-        self._spend(attempt, detail)
-        for version in sorted({m.version for m in detail.metrics} - {0}):
-            attempt.report(version, {m.name: m.value for m in detail.metrics if m.version == version})
+    def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
+        """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""
+        self._record_cost(attempt, detail)
+        trained_versions = {point.version for point in detail.metrics} - {0}
+        for version in sorted(trained_versions):
+            attempt.report(version, _metrics_of_version(detail, version))
 
     @staticmethod
-    def _spend(attempt: RunningTrial, detail: RunDetail) -> None:
+    def _record_cost(attempt: RunningTrial, detail: RunDetail) -> None:
+        """Store the run's cost in client-level privacy with the trial: one event for each round that it has spent."""
         if detail.run.privacy and attempt.recipe.dp.of_clients and detail.run.privacy.spent:
             attempt.spend({ALL_CLIENTS: (event_of(attempt.recipe.dp),) * detail.run.privacy.spent})
 
 
-def _name(text: str) -> str:
-    return "".join(c if c.isascii() and (c.isalnum() or c in "_.-") else "-" for c in text.lower()) or "search"
+def _metrics_of_version(detail: RunDetail, version: int) -> dict[str, float]:
+    return {point.name: point.value for point in detail.metrics if point.version == version}
+
+
+def _slugify(text: str) -> str:
+    """Return the text in lower case, with "-" for each character that a run's name can't have; "search" if empty."""
+    slug = "".join(char if char.isascii() and (char.isalnum() or char in "_.-") else "-" for char in text.lower())
+    return slug or "search"

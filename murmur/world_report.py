@@ -1,51 +1,75 @@
-"""Prints what happened in a simulated world."""
+"""The terminal's report of what happened in a simulated world."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from murmur.output import out, print_table
-from murmur.simulation.worlds.timeline import Timeline
+from murmur.simulation.worlds.timeline import AttemptSummary, Timeline
 from murmur.web.text.labels import many, size, took
 
-SHOWN = 20  # maximum number of attempts in the table, evenly selected
+MAX_ROWS = 20  # attempts in the table
 
 
 def show_world(timeline: Timeline) -> None:
     """Print a table of the attempts, then duration, bytes and the clients' contributions."""
-    attempts = timeline.attempts
-    stale = any(a.staleness for a in attempts)
-    partial = any(a.partial for a in attempts)
-    names = ["round", "after", "took", "asked", "heard", *(["partial"] if partial else ()), "lost", "late"]
-    names += ["stale"] if stale else []
-    rows = [
-        (
-            a.n if a.attempt == 1 else f"{a.n}, attempt {a.attempt}",
-            took(a.ends_s),
-            took(a.ends_s - a.begins_s),
-            a.asked,
-            a.heard,
-            *((a.partial,) if partial else ()),
-            a.lost,
-            a.late,
-            *((a.staleness,) if stale else ()),
-            size(a.down_bytes),
-            size(a.up_bytes),
-        )
-        for a in attempts
-    ]
-    if len(rows) > SHOWN:
-        rows = [rows[round(i * (len(rows) - 1) / (SHOWN - 1))] for i in range(SHOWN)]
-    print_table("In simulated time", (*names, "down", "up"), rows)
-    down, up = timeline.bytes
-    out.print(f"{took(timeline.seconds)} of simulated time, {size(down)} to the clients, {size(up)} from them")
-    fair = timeline.fairness()
-    never = f", {many(int(fair['never']), 'client')} never" if fair["never"] else ""
-    least = int(fair["least"])
-    most = int(fair["most"])
-    times = (
-        f"{many(most, 'time')} each" if least == most else f"{least} to {most} times, {fair['median']:g} at the median"
-    )
+    _print_attempts(timeline.attempts)
+    down_bytes, up_bytes = timeline.bytes
     out.print(
-        f"Clients took part {times}{never}; Jain's index {fair['jain']:.2f}; the slowest quarter sent "
-        f"{fair['slowest_quarter']:.0%} of the updates",
+        f"{took(timeline.seconds)} of simulated time, {size(down_bytes)} to the clients, {size(up_bytes)} from them"
+    )
+    _print_fairness(timeline)
+
+
+def _print_attempts(attempts: Sequence[AttemptSummary]) -> None:
+    """Print a row for each attempt at a round, or for `MAX_ROWS` evenly spaced ones, including the first and last.
+
+    The columns for partial and stale updates appear only if an attempt had such updates.
+    """
+    has_stale = any(attempt.staleness for attempt in attempts)
+    has_partial = any(attempt.partial for attempt in attempts)
+
+    columns = ["round", "after", "took", "asked", "heard"]
+    if has_partial:
+        columns.append("partial")
+    columns += ["lost", "late"]
+    if has_stale:
+        columns.append("stale")
+    columns += ["down", "up"]
+
+    rows: list[list[object]] = []
+    for attempt in attempts:
+        label = attempt.n if attempt.attempt == 1 else f"{attempt.n}, attempt {attempt.attempt}"
+        duration_s = attempt.ends_s - attempt.begins_s
+        row: list[object] = [label, took(attempt.ends_s), took(duration_s), attempt.asked, attempt.heard]
+        if has_partial:
+            row.append(attempt.partial)
+        row += [attempt.lost, attempt.late]
+        if has_stale:
+            row.append(attempt.staleness)
+        row += [size(attempt.down_bytes), size(attempt.up_bytes)]
+        rows.append(row)
+
+    if len(rows) > MAX_ROWS:
+        last_index = len(rows) - 1
+        rows = [rows[round(step * last_index / (MAX_ROWS - 1))] for step in range(MAX_ROWS)]
+    print_table("In simulated time", columns, rows)
+
+
+def _print_fairness(timeline: Timeline) -> None:
+    """Print how often the clients contributed, and how evenly. Jain's index is 1 if all did so equally often."""
+    fairness = timeline.fairness()
+    never = f", {many(int(fairness['never']), 'client')} never" if fairness["never"] else ""
+
+    least = int(fairness["least"])
+    most = int(fairness["most"])
+    if least == most:
+        times = f"{many(most, 'time')} each"
+    else:
+        times = f"{least} to {most} times, {fairness['median']:g} at the median"
+
+    out.print(
+        f"Clients took part {times}{never}; Jain's index {fairness['jain']:.2f}; the slowest quarter sent "
+        f"{fairness['slowest_quarter']:.0%} of the updates",
         soft_wrap=True,
     )
