@@ -28,14 +28,15 @@ def log(
     json_: Json = False,
 ) -> None:
     """Show the audit log: who approved clients, started runs, moved aliases or changed users and tokens."""
-    with exit_on_error(), connected(data) as c:
+    with exit_on_error(), connected(data) as client:
         if export:
-            sys.stdout.write(c.audit_log())
+            sys.stdout.write(client.audit_log())
             return
-        found = c.audit(by=by, what=what, limit=limit)
+        entries = client.audit(by=by, what=what, limit=limit)
+
     if json_:
-        return print_json([entry.model_dump(mode="json") for entry in found])
-    rows = ((e.n, f"{e.at:%Y-%m-%d %H:%M:%S}", e.by, e.action, e.subject) for e in found)
+        return print_json([entry.model_dump(mode="json") for entry in entries])
+    rows = ((entry.n, f"{entry.at:%Y-%m-%d %H:%M:%S}", entry.by, entry.action, entry.subject) for entry in entries)
     print_table("Audit log", ("no.", "when, UTC", "by", "action", "what"), rows)
 
 
@@ -51,18 +52,23 @@ def verify_log(
     """
     from murmur.protocol.views.audit import verify_log as verify
 
-    earlier = {entry.n: entry.sha256 for entry in _read(_text(kept), str(kept))} if kept else {}
+    earlier_hashes: dict[int, str] = {}
+    if kept:
+        earlier_entries = _parse_entries(_read_text(kept), str(kept))
+        earlier_hashes = {entry.n: entry.sha256 for entry in earlier_entries}
+
     if file:
-        entries = _read(_text(file), str(file))
+        entries = _parse_entries(_read_text(file), str(file))
     else:
-        with exit_on_error(), connected(data) as c:
-            entries = _read(c.audit_log(), "the coordinator's answer")
-    report = verify(entries, earlier)
+        with exit_on_error(), connected(data) as client:
+            entries = _parse_entries(client.audit_log(), "the coordinator's answer")
+
+    report = verify(entries, earlier_hashes)
     if json_:
         print_json(report.model_dump(mode="json") | {"ok": report.ok})
     else:
-        for wrong in report.wrong:
-            err.print(f"[bold red]{plain(wrong)}[/]", soft_wrap=True)
+        for problem in report.wrong:
+            err.print(f"[bold red]{plain(problem)}[/]", soft_wrap=True)
         if report.ok:
             out.print(
                 f"{report.entries} entries are valid; hash of the latest: {report.head or 'none'}", soft_wrap=True
@@ -71,23 +77,24 @@ def verify_log(
         raise typer.Exit(FAILED)
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return decode(path.read_bytes(), "replace")
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}", USAGE)
 
 
-def _read(text: str, where: str) -> list[AuditView]:
+def _parse_entries(text: str, source: str) -> list[AuditView]:
+    """Parse an audit log in JSON Lines, or exit with an error that names the invalid line and its `source`."""
     from pydantic import ValidationError
 
     from murmur.protocol.views.audit import AuditView
 
-    found: list[AuditView] = []
-    for i, line in enumerate(text.split("\n"), 1):
+    entries: list[AuditView] = []
+    for line_number, line in enumerate(text.split("\n"), 1):
         if line:
             try:
-                found.append(AuditView.model_validate_json(line))
+                entries.append(AuditView.model_validate_json(line))
             except ValidationError:
-                fail(f"line {i} of {where} is not an entry of an audit log")
-    return found
+                fail(f"line {line_number} of {source} is not an entry of an audit log")
+    return entries

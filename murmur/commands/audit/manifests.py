@@ -41,20 +41,24 @@ def fetch(
     """Download the manifests of a run, one file per round. Reports those that differ from earlier copies."""
     folder = folder or Path(f"{run_id}-manifests")
     with exit_on_error():
-        texts = _of_agent(run_id, client) if client else _of_admin(run_id, data)
-        new, other = keep(texts, folder)
+        texts = _fetch_as_agent(run_id, client) if client else _fetch_as_admin(run_id, data)
+        new_count, conflicts = write_manifests(texts, folder)
+
     if json_:
-        print_json({"run": run_id, "folder": str(folder), "manifests": len(texts), "new": new, "other": other})
+        print_json(
+            {"run": run_id, "folder": str(folder), "manifests": len(texts), "new": new_count, "other": conflicts}
+        )
     elif not texts:
         out.print(f"no round of {plain(run_id)} has a manifest yet")
     else:
-        where = f"{plain(run_id)} are in [bold]{plain(folder)}[/]"
-        out.print(f"{len(texts)} manifests of {where}, {new} of them new", soft_wrap=True)
-        for name in other:
-            said = "differs from the earlier copy of this round"
-            err.print(f"[bold red]{plain(name)}[/] {said}", soft_wrap=True)
+        out.print(
+            f"{len(texts)} manifests of {plain(run_id)} are in [bold]{plain(folder)}[/], {new_count} of them new",
+            soft_wrap=True,
+        )
+        for path in conflicts:
+            err.print(f"[bold red]{plain(path)}[/] differs from the earlier copy of this round", soft_wrap=True)
         out.print(f"check them: {shell_command('murmur', 'audit', 'verify', folder)}", soft_wrap=True)
-    if other:
+    if conflicts:
         raise typer.Exit(FAILED)
 
 
@@ -78,13 +82,14 @@ def verify(
 
     texts = read_manifests(paths)
     with exit_on_error():
-        listed = trusted_keys(trusted) if trusted else None
-    files = model_hashes(models) if models else None
-    report = verify_manifests(texts, identities=listed, models=files)
+        identities = trusted_keys(trusted) if trusted else None
+    hashes = model_hashes(models) if models else None
+    report = verify_manifests(texts, identities=identities, models=hashes)
+
     if json_:
-        print_json(_as_json(report))
+        print_json(_report_as_json(report))
     else:
-        show(report)
+        print_report(report)
     if not report.ok:
         raise typer.Exit(FAILED)
 
@@ -92,12 +97,14 @@ def verify(
 # Download
 
 
-def _of_admin(run_id: str, data: Path | None) -> dict[int, str]:
-    with connected(data) as c:
-        return {view.round: c.manifest(run_id, view.round) for view in c.manifests(run_id)}
+def _fetch_as_admin(run_id: str, data: Path | None) -> dict[int, str]:
+    """Download a run's manifests with an API token, and return their texts by round."""
+    with connected(data) as client:
+        return {view.round: client.manifest(run_id, view.round) for view in client.manifests(run_id)}
 
 
-def _of_agent(run_id: str, folder: Path) -> dict[int, str]:
+def _fetch_as_agent(run_id: str, folder: Path) -> dict[int, str]:
+    """Download a run's manifests with the key of the agent in this folder, and return their texts by round."""
     from murmur.clients.agent.coordinator_api import Link
     from murmur.clients.identity import load_identity
     from murmur.clients.settings import load_settings
@@ -111,8 +118,9 @@ def _of_agent(run_id: str, folder: Path) -> dict[int, str]:
         ca=settings.ca_file if settings.ca_file.exists() else None,
         proxy=settings.proxy,
     )
+
     record = Record(settings.directory / FILE)
-    link.before_sending = record.leaves
+    link.before_sending = record.leaves  # like the agent's requests, these go into the site's record of what it sends
     try:
         return {_round_of(text): text for text in link.manifests(run_id)}
     finally:
@@ -126,51 +134,74 @@ def _round_of(text: str) -> int:
     return read(text).round
 
 
-def keep(texts: dict[int, str], folder: Path) -> tuple[int, list[str]]:
-    """Write manifests as round-0001.json and so on; returns the number of new ones, and the files that differ.
+def write_manifests(texts: dict[int, str], folder: Path) -> tuple[int, list[str]]:
+    """Write manifests, given by round, as round-0001.json and so on.
 
-    Existing files are kept; a different manifest is written next to them as evidence.
+    An existing file is kept. If its round's manifest now differs, that is written next to it as evidence.
+
+    Returns:
+        The number of files written, and the paths of those among them that differ from an earlier copy.
     """
-    new = 0
-    other = list[str]()
+    new_count = 0
+    conflicts = list[str]()
     if texts:
         folder.mkdir(parents=True, exist_ok=True)
-    for n, text in sorted(texts.items()):
-        path = folder / f"round-{n:04}.json"
+
+    for round_number, text in sorted(texts.items()):
+        path = folder / f"round-{round_number:04}.json"
         if path.exists():
             if path.read_text() == text:
                 continue
-            path = folder / f"round-{n:04}-other.json"
-            other.append(str(path))
+            path = folder / f"round-{round_number:04}-other.json"
+            conflicts.append(str(path))
         with whole_file(path) as file:
             file.write(text.encode())
-        new += 1
-    return new, other
+        new_count += 1
+    return new_count, conflicts
 
 
 # Reading
 
 
 def read_manifests(paths: Iterable[Path]) -> dict[str, str]:
-    """The texts in files (one a line) and in the .json and .jsonl files of folders, by where they stand."""
-    found: dict[str, str] = {}
+    """Read manifests, one per line, from these files and from the .json and .jsonl files in these folders.
+
+    Exit with a usage error if a file can't be read, or a folder has no such files.
+
+    Returns:
+        The texts by their location: the file's path, followed by ":line" if the file has several.
+    """
+    texts: dict[str, str] = {}
     for path in paths:
-        files = sorted(f for f in path.iterdir() if f.suffix in (".json", ".jsonl")) if path.is_dir() else [path]
+        if path.is_dir():
+            files = sorted(file for file in path.iterdir() if file.suffix in (".json", ".jsonl"))
+        else:
+            files = [path]
         if not files:
             fail(f"there are no manifests (.json, .jsonl) in {path}", USAGE)
+
         for file in files:
             try:
                 lines = decode(file.read_bytes(), "replace").split("\n")
             except OSError as error:
                 fail(f"cannot read {file}: {error.strerror}", USAGE)
-            texts = [(i, line) for i, line in enumerate(lines, 1) if line] or [(1, "")]
-            for i, line in texts:
-                found[f"{file}:{i}" if len(texts) > 1 else str(file)] = line
-    return found
+
+            numbered_lines = [(number, line) for number, line in enumerate(lines, 1) if line]
+            if not numbered_lines:  # an empty file is reported as an unreadable manifest, not skipped
+                numbered_lines = [(1, "")]
+            for number, line in numbered_lines:
+                location = f"{file}:{number}" if len(numbered_lines) > 1 else str(file)
+                texts[location] = line
+    return texts
 
 
 def trusted_keys(path: Path) -> dict[str, str]:
-    """Keys or fingerprints by client, from an agent's folder: known peers, its policy, and its own key."""
+    """Return the trusted keys or fingerprints by client, or exit with a usage error if the file is invalid.
+
+    Args:
+        path: A JSON file with names and keys, or an agent's folder. That provides the keys of the peers that the
+            agent has met, those in its policy, and its own; for the same name, the later of these wins.
+    """
     from murmur.clients.agent.peer_journal import PeerJournal
     from murmur.clients.identity import load_identity
     from murmur.clients.settings import load_settings
@@ -178,84 +209,98 @@ def trusted_keys(path: Path) -> dict[str, str]:
 
     if path.is_dir():
         settings = load_settings(path)
-        known = {name: b64(key) for name, key in PeerJournal(settings.workdir).peers.items()}
-        return known | settings.policy.trusted | {settings.name: load_identity(settings.key_file).public_b64}
+        peer_keys = {name: b64(key) for name, key in PeerJournal(settings.workdir).peers.items()}
+        return peer_keys | settings.policy.trusted | {settings.name: load_identity(settings.key_file).public_b64}
+
     try:
-        values: Any = json.loads(path.read_bytes())
+        keys: Any = json.loads(path.read_bytes())
     except OSError as error:
         fail(f"cannot read {path}: {error.strerror}", USAGE)
     except ValueError:
-        values = None
-    if not isinstance(values, dict) or not all(isinstance(key, str) for key in values.values()):
+        keys = None
+    if not isinstance(keys, dict) or not all(isinstance(key, str) for key in keys.values()):
         fail(f'{path} is not a JSON object of names and keys: {{"hospital-a": "4f0c … or base64"}}', USAGE)
-    return values
+    return keys
 
 
 def model_hashes(path: Path) -> dict[str, str]:
-    """The SHA-256 of each model file, by its name."""
+    """Return the SHA-256 of a file, or of each .safetensors file in a folder, by file name. Exit if there is none."""
     from hashlib import file_digest
 
     files = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     if not files:
         fail(f"there are no models (.safetensors) in {path}", USAGE)
-    found: dict[str, str] = {}
+
+    hashes: dict[str, str] = {}
     for file in files:
         try:
-            with file.open("rb") as opened:
-                found[file.name] = file_digest(opened, "sha256").hexdigest()
+            with file.open("rb") as stream:
+                hashes[file.name] = file_digest(stream, "sha256").hexdigest()
         except OSError as error:
             fail(f"cannot read {file}: {error.strerror}", USAGE)
-    return found
+    return hashes
 
 
 # Output
 
 
-def show(report: Report) -> None:
-    """Print what was verified, what failed, and what was not checked."""
+def print_report(report: Report) -> None:
+    """Print the verified rounds of each run, then the problems, notes on what was not checked, and the verdict."""
     for chain in report.chains:
-        first = next((f for f in report.broken if f.run == chain.run), None)
-        out.print(f"[bold]{plain(chain.run)}[/]  {_covered(chain)}", soft_wrap=True)
-        if first is None:
-            signed = ", and all signatures are valid" if chain.masked else ""
-            out.print(f"  no round is missing or changed{signed}")
+        first_problem = next((finding for finding in report.broken if finding.run == chain.run), None)
+        out.print(f"[bold]{plain(chain.run)}[/]  {_describe_chain(chain)}", soft_wrap=True)
+        if first_problem is None:
+            signatures = ", and all signatures are valid" if chain.masked else ""
+            out.print(f"  no round is missing or changed{signatures}")
         else:
-            out.print(f"  [bold red]round {first.round} is the first invalid one[/]")
+            out.print(f"  [bold red]round {first_problem.round} is the first invalid one[/]")
+
     if report.broken:
-        rows = ((f.run or "–", f.round or "–", f.sentence, f.detail) for f in report.broken)
+        rows = (
+            (finding.run or "–", finding.round or "–", finding.sentence, finding.detail) for finding in report.broken
+        )
         print_table("Problems", ("run", "round", "what", "detail"), rows)
     for note in report.notes:
-        out.print(f"[yellow]note[/]: {plain(_note(note))}", soft_wrap=True)
+        out.print(f"[yellow]note[/]: {plain(_describe_note(note))}", soft_wrap=True)
+
     rounds = sum(chain.last - chain.first + 1 for chain in report.chains)
-    out.print(
-        f"[bold green]valid[/]: {rounds} rounds"
-        if report.ok
-        else ("[bold red]invalid[/]: do not rely on these manifests")
-    )
+    if report.ok:
+        out.print(f"[bold green]valid[/]: {rounds} rounds")
+    else:
+        out.print("[bold red]invalid[/]: do not rely on these manifests")
 
 
-def _covered(chain: Chain) -> str:
+def _describe_chain(chain: Chain) -> str:
+    """Describe the verified rounds of a run: their range and kinds, the number of clients, and the latest version."""
     kinds = [f"{count} {kind}" for count, kind in ((chain.masked, "masked"), (chain.plain, "plain")) if count]
     version = f", latest version {chain.version[:16]}" if chain.version else ""
     return f"rounds {chain.first} to {chain.last} ({', '.join(kinds)}), {len(chain.clients)} clients{version}"
 
 
-def _note(note: AuditFinding) -> str:
-    options = {"identities_unchecked": " (--trusted)", "models_unchecked": " (--models)"}
+def _describe_note(note: AuditFinding) -> str:
+    """Return a note's sentence with its run, its detail, and the option that would enable a skipped check."""
+    option_hints = {"identities_unchecked": " (--trusted)", "models_unchecked": " (--models)"}
     detail = f" ({note.detail})" if note.detail else ""
-    return (f"{note.run}: " if note.run else "") + note.sentence + options.get(note.code, "") + detail
+    run = f"{note.run}: " if note.run else ""
+    return run + note.sentence + option_hints.get(note.code, "") + detail
 
 
-def _as_json(report: Report) -> dict[str, Any]:
-    def row(finding: AuditFinding) -> dict[str, Any]:
-        about = {"run": finding.run, "round": finding.round, "detail": finding.detail}
-        return {"code": finding.code, "sentence": finding.sentence, **about}
-
+def _report_as_json(report: Report) -> dict[str, Any]:
+    """Return the document that `murmur audit verify --json` prints."""
     from dataclasses import asdict
+
+    def finding_as_json(finding: AuditFinding) -> dict[str, Any]:
+        return {
+            "code": finding.code,
+            "sentence": finding.sentence,
+            "run": finding.run,
+            "round": finding.round,
+            "detail": finding.detail,
+        }
 
     return {
         "ok": report.ok,
-        "broken": [row(f) for f in report.broken],
-        "notes": [row(f) for f in report.notes],
+        "broken": [finding_as_json(finding) for finding in report.broken],
+        "notes": [finding_as_json(finding) for finding in report.notes],
         "runs": [asdict(chain) for chain in report.chains],
     }

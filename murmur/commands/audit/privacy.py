@@ -17,7 +17,7 @@ from murmur.protocol.errors import OperatorError
 if TYPE_CHECKING:
     from murmur.simulation.canary_audit import Audit
 
-DELTA = 1e-5
+DEFAULT_DELTA = 1e-5
 UNITS = {"example": "one example of one client", "client": "one client's whole participation"}
 ASSUMPTIONS = (
     "a canary is the unit that the accounted epsilon protects, added or removed",
@@ -56,16 +56,24 @@ def audit_privacy(
     if unit not in ("example", "client"):
         raise typer.BadParameter("example or client", param_hint="--unit")
     changes = parse_changes(set_)
-    claim, claimed_delta = read_claim(accounted) if accounted else (None, None)
+
+    claimed_epsilon, claimed_delta = read_claim(accounted) if accounted else (None, None)
     if delta is not None and claimed_delta is not None and delta != claimed_delta:
         raise OperatorError(f"--delta {delta:g}, but the accounted epsilon is for delta = {claimed_delta:g}")
+    if delta is None:
+        delta = DEFAULT_DELTA if claimed_delta is None else claimed_delta
+
     from murmur.simulation.canary_audit import audit_run
 
-    path = Path(target) / "recipe.toml"
-    unnamed = {"name": "audit", "task": "audit"}
-    recipe = load_recipe(path, **changes) if path.exists() else parse_recipe(changed(unnamed, changes))
-    with out.status("auditing: one run with canaries") if out.is_terminal and not json_ else nullcontext():
-        found = audit_run(
+    recipe_file = Path(target) / "recipe.toml"
+    if recipe_file.exists():
+        recipe = load_recipe(recipe_file, **changes)
+    else:
+        recipe = parse_recipe(changed({"name": "audit", "task": "audit"}, changes))
+
+    shows_spinner = out.is_terminal and not json_
+    with out.status("auditing: one run with canaries") if shows_spinner else nullcontext():
+        audit = audit_run(
             target,
             recipe,
             unit=unit,
@@ -74,71 +82,88 @@ def audit_privacy(
             clients=clients,
             rounds=rounds,
             seed=seed,
-            delta=next(d for d in (delta, claimed_delta, DELTA) if d is not None),
+            delta=delta,
             confidence=confidence,
             secure=secure,
             options=parse_values(option),
         )
-    holds = claim is None or found.finding.epsilon <= claim
+
+    # The audit gives a lower bound, so it refutes a claimed epsilon that is below it.
+    claim_holds = claimed_epsilon is None or audit.finding.epsilon <= claimed_epsilon
     if json_:
-        print_json(_json(found, claim, holds))
+        print_json(_audit_as_json(audit, claimed_epsilon, claim_holds))
     else:
-        _show(found, claim)
-    if not holds:
+        _print_audit(audit, claimed_epsilon)
+    if not claim_holds:
         raise typer.Exit(FAILED)
 
 
-def read_claim(given: str) -> tuple[float, float | None]:
-    """The accounted epsilon, and its delta if a file has it; raises OperatorError for anything else."""
+def read_claim(argument: str) -> tuple[float, float | None]:
+    """Return the epsilon and delta that --accounted names: a number, whose delta is None, or a JSON file with both.
+
+    Raises:
+        OperatorError: The argument is neither, or the epsilon is negative or not finite.
+    """
     try:
-        return _epsilon(float(given), given), None
+        return _validate_epsilon(float(argument), argument), None
     except ValueError:
-        pass
+        pass  # not a number, so try it as a path
+
     try:
-        values = json.loads(Path(given).read_bytes())
-        return _epsilon(float(values["epsilon"]), given), float(values["delta"])
+        claim = json.loads(Path(argument).read_bytes())
+        return _validate_epsilon(float(claim["epsilon"]), argument), float(claim["delta"])
     except (OSError, ValueError, TypeError, KeyError):
         raise OperatorError(
-            f'{given!r} is neither a number nor a JSON file such as {{"epsilon": 3.2, "delta": 1e-5}}'
+            f'{argument!r} is neither a number nor a JSON file such as {{"epsilon": 3.2, "delta": 1e-5}}'
         ) from None
 
 
-def _epsilon(value: float, given: str) -> float:
-    if not (math.isfinite(value) and value >= 0):
-        raise OperatorError(f"{given}: epsilon must be a finite number of 0 or more")
-    return value
+def _validate_epsilon(epsilon: float, source: str) -> float:
+    if not (math.isfinite(epsilon) and epsilon >= 0):
+        raise OperatorError(f"{source}: epsilon must be a finite number of 0 or more")
+    return epsilon
 
 
-def _json(found: Audit, claim: float | None, holds: bool) -> dict[str, Any]:
-    f = found.finding
+def _audit_as_json(audit: Audit, claimed_epsilon: float | None, claim_holds: bool) -> dict[str, Any]:
+    """Return the document that `murmur audit privacy --json` prints."""
+    finding = audit.finding
     return {
-        "unit": UNITS[found.unit], "canaries": f.canaries, "included": found.included, "guesses": f.guesses,
-        "correct": f.correct, "tries": f.tries, "epsilon_at_least": f.epsilon, "delta": f.delta,
-        "confidence": f.confidence, "epsilon_accounted": claim, "holds": holds, "assumptions": list(ASSUMPTIONS),
-    }  # fmt: skip
+        "unit": UNITS[audit.unit],
+        "canaries": finding.canaries,
+        "included": audit.included,
+        "guesses": finding.guesses,
+        "correct": finding.correct,
+        "tries": finding.tries,
+        "epsilon_at_least": finding.epsilon,
+        "delta": finding.delta,
+        "confidence": finding.confidence,
+        "epsilon_accounted": claimed_epsilon,
+        "holds": claim_holds,
+        "assumptions": list(ASSUMPTIONS),
+    }
 
 
-def _show(found: Audit, claim: float | None) -> None:
-    f = found.finding
+def _print_audit(audit: Audit, claimed_epsilon: float | None) -> None:
+    """Print the measured lower bound next to the accounted epsilon, the verdict, its assumptions and its source."""
+    finding = audit.finding
     rows = (
-        ("epsilon, accounted", "none given" if claim is None else f"{claim:g}"),
-        ("epsilon, at least", f"{f.epsilon:.3f}"),
-        ("delta", f"{f.delta:g}"),
-        ("confidence", f"{f.confidence:g}, the best of {f.tries} numbers of guesses included"),
-        ("unit", UNITS[found.unit]),
-        ("canaries", f"{f.canaries}, {found.included} of them in the run by fair coins"),
-        ("guesses", f"{f.correct} of {f.guesses} right"),
+        ("epsilon, accounted", "none given" if claimed_epsilon is None else f"{claimed_epsilon:g}"),
+        ("epsilon, at least", f"{finding.epsilon:.3f}"),
+        ("delta", f"{finding.delta:g}"),
+        ("confidence", f"{finding.confidence:g}, the best of {finding.tries} numbers of guesses included"),
+        ("unit", UNITS[audit.unit]),
+        ("canaries", f"{finding.canaries}, {audit.included} of them in the run by fair coins"),
+        ("guesses", f"{finding.correct} of {finding.guesses} right"),
     )
     print_table("Privacy of one run", ("", ""), rows)
-    if claim is not None and f.epsilon > claim:
-        out.print(
-            "[bold red]The accounted epsilon is too low[/], or one of these assumptions is wrong:", soft_wrap=True
-        )
-    elif claim is None and found.history.recipe.dp.mode == "off":
-        out.print("No differential privacy, so there is no epsilon to check. Assumptions:", soft_wrap=True)
+
+    if claimed_epsilon is not None and finding.epsilon > claimed_epsilon:
+        verdict = "[bold red]The accounted epsilon is too low[/], or one of these assumptions is wrong:"
+    elif claimed_epsilon is None and audit.history.recipe.dp.mode == "off":
+        verdict = "No differential privacy, so there is no epsilon to check. Assumptions:"
     else:
-        out.print("An audit can refute an epsilon, but never prove that a run is private. Assumptions:",
-                  soft_wrap=True)  # fmt: skip
-    for line in ASSUMPTIONS:
-        out.print(f"  - {line}", soft_wrap=True)
+        verdict = "An audit can refute an epsilon, but never prove that a run is private. Assumptions:"
+    out.print(verdict, soft_wrap=True)
+    for assumption in ASSUMPTIONS:
+        out.print(f"  - {assumption}", soft_wrap=True)
     out.print("Steinke, Nasr and Jagielski 2023, arXiv:2305.08846, corollary 5.4", style="dim", soft_wrap=True)

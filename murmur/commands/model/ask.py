@@ -26,6 +26,7 @@ def ask(
     with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
         answer, model = tuned.hook("answer")
         answers: dict[str, str] = answer(model, question, tokens)
+
     if json_:
         return print_json(answers)
     out.print("\n\n".join(f"[bold]{plain(label)}[/]\n{plain(text)}" for label, text in answers.items()))

@@ -37,27 +37,33 @@ def evaluate(
     from murmur.web.paper.evaluation import evaluation_section
     from murmur.web.paper.sections import Figure
 
-    with exit_on_error(), connected(data) as c:
-        run = c.start_evaluation(
-            model, against=against, task=task, sites=() if only_external else site, external=external
-        )
+    pooled_sites = () if only_external else site  # None lets the coordinator choose
+    with exit_on_error(), connected(data) as client:
+        run = client.start_evaluation(model, against=against, task=task, sites=pooled_sites, external=external)
         err.print(plain(f"Started {run}. If it waits for a site, `murmur run watch {run}` says why."), soft_wrap=True)
-        section = evaluation_section(result := c.evaluation(run))
+        evaluation = client.evaluation(run)  # waits for the run to end
+
+        section = evaluation_section(evaluation)
         for part in section.parts:
             if figures and isinstance(part, Figure):
                 figures.mkdir(parents=True, exist_ok=True)
                 (figures / f"{part.name}.svg").write_text(part.svg)
-    print_json(result.model_dump(mode="json")) if json_ else print_section(section)
+
+    if json_:
+        print_json(evaluation.model_dump(mode="json"))
+    else:
+        print_section(section)
 
 
 def print_section(section: Section) -> None:
-    """Print its title, tables and notes."""
+    """Print the title, tables and notes of a report's section, and its warnings in yellow."""
     from murmur.web.paper.sections import Table
 
     out.print(f"[bold]{plain(section.title)}[/]\n", soft_wrap=True)
     for part in section.parts:
         if isinstance(part, Table):
-            print_table(plain(part.caption), [*map(plain, part.rows[0])], part.rows[1:])
+            header = [plain(cell) for cell in part.rows[0]]
+            print_table(plain(part.caption), header, part.rows[1:])
             out.print()
     for note in (*section.notes, *section.warnings):
         out.print(plain(note), soft_wrap=True, style="yellow" if note in section.warnings else "")

@@ -19,7 +19,17 @@ Metrics = dict[str, float]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Export:
-    """The result of an export. zeros: share of the weights; before, after: the task's metrics, empty without a task."""
+    """The result of compressing a model. `--json` prints its fields.
+
+    Attributes:
+        file: The compressed file.
+        version: The original's name.
+        original_bytes: The size of the original.
+        bytes: The size of the compressed file.
+        zeros: The share of its weights that are zero.
+        before: The task's metrics of the original; empty without a task.
+        after: Those of the compressed model.
+    """
 
     file: Path
     version: str
@@ -58,70 +68,98 @@ def export(
     json_: Json = False,
 ) -> None:
     """Export a version: smaller, as ONNX, or as a folder for model hubs."""
-    small = bool(prune or int8 or bf16)
-    if small + onnx + (hf is not None) != 1:
+    compresses = bool(prune or int8 or bf16)
+    format_count = sum([compresses, onnx, hf is not None])
+    if format_count != 1:
         fail("choose a format: --prune 0.5 with or without --int8 or --bf16, --onnx, or --hf FOLDER", USAGE)
     if int8 and bf16:
         fail("use either --int8 or --bf16", USAGE)
-    if (to is None) != (hf is not None):
-        fail("--hf already names the folder: remove --out" if to else "name the file with --out FILE", USAGE)
+    if to is not None and hf is not None:
+        fail("--hf already names the folder: remove --out", USAGE)
+    if to is None and hf is None:
+        fail("name the file with --out FILE", USAGE)
     if merged and hf is None:
         fail("--merged is for --hf FOLDER", USAGE)
+
     with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
         if hf is not None:
-            return _write_folder(tuned, hf, license_, merged, data, json_)
+            return _export_folder(tuned, hf, license_, merged, data, json_)
+
         assert to is not None
         if onnx and not tuned.reference:
             fail("--onnx needs --task, because a version has only weights", USAGE)
         if onnx:
-            return _write_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
-        done = compress(
+            return _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
+
+        exported = compress(
             tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, of=tuned.name
         )
-    _tell(done, json_)
+    _print_export(exported, json_)
 
 
-def _write_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path | None, as_json: bool) -> None:
+def _export_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path | None, as_json: bool) -> None:
+    """Write a version as a folder for model hubs, and print where it is.
+
+    A task with `save_pretrained` writes its library's format. Otherwise, the folder gets the plain weights and a
+    config. That needs the lineage of a coordinator's version, and can't merge adapters.
+
+    Args:
+        tuned: The version. It has no lineage if it was given as a file.
+        to: A new or empty folder.
+        licence: The licence to name in the model card.
+        merged: Whether to add the adapters to the base model.
+        data: The data folder of the coordinator, which writes the model card.
+        as_json: Whether to print JSON.
+    """
     from murmur.clients.engine.model.local_state import load_model
     from murmur.clients.task import load_task, optional
     from murmur.commands.model.hub_folder import CARD, check_empty, write_folder
 
     task = load_task(tuned.reference, tuned.options) if tuned.reference else None
+    lineage = tuned.lineage
     card = ""
-    if lineage := tuned.lineage:
+    if lineage:
         with connected(data) as client:
             card = client.card(lineage.version.run, lineage.version.n, license=licence)
-    if task is not None and (save := optional(task, "save_pretrained", "merged")):
+
+    # A method of this name without the parameter `merged` is not the hook.
+    save_pretrained = optional(task, "save_pretrained", "merged") if task is not None else None
+    if task is not None and save_pretrained:
         check_empty(to)
         model = load_model(task, tuned.file)
         contents = "the model in its library's format"
         to.mkdir(parents=True, exist_ok=True)
-        usage = save(model, to, merged)
+        usage = save_pretrained(model, to, merged)  # may return instructions for the card
         card = card or f"Exported by Murmur from {tuned.file.name}.\n"
-        (to / CARD).write_text(f"{card}\n{usage}" if isinstance(usage, str) else card, encoding="utf-8")
+        if isinstance(usage, str):
+            card = f"{card}\n{usage}"
+        (to / CARD).write_text(card, encoding="utf-8")
     elif lineage is None or merged:
         fail("--merged, and --hf for a file, need a task with save_pretrained(): add --task and --recipe", USAGE)
     else:
         write_folder(tuned.file, lineage, card, to, task=task)
         contents = "weights that load back equal, card and config"
+
     if as_json:
         return print_json({"folder": str(to), "version": tuned.name, "sha256": tuned.sha256})
     out.print(f"{plain(tuned.name)} is in [bold]{plain(to)}[/]: {contents}")
 
 
-def _write_onnx(version: str, original: Path, to: Path, task: str, options: dict[str, Any], as_json: bool) -> None:
+def _export_onnx(version: str, original: Path, to: Path, task: str, options: dict[str, Any], as_json: bool) -> None:
+    """Write a version as ONNX, with its name and hash as metadata, and print how far its outputs differ."""
     import hashlib
 
     from murmur.clients.task import load_task
     from murmur.commands.model.onnx import write_onnx
 
-    facts = {"murmur.version": version, "murmur.sha256": hashlib.sha256(original.read_bytes()).hexdigest()}
-    done = write_onnx(load_task(task, options), original, to, facts=facts)
+    metadata = {"murmur.version": version, "murmur.sha256": hashlib.sha256(original.read_bytes()).hexdigest()}
+    onnx_file = write_onnx(load_task(task, options), original, to, facts=metadata)
+
     if as_json:
-        return print_json(asdict(done) | {"version": version})
+        return print_json(asdict(onnx_file) | {"version": version})
     out.print(
-        f"{plain(version)} is in [bold]{plain(to)}[/]: {done.bytes} bytes; on {done.rows} rows its outputs and the "
-        f"model's differ by {done.difference:.1g} of the largest one",
+        f"{plain(version)} is in [bold]{plain(to)}[/]: {onnx_file.bytes} bytes; on {onnx_file.rows} rows its outputs "
+        f"and the model's differ by {onnx_file.difference:.1g} of the largest one",
         soft_wrap=True,
     )
 
@@ -137,9 +175,21 @@ def compress(
     options: dict[str, Any] | None = None,
     of: str = "",
 ) -> Export:
-    """Compress a model's file; with a task, evaluate both on its test data.
+    """Write a smaller copy of a model's file. With a task, evaluate both on its test data.
 
-    Raises BadUpdate for an invalid file, OperatorError for a task with another model or without test data.
+    Args:
+        original: The model's file.
+        to: The file to write.
+        prune: The share of the weights to set to zero, the smallest first.
+        int8: Whether to round the weights to 8 bits. It takes precedence over `bf16`.
+        bf16: Whether to convert float32 and float64 tensors to bfloat16.
+        task: The task's reference, such as "file.py:Class"; empty for no evaluation.
+        options: The task's options.
+        of: The version's name for the result; by default the original's path.
+
+    Raises:
+        BadUpdate: The file is invalid.
+        OperatorError: The task has another model, or no test data.
     """
     from murmur.clients.engine.compression import (
         narrowed,
@@ -153,20 +203,44 @@ def compress(
     tensors, buffers = read_tensors(original)
     if prune:
         tensors = pruned(tensors, buffers, prune)
-    small = quantized(tensors, buffers) if int8 else narrowed(tensors) if bf16 else tensors
-    size = write_tensors(small, to, buffers).file_bytes
-    kept, _ = read_tensors(to)
-    named = [kept[name] for name in weights(kept, buffers)]
-    zeros = sum(int((t == 0).sum()) for t in named) / max(1, sum(t.numel() for t in named))
-    before, after = (measure(path, task, options or {}) if task else {} for path in (original, to))
+    if int8:
+        compressed = quantized(tensors, buffers)
+    elif bf16:
+        compressed = narrowed(tensors)
+    else:
+        compressed = tensors
+    file_bytes = write_tensors(compressed, to, buffers).file_bytes
+
+    # Count the zeros in the written file, because rounding adds some.
+    reloaded, _ = read_tensors(to)
+    weight_tensors = [reloaded[name] for name in weights(reloaded, buffers)]
+    zero_count = sum(int((tensor == 0).sum()) for tensor in weight_tensors)
+    weight_count = sum(tensor.numel() for tensor in weight_tensors)
+
+    before = measure(original, task, options or {}) if task else {}
+    after = measure(to, task, options or {}) if task else {}
     return Export(
-        file=to, version=of or str(original), original_bytes=original.stat().st_size, bytes=size, zeros=zeros,
-        before=before, after=after,
-    )  # fmt: skip
+        file=to,
+        version=of or str(original),
+        original_bytes=original.stat().st_size,
+        bytes=file_bytes,
+        zeros=zero_count / max(1, weight_count),
+        before=before,
+        after=after,
+    )
 
 
 def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
-    """Mean metrics of a model's file on a task's test data, also for exported files."""
+    """Return the mean metrics of a model's file on a task's test data. The file may be a compressed one.
+
+    Args:
+        path: The model's file.
+        task: The task's reference, such as "file.py:Class".
+        options: The task's options.
+
+    Raises:
+        OperatorError: The task has no test data.
+    """
     from murmur.clients.engine.compression import read_tensors
     from murmur.clients.engine.loop import run_job
     from murmur.clients.engine.state import initial_model, map_tensors, write_tensors
@@ -176,30 +250,48 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     from murmur.protocol.recipe_sections import Train
     from murmur.protocol.tensors import read_layout
 
-    own = load_task(task, options)
+    loaded_task = load_task(task, options)
     with tempfile.TemporaryDirectory() as folder:
-        model = Path(folder) / "model.safetensors"
-        wanted = map_tensors(model, initial_model(own, 0, model))
+        # The task's initial model shows which dtype each tensor needs.
+        model_file = Path(folder) / "model.safetensors"
+        initial_tensors = map_tensors(model_file, initial_model(loaded_task, 0, model_file))
+
+        # Overwrite it with the tensors to measure, converted back to those dtypes.
         tensors, _ = read_tensors(path)
-        widened = {n: t.to(wanted[n].dtype) if n in wanted and t.is_floating_point() else t for n, t in tensors.items()}
-        write_tensors(widened, model, read_layout(model).buffers)
+        widened = dict(tensors)
+        for name, tensor in tensors.items():
+            if name in initial_tensors and tensor.is_floating_point():
+                widened[name] = tensor.to(initial_tensors[name].dtype)
+        write_tensors(widened, model_file, read_layout(model_file).buffers)
+
         job = Job(
-            id="measure", kind="evaluate", model=model, update=Path(folder) / "none", train=Train(batch_size=256),
-            mu=0.0, metrics=("loss", "accuracy"), seed=0, round=0, client="export",
-        )  # fmt: skip
-        result = run_job(own, job)
-    if not result.metrics:
+            id="measure",
+            kind="evaluate",
+            model=model_file,
+            update=Path(folder) / "none",
+            train=Train(batch_size=256),
+            mu=0.0,
+            metrics=("loss", "accuracy"),
+            seed=0,
+            round=0,
+            client="export",
+        )
+        evaluation = run_job(loaded_task, job)
+
+    if not evaluation.metrics:
         raise OperatorError("the task has no test data")
-    return {name: total / count for name, (total, count) in result.metrics.items()}
+    return {name: total / count for name, (total, count) in evaluation.metrics.items()}
 
 
-def _tell(done: Export, as_json: bool) -> None:
+def _print_export(exported: Export, as_json: bool) -> None:
+    """Print the size of a compressed file, and the metrics before and after if they were measured."""
     if as_json:
-        return print_json(asdict(done))
-    share = done.bytes / done.original_bytes
-    out.print(f"{plain(done.version)} is in [bold]{plain(done.file)}[/]: ", end="")
-    out.print(f"{done.bytes} bytes, {share:.2f} of the original's", end="")
-    out.print(f", {done.zeros:.1%} of the weights are zero" if done.zeros else "")
-    if done.before:
-        rows = ((name, done.before[name], done.after.get(name)) for name in done.before)
+        return print_json(asdict(exported))
+
+    size_ratio = exported.bytes / exported.original_bytes
+    out.print(f"{plain(exported.version)} is in [bold]{plain(exported.file)}[/]: ", end="")
+    out.print(f"{exported.bytes} bytes, {size_ratio:.2f} of the original's", end="")
+    out.print(f", {exported.zeros:.1%} of the weights are zero" if exported.zeros else "")
+    if exported.before:
+        rows = ((name, exported.before[name], exported.after.get(name)) for name in exported.before)
         print_table("On the task's test data", ("", "original", "exported"), rows)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,11 +15,14 @@ from murmur.commands.model.export import export
 from murmur.options import Json
 from murmur.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
 
+if TYPE_CHECKING:
+    from murmur.protocol.views.registry import AliasView
+
 model = typer.Typer(
     help="List, download, promote and export model versions.", no_args_is_help=True, suggest_commands=False
 )
 
-SHOWN = 50  # versions in a table, if no limit is given
+DEFAULT_LIMIT = 50  # versions in a table
 Version = Annotated[
     str,
     typer.Argument(
@@ -41,21 +44,37 @@ def list_models(
     json_: Json = False,
 ) -> None:
     """List model versions, newest first."""
-    with knowing(data, *([run_id] if run_id else ())) as c:
+    table_limit = limit or DEFAULT_LIMIT
+    run_ids = [run_id] if run_id else []
+    with knowing(data, *run_ids) as client:  # connects, and suggests a similar id for an unknown run
         if run_id:
-            c.run(run_id, rounds=0)  # raises an error for an unknown run
-        found = c.versions(run_id, limit=limit if json_ else (limit or SHOWN) + 1)
+            client.run(run_id, rounds=0)  # raises an error for an unknown run
+        # One version more than the table has shows whether the list is cut off.
+        versions = client.versions(run_id, limit=limit if json_ else table_limit + 1)
     if json_:
-        return print_json([v.model_dump(mode="json") for v in found])
-    rows = (
-        (f"{v.run}@{v.n}", ", ".join(v.aliases), v.sha256[:16], "deleted" if v.deleted else v.bytes, v.contributors,
-         v.metrics.get("accuracy"), *([", ".join(m.client for m in v.missing)] if run_id else ()))
-        for v in found[: limit or SHOWN]
-    )  # fmt: skip
-    columns = ("version", "aliases", "sha256", "bytes", "contributors", "accuracy", *(["missing"] if run_id else ()))
+        return print_json([version.model_dump(mode="json") for version in versions])
+
+    columns = ["version", "aliases", "sha256", "bytes", "contributors", "accuracy"]
+    if run_id:  # only then do versions list their participants
+        columns.append("missing")
+
+    rows: list[list[object]] = []
+    for version in versions[:table_limit]:
+        row: list[object] = [
+            f"{version.run}@{version.n}",
+            ", ".join(version.aliases),
+            version.sha256[:16],
+            "deleted" if version.deleted else version.bytes,
+            version.contributors,
+            version.metrics.get("accuracy"),
+        ]
+        if run_id:
+            row.append(", ".join(absent.client for absent in version.missing))
+        rows.append(row)
+
     print_table("Models", columns, rows)
-    if len(found) > (limit or SHOWN):
-        out.print(f"the newest {limit or SHOWN}; list more with --limit", soft_wrap=True)
+    if len(versions) > table_limit:
+        out.print(f"the newest {table_limit}; list more with --limit", soft_wrap=True)
 
 
 @model.command("show")
@@ -67,13 +86,14 @@ def show_model(
     """Show a version: hash, metrics, aliases, lineage and participants."""
     from murmur.commands.run.report import find_version, show_lineage, show_version
 
-    with exit_on_error(), connected(data) as c:
-        found = find_version(c, version)
-        lineage = c.lineage(found.run, found.n)
+    with exit_on_error(), connected(data) as client:
+        view = find_version(client, version)
+        lineage = client.lineage(view.run, view.n)
+
     if json_:
-        facts = lineage.model_dump(mode="json", exclude={"version", "run", "metrics", "aliases"})
-        return print_json(found.model_dump(mode="json") | {"lineage": facts})
-    show_version(found)
+        lineage_fields = lineage.model_dump(mode="json", exclude={"version", "run", "metrics", "aliases"})
+        return print_json(view.model_dump(mode="json") | {"lineage": lineage_fields})
+    show_version(view)
     show_lineage(lineage)
 
 
@@ -89,14 +109,17 @@ def pull(
     from murmur.commands.run.report import find_version
     from murmur.protocol.tensors import read_layout
 
-    with exit_on_error(), connected(data) as c:
-        found = find_version(c, version)
-        c.pull(found.sha256, to)
+    with exit_on_error(), connected(data) as client:
+        view = find_version(client, version)
+        client.pull(view.sha256, to)
+
     if json_:
-        return print_json({"file": str(to), "sha256": found.sha256, "run": found.run, "version": found.n})
-    out.print(f"{found.run}@{found.n} is in [bold]{plain(to)}[/] ({found.bytes} bytes)")
-    if held := extras(read_layout(to)):
-        out.print(f"{len(held)} tensors named control/… belong to SCAFFOLD: leave them out when you load the model")
+        return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
+    out.print(f"{view.run}@{view.n} is in [bold]{plain(to)}[/] ({view.bytes} bytes)")
+    if extra_tensors := extras(read_layout(to)):
+        out.print(
+            f"{len(extra_tensors)} tensors named control/… belong to SCAFFOLD: leave them out when you load the model"
+        )
 
 
 @model.command()
@@ -109,14 +132,20 @@ def promote(
     """Point an alias to a version."""
     from murmur.commands.run.report import find_version
 
-    with exit_on_error(), connected(data) as c:
-        found = find_version(c, version)
-        moved = c.promote(found.run, found.n, alias)
-        new, old = (c.lineage(v.run, v.n).sites for v in (moved.version, moved.before or moved.version))
-    if new and old and new != old:
-        warning = f"Not comparable: it was measured at {', '.join(new)}, and {moved.before} at {', '.join(old)}."
+    with exit_on_error(), connected(data) as client:
+        view = find_version(client, version)
+        change = client.promote(view.run, view.n, alias)
+        previous = change.before or change.version  # a new alias has no previous version
+        new_sites = client.lineage(change.version.run, change.version.n).sites
+        old_sites = client.lineage(previous.run, previous.n).sites
+
+    # These are the sites that measured each version; empty if they are unknown.
+    if new_sites and old_sites and new_sites != old_sites:
+        warning = (
+            f"Not comparable: it was measured at {', '.join(new_sites)}, and {change.before} at {', '.join(old_sites)}."
+        )
         err.print(plain(warning), soft_wrap=True)
-    _tell(moved, json_)
+    _print_alias_change(change, json_)
 
 
 @model.command()
@@ -129,9 +158,9 @@ def rollback(
     json_: Json = False,
 ) -> None:
     """Return an alias to its previous version."""
-    with exit_on_error(), connected(data) as c:
-        moved = c.rollback(name, alias)
-    _tell(moved, json_)
+    with exit_on_error(), connected(data) as client:
+        change = client.rollback(name, alias)
+    _print_alias_change(change, json_)
 
 
 @model.command()
@@ -142,8 +171,8 @@ def unalias(
     json_: Json = False,
 ) -> None:
     """Remove an alias. Its history stays."""
-    with exit_on_error(), connected(data) as c:
-        c.remove_alias(name, alias)
+    with exit_on_error(), connected(data) as client:
+        client.remove_alias(name, alias)
     if json_:
         return print_json({"model": name, "alias": alias, "removed": True})
     out.print(f"[bold]{plain(name)}@{plain(alias)}[/] is removed")
@@ -158,11 +187,14 @@ def history(
     json_: Json = False,
 ) -> None:
     """List all changes of a model's aliases, newest first."""
-    with exit_on_error(), connected(data) as c:
-        found = c.alias_history(name)
+    with exit_on_error(), connected(data) as client:
+        changes = client.alias_history(name)
     if json_:
-        return print_json([a.model_dump(mode="json") for a in found])
-    rows = ((a.alias, a.action.replace("_", " "), a.version, a.before or "–", a.by, a.at) for a in found)
+        return print_json([change.model_dump(mode="json") for change in changes])
+    rows = (
+        (change.alias, change.action.replace("_", " "), change.version, change.before or "–", change.by, change.at)
+        for change in changes
+    )
     print_table(f"Aliases of {name}", ("alias", "", "to", "rollback to", "by", "at"), rows)
 
 
@@ -176,13 +208,14 @@ def card(
     """Print a version's model card in Markdown."""
     from murmur.commands.run.report import find_version
 
-    with exit_on_error(), connected(data) as c:
-        found = find_version(c, version)
-        text = c.card(found.run, found.n, license=license_)
+    with exit_on_error(), connected(data) as client:
+        view = find_version(client, version)
+        text = client.card(view.run, view.n, license=license_)
+
     if to is None:
         return typer.echo(text, nl=False)
     to.write_text(text)
-    out.print(f"the card of {found.run}@{found.n} is in [bold]{plain(to)}[/]")
+    out.print(f"the card of {view.run}@{view.n} is in [bold]{plain(to)}[/]")
 
 
 @model.command()
@@ -193,12 +226,12 @@ def delete(
     """Delete the file of a version. Its metrics and lineage stay."""
     from murmur.commands.run.report import find_version
 
-    with exit_on_error(), connected(data) as c:
-        found = find_version(c, version)
+    with exit_on_error(), connected(data) as client:
+        view = find_version(client, version)
         if "@" not in version:
-            fail(f"name one version, as in {found.run}@{found.n}; `murmur run delete` deletes a whole run", USAGE)
-        c.delete_version(found.run, found.n)
-    out.print(f"the file of {found.run}@{found.n} is deleted")
+            fail(f"name one version, as in {view.run}@{view.n}; `murmur run delete` deletes a whole run", USAGE)
+        client.delete_version(view.run, view.n)
+    out.print(f"the file of {view.run}@{view.n} is deleted")
 
 
 @model.command()
@@ -219,20 +252,25 @@ def retention(
     """List, set or remove rules that delete old model files. First, newest, best and aliased versions always stay."""
     from murmur.web.text.labels import many, size
 
-    if (every is not None or dry_run) if days is None else remove:
+    lacks_days = days is None and (every is not None or dry_run)
+    sets_and_removes = days is not None and remove
+    if lacks_days or sets_and_removes:
         fail("set a rule with --days, or remove one with --remove alone", USAGE)
-    with exit_on_error(), connected(data) as c:
+
+    with exit_on_error(), connected(data) as client:
         if days is not None:
-            count, held = c.set_retention(name, every=10 if every is None else every, days=days, dry_run=dry_run)
+            due = client.set_retention(name, every=10 if every is None else every, days=days, dry_run=dry_run)
             if json_:
-                return print_json({"versions": count, "bytes": held})
-            due = f"{many(count, 'model file')} ({size(held)})"
-            return out.print(
-                f"this rule would delete {due}" if dry_run else f"rule set: it deletes {due} within an hour"
-            )
+                return print_json({"versions": due.versions, "bytes": due.bytes})
+            files = f"{many(due.versions, 'model file')} ({size(due.bytes)})"
+            if dry_run:
+                return out.print(f"this rule would delete {files}")
+            return out.print(f"rule set: it deletes {files} within an hour")
+
         if remove:
-            c.remove_retention(name)
-        rules = c.retention()
+            client.remove_retention(name)
+        rules = client.retention()
+
     if json_:
         return print_json([rule.model_dump() for rule in rules])
     rows = ((rule.model or "all models", f"{rule.days:g}", rule.every or "–") for rule in rules)
@@ -240,14 +278,12 @@ def retention(
 
 
 model.command()(export)
-
-
-def _tell(moved: Any, as_json: bool) -> None:
-    if as_json:
-        return print_json(moved.model_dump(mode="json"))
-    name = plain(f"{moved.model}@{moved.alias}")
-    out.print(f"[bold]{name}[/] is now {moved.version}, {plain(moved.sha256)}", soft_wrap=True)
-
-
 model.command()(evaluate)
 model.command()(ask)
+
+
+def _print_alias_change(change: AliasView, as_json: bool) -> None:
+    if as_json:
+        return print_json(change.model_dump(mode="json"))
+    name = plain(f"{change.model}@{change.alias}")
+    out.print(f"[bold]{name}[/] is now {change.version}, {plain(change.sha256)}", soft_wrap=True)

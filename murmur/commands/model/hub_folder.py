@@ -1,4 +1,4 @@
-"""Writes a version as a folder for model hubs: weights, a model card, and a config with its origin."""
+"""A version as a folder for model hubs: weights, a model card, and a config with its origin."""
 
 from __future__ import annotations
 
@@ -25,50 +25,69 @@ CARD = "README.md"
 
 
 def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, task: Task | None = None) -> Path:
-    """Write the folder, and verify the weights by reading them back; returns it.
+    """Write a version as a folder for model hubs, verify the weights by reading them back, and return the folder.
 
-    task: adds parts that are not sent, as created by the task; without it, the folder has the content of the version's
-    file.
-    Raises OperatorError for a folder that is not empty, and if the version needs a task and none was given.
+    Args:
+        version: The version's file.
+        lineage: Its origin, for the config.
+        card: The text of the model card.
+        to: A new or empty folder.
+        task: Adds the parts of the model that are not sent, as the task creates them. Without it, the folder has only
+            the model's tensors from the version's file.
+
+    Raises:
+        OperatorError: The folder is not empty, the version needs a task, or the weights were not written correctly.
     """
     check_empty(to)
     layout = read_layout(version)
     if task is None and layout.base:
         raise OperatorError("this version needs the frozen base that the task builds: add --task")
-    beside = {t.name for t in extras(layout)}
-    tensors = (
-        {name: t for name, t in map_tensors(version, layout).items() if name not in beside}
-        if task is None
-        else named_tensors(load_model(task, version))
-    )
+
+    extra_names = {spec.name for spec in extras(layout)}  # an algorithm's tensors, such as control variates
+    if task is None:
+        tensors = {name: tensor for name, tensor in map_tensors(version, layout).items() if name not in extra_names}
+    else:
+        tensors = named_tensors(load_model(task, version))
+
     to.mkdir(parents=True, exist_ok=True)
-    save_file({name: t.contiguous() for name, t in tensors.items()}, to / WEIGHTS, metadata={"format": "pt"})
-    _check(tensors, to / WEIGHTS)
-    (to / CONFIG).write_text(json.dumps(_config(lineage), indent=2) + "\n")
+    save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, to / WEIGHTS, metadata={"format": "pt"})
+    _verify_weights(tensors, to / WEIGHTS)
+    (to / CONFIG).write_text(json.dumps(_make_config(lineage), indent=2) + "\n")
     (to / CARD).write_text(card)
     shutil.copymode(to / CARD, to / WEIGHTS)  # safetensors creates files that only their owner can read
     return to
 
 
 def check_empty(to: Path) -> None:
+    """Raise OperatorError if the folder exists and is not empty."""
     if to.exists() and any(to.iterdir()):
         raise OperatorError(f"{to} is not empty: choose another folder")
 
 
-def _check(tensors: dict[str, Tensor], file: Path) -> None:
-    found = load_file(file)
-    same = found.keys() == tensors.keys() and all(torch.equal(_bits(found[n]), _bits(t)) for n, t in tensors.items())
-    if not same:
+def _verify_weights(tensors: dict[str, Tensor], file: Path) -> None:
+    """Raise OperatorError unless the file has exactly these tensors, bit for bit."""
+    reloaded = load_file(file)
+    is_identical = reloaded.keys() == tensors.keys() and all(
+        torch.equal(_as_bytes(reloaded[name]), _as_bytes(tensor)) for name, tensor in tensors.items()
+    )
+    if not is_identical:
         raise OperatorError(f"{file} was not written correctly: check the disk")
 
 
-def _bits(tensor: Tensor) -> Tensor:
+def _as_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().flatten().view(torch.uint8)
 
 
-def _config(lineage: LineageView) -> dict[str, Any]:
-    """Metadata for loaders; no model hub's library can create the model itself."""
-    v = lineage.version
-    r = lineage.run.recipe
-    facts = {"task": r.task, "run": v.run, "version": v.n, "sha256": v.sha256, "recipe_sha256": lineage.recipe}
-    return {"model_type": "murmur", "murmur": {"model": lineage.run.name, **facts, "code_sha256": lineage.code or None}}
+def _make_config(lineage: LineageView) -> dict[str, Any]:
+    """Return the content of config.json. It is only metadata: no model hub's library can create the model itself."""
+    version = lineage.version
+    origin = {
+        "model": lineage.run.name,
+        "task": lineage.run.recipe.task,
+        "run": version.run,
+        "version": version.n,
+        "sha256": version.sha256,
+        "recipe_sha256": lineage.recipe,
+        "code_sha256": lineage.code or None,
+    }
+    return {"model_type": "murmur", "murmur": origin}

@@ -1,4 +1,4 @@
-"""Exports a version to ONNX, and compares it with the original model."""
+"""The export of a version to ONNX, checked against the original model."""
 
 from __future__ import annotations
 
@@ -22,15 +22,22 @@ from murmur.clients.engine.model.local_state import load_model
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
 
-NEEDED = ("onnx", "onnxscript", "onnxruntime")
-ROWS = 4  # rows of data for tracing the model; other batch sizes are compared, too
+REQUIRED_PACKAGES = ("onnx", "onnxscript", "onnxruntime")
+EXAMPLE_ROWS = 4  # rows of data for tracing the model; other batch sizes are compared, too
 TOLERANCE = 1e-4  # relative to the largest output: float32 results of two libraries differ slightly
 PROTOBUF_BYTES = 1 << 30  # above, weights are stored in separate files, because protobuf's limit is 2 GiB
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OnnxFile:
-    """difference: the largest one between outputs of both, relative to the largest output, over `rows` rows."""
+    """An exported ONNX file. `--json` prints its fields.
+
+    Attributes:
+        file: Its path.
+        bytes: Its size, including separate weight files.
+        difference: The largest difference between its outputs and the model's, relative to the largest output.
+        rows: The number of rows on which they were compared.
+    """
 
     file: Path
     bytes: int
@@ -41,86 +48,143 @@ class OnnxFile:
 def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | None = None) -> OnnxFile:
     """Write the task's model with a version's tensors as ONNX, for any batch size, and compare both on data.
 
-    facts: for the file's metadata. Raises OperatorError, with nothing written, for a missing extra, a task without
-    data, a model that can't be exported, and a file with different results.
+    Args:
+        task: Builds the model, and provides example inputs from its data. If it has a method `for_onnx`, that returns
+            the module to export and its inputs instead.
+        version: The version's file.
+        to: The file to write. The weights of a large model go into separate files next to it.
+        facts: Entries for the file's metadata.
+
+    Raises:
+        OperatorError: A package is missing, the task has no data, the model can't be exported, or the file gives
+            different results. Nothing has been written then.
     """
-    missing = [name for name in NEEDED if importlib.util.find_spec(name) is None]
+    missing = [name for name in REQUIRED_PACKAGES if importlib.util.find_spec(name) is None]
     if missing:
         raise OperatorError(f"{', '.join(missing)} is not installed: pip install {' '.join(missing)}")
+
     model = load_model(task, version)
-    with task_imports(task), _quiet():
-        own = optional(task, "for_onnx")
-        model, inputs = own(model) if own else (model, _rows(task))
-        leaves = pytree.tree_leaves(inputs)
-        names = [*inputs] if isinstance(inputs, dict) and len(inputs) == len(leaves) else None
-        arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
-        any_size = pytree.tree_map(lambda t: {0: torch.export.Dim.AUTO} if t.ndim else None, inputs)
-        try:
-            program = torch.onnx.export(
-                model.eval(), arguments, dynamo=True, dynamic_shapes=(any_size,), input_names=names, verbose=False
-            )
-        except Exception as error:  # torch's message explains what can't be exported
-            said = str(error).strip().partition("\n")[0]
-            raise OperatorError(f"the model cannot be exported as ONNX: {type(error).__name__}: {said}") from error
-        assert program is not None  # None only for the old exporter
+    with task_imports(task), _silence_exporter():
+        for_onnx = optional(task, "for_onnx")
+        if for_onnx:
+            model, inputs = for_onnx(model)
+        else:
+            inputs = _example_inputs(task)
+        input_tensors = pytree.tree_leaves(inputs)
+
+        program = _export_program(model, inputs, len(input_tensors))
         for name, value in (facts or {}).items():
             program.model.metadata_props[name] = value
-        large = sum(t.nbytes for t in model.state_dict().values()) > PROTOBUF_BYTES
+        is_large = sum(tensor.nbytes for tensor in model.state_dict().values()) > PROTOBUF_BYTES
+
+        # Write into a temporary folder next to the target, and move the files only if the comparison passes.
         with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
             file = Path(folder) / to.name
-            program.save(file, external_data=large)
-            difference = _compare(model, inputs, file)
-            written = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
-            size = sum(part.stat().st_size for part in written)
-            for part in written:
+            program.save(file, external_data=is_large)
+            difference = _compare_outputs(model, inputs, file)
+
+            parts = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
+            total_bytes = sum(part.stat().st_size for part in parts)
+            for part in parts:
                 part.replace(to.with_name(part.name))
-    return OnnxFile(file=to, bytes=size, difference=difference, rows=len(leaves[0]))
+    return OnnxFile(file=to, bytes=total_bytes, difference=difference, rows=len(input_tensors[0]))
 
 
-def _rows(task: Task) -> Any:
-    """A few inputs of the task's data, collated as in training."""
-    data = read(task, "test") or read(task, "train")
-    count = min(ROWS, sum(sizes(data))) if data else 0
-    if data is None or count < 2:
+def _export_program(model: nn.Module, inputs: Any, tensor_count: int) -> torch.onnx.ONNXProgram:
+    """Trace the model in evaluation mode on example inputs, with the first dimension of each as a variable batch size.
+
+    Args:
+        model: The module to export.
+        inputs: Its one argument: a tensor, or a container of tensors.
+        tensor_count: The number of tensors in `inputs`. If each key of a dict has one, the keys name the file's inputs.
+
+    Raises:
+        OperatorError: torch can't export the model.
+    """
+    is_flat_dict = isinstance(inputs, dict) and len(inputs) == tensor_count
+    input_names = [*inputs] if is_flat_dict else None
+    arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
+    dynamic_batch = pytree.tree_map(lambda tensor: {0: torch.export.Dim.AUTO} if tensor.ndim else None, inputs)
+
+    try:
+        program = torch.onnx.export(
+            model.eval(),
+            arguments,
+            dynamo=True,
+            dynamic_shapes=(dynamic_batch,),
+            input_names=input_names,
+            verbose=False,
+        )
+    except Exception as error:  # torch's message explains what can't be exported
+        first_line = str(error).strip().partition("\n")[0]
+        raise OperatorError(f"the model cannot be exported as ONNX: {type(error).__name__}: {first_line}") from error
+    assert program is not None  # None only for the old exporter
+    return program
+
+
+def _example_inputs(task: Task) -> Any:
+    """Return the inputs of the first few rows of the task's test or training data, collated as in training."""
+    dataset = read(task, "test") or read(task, "train")
+    row_count = min(EXAMPLE_ROWS, sum(sizes(dataset))) if dataset else 0
+    if dataset is None or row_count < 2:
         raise OperatorError("the task needs at least two rows of data, as examples of the model's inputs")
-    inputs, _ = next(load(data, [torch.arange(count)], collate=optional(task, "collate")))
+
+    first_rows = torch.arange(row_count)
+    inputs, _ = next(load(dataset, [first_rows], collate=optional(task, "collate")))
     if not all(isinstance(leaf, Tensor) for leaf in pytree.tree_leaves(inputs)):
         raise OperatorError("all inputs of the model must be tensors for ONNX")
     return inputs
 
 
-def _compare(model: nn.Module, inputs: Any, file: Path) -> float:
-    """Largest difference for batches of two sizes, relative to the largest output; OperatorError above TOLERANCE."""
+def _compare_outputs(model: nn.Module, inputs: Any, file: Path) -> float:
+    """Run the model and its ONNX file on all example inputs and on the first alone, to test two batch sizes.
+
+    Returns:
+        The largest difference between their outputs, relative to the largest output.
+
+    Raises:
+        OperatorError: A batch fails, or the difference is above `TOLERANCE`.
+    """
     import onnxruntime
 
     session = onnxruntime.InferenceSession(str(file), providers=["CPUExecutionProvider"])
-    names = [i.name for i in session.get_inputs()]
+    input_names = [node.name for node in session.get_inputs()]
+    row_count = len(pytree.tree_leaves(inputs)[0])
+
     largest = 0.0
-    for size in (len(pytree.tree_leaves(inputs)[0]), 1):
-        batch = pytree.tree_map(lambda t, n=size: t[:n] if t.ndim else t, inputs)
-        given = {name: t.numpy() for name, t in zip(names, pytree.tree_leaves(batch), strict=True)}
+    for size in (row_count, 1):
+        batch = pytree.tree_map(lambda tensor, rows=size: tensor[:rows] if tensor.ndim else tensor, inputs)
+        feeds = {name: tensor.numpy() for name, tensor in zip(input_names, pytree.tree_leaves(batch), strict=True)}
         try:
             with torch.no_grad():
-                wanted = [t for t in pytree.tree_leaves(model(batch)) if isinstance(t, Tensor)]
-            found = [torch.from_numpy(values) for values in session.run(None, given)]
+                model_outputs = [leaf for leaf in pytree.tree_leaves(model(batch)) if isinstance(leaf, Tensor)]
+            onnx_outputs = [torch.from_numpy(array) for array in session.run(None, feeds)]
         except Exception as error:  # errors of the model or of onnxruntime, which have no common class
             raise OperatorError(f"a batch of {size} fails: the model must accept any batch size") from error
-        largest = max(largest, *(_difference(ours, theirs) for ours, theirs in zip(wanted, found, strict=True)))
+
+        pairs = zip(model_outputs, onnx_outputs, strict=True)
+        differences = [_relative_difference(expected, actual) for expected, actual in pairs]
+        largest = max(largest, *differences)
+
     if not largest <= TOLERANCE:
         raise OperatorError(f"the exported file differs from the model by {largest:.2g} of its outputs: not written")
     return largest
 
 
-def _difference(ours: Tensor, theirs: Tensor) -> float:
-    if ours.shape != theirs.shape:
-        raise OperatorError(f"the exported file gives {tuple(theirs.shape)} where the model gives {tuple(ours.shape)}")
-    largest = ours.abs().amax().clamp(min=1e-12)
-    return ((theirs.double() - ours.double()).abs().amax() / largest).item()
+def _relative_difference(expected: Tensor, actual: Tensor) -> float:
+    """Return the largest difference between the model's output and the file's, divided by the model's largest value."""
+    if expected.shape != actual.shape:
+        raise OperatorError(
+            f"the exported file gives {tuple(actual.shape)} where the model gives {tuple(expected.shape)}"
+        )
+    largest_output = expected.abs().amax().clamp(min=1e-12)
+    largest_difference = (actual.double() - expected.double()).abs().amax()
+    return (largest_difference / largest_output).item()
 
 
 @contextmanager
-def _quiet() -> Generator[None]:
-    """Suppress the exporter's own messages."""
+def _silence_exporter() -> Generator[None]:
+    """Suppress all warnings, and the exporter's log messages below errors, within the block."""
     loggers = [logging.getLogger(name) for name in ("torch.onnx", "onnxscript", "onnx_ir")]
     levels = [logger.level for logger in loggers]
     with warnings.catch_warnings():

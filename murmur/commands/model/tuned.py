@@ -1,4 +1,4 @@
-"""Opens a version with its task, which gets the [model] table of the version's run."""
+"""A version opened with its task, which gets the [model] table of the version's run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,15 @@ RecipeFile = Annotated[Path | None, typer.Option("--recipe", help="the run's rec
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Tuned:
-    """A version's file. reference: of its task; empty if unknown. options: the task's, with those of the recipe."""
+    """A version's file on this machine, and what is needed to load its task.
+
+    Attributes:
+        name: `RUN@N`, or the path that the user gave.
+        file: The safetensors file.
+        reference: The task's built-in name or "file.py:Class"; empty if it is unknown.
+        options: The task's options, including those of the recipe.
+        lineage: The version's origin; None if it was given as a file.
+    """
 
     name: str
     file: Path
@@ -40,14 +48,20 @@ class Tuned:
             return hashlib.file_digest(file, "sha256").hexdigest()
 
     def hook(self, name: str) -> tuple[Callable[..., Any], Any]:
-        """An optional method of the task, and the trained model; raises OperatorError if there is none."""
+        """Load the task, and return its optional method with this name and the trained model.
+
+        Raises:
+            OperatorError: The task is unknown, or has no such method.
+        """
         from murmur.clients.engine.model.local_state import load_model
         from murmur.clients.task import load_task, optional
 
         if not self.reference:
             raise OperatorError("name the version's task with --task, and for a file its recipe with --recipe")
+
         task = load_task(self.reference, self.options)
-        if (method := optional(task, name)) is None:
+        method = optional(task, name)
+        if method is None:
             raise OperatorError(f"the task {self.reference} has no method {name}(), which this command needs")
         return method, load_model(task, self.file)
 
@@ -56,7 +70,15 @@ class Tuned:
 def opened(
     version: str, task: str, options: dict[str, Any], recipe: Path | None, data: Path | None
 ) -> Generator[Tuned]:
-    """A version from a file or from the coordinator."""
+    """Provide a version as a file. One from the coordinator is downloaded, and deleted when the block ends.
+
+    Args:
+        version: The path of an existing file, or else the name of a coordinator's version.
+        task: The task's reference; if empty, the recipe's task if that is built in.
+        options: The task's options. Those of the recipe take precedence.
+        recipe: The run's recipe file. A coordinator's version uses the recipe of its run instead.
+        data: The data folder of a coordinator on this machine.
+    """
     from murmur.clients.task import built_in
     from murmur.commands.run.report import find_version
     from murmur.protocol.recipe import load_recipe
@@ -64,16 +86,17 @@ def opened(
     with tempfile.TemporaryDirectory() as folder:
         file = Path(version)
         lineage = None
-        settings = load_recipe(recipe) if recipe else None
+        run_recipe = load_recipe(recipe) if recipe else None
         if not file.is_file():
             with connected(data) as client:
-                stored = find_version(client, version)
+                stored_version = find_version(client, version)
                 file = Path(folder) / "model.safetensors"
-                client.pull(stored.sha256, file)
-                lineage = client.lineage(stored.run, stored.n)
-            settings = lineage.run.recipe
-            version = f"{stored.run}@{stored.n}"
-        if settings:
-            task = task or built_in(settings)
-            options = options | settings.task_options
+                client.pull(stored_version.sha256, file)
+                lineage = client.lineage(stored_version.run, stored_version.n)
+            run_recipe = lineage.run.recipe
+            version = f"{stored_version.run}@{stored_version.n}"
+
+        if run_recipe:
+            task = task or built_in(run_recipe)
+            options = options | run_recipe.task_options
         yield Tuned(name=version, file=file, reference=task, options=options, lineage=lineage)

@@ -39,30 +39,36 @@ def new(
 
     if file.exists():
         fail(f"{file} exists: name another file, or delete it")
+
     with exit_on_error():
         imported = import_dictionary(from_)
-        columns = _with_units(imported.columns) if ask else imported.columns
-        made = make_study("-".join(file.stem.lower().replace("_", " ").split()), columns, outcome, imported.person)
-        file.write_text(study_text(made), encoding="utf-8")
+        columns = _ask_for_units(imported.columns) if ask else imported.columns
+        name_words = file.stem.lower().replace("_", " ").split()
+        dictionary = make_study("-".join(name_words), columns, outcome, imported.person)
+        file.write_text(study_text(dictionary), encoding="utf-8")
+
     for note in imported.notes:
         out.print(plain(note), soft_wrap=True)
-    for name, why in imported.left_out.items():
-        out.print(f"left out: {plain(name)}, {plain(why)}")
-    for name, lack in _lacks(made).items():
-        out.print(f"{plain(name)} has no {lack}: add it in {plain(file)}", soft_wrap=True)
+    for name, reason in imported.left_out.items():
+        out.print(f"left out: {plain(name)}, {plain(reason)}")
+    for name, gap in _find_gaps(dictionary).items():
+        out.print(f"{plain(name)} has no {gap}: add it in {plain(file)}", soft_wrap=True)
     out.print(f"{plain(str(file))} has {len(columns)} columns. Next: murmur study check {plain(str(file))}")
 
 
-def _with_units(proposed: dict[str, Column]) -> dict[str, Column]:
-    """Ask for the unit of each number. Once a script has no more answers, the proposed units stay."""
+def _ask_for_units(proposed: dict[str, Column]) -> dict[str, Column]:
+    """Prompt for the unit of each numeric column, and return all columns with the answers.
+
+    If a script's input runs out of answers, the remaining columns keep their proposed units.
+    """
     columns = {**proposed}
     for name, column in proposed.items():
         if column.type in ("number", "whole"):
-            about = f"{name} ({column.label})" if column.label else name
+            title = f"{name} ({column.label})" if column.label else name
             try:
-                unit = typer.prompt(f"unit of {about}, - for none", default=column.unit or "-", type=str)
+                unit = typer.prompt(f"unit of {title}, - for none", default=column.unit or "-", type=str)
             except typer.Abort:
-                if sys.stdin.isatty():
+                if sys.stdin.isatty():  # a person has cancelled
                     raise
                 out.print("\nno answer: the remaining units stay as proposed")
                 break
@@ -76,14 +82,20 @@ def check(file: Annotated[Path, typer.Argument(help="study.toml")], json_: Json 
     from murmur.tables.study import load_study
 
     with exit_on_error():
-        about = load_study(file)
-    lacks = _lacks(about)
+        dictionary = load_study(file)
+    gaps = _find_gaps(dictionary)
     if json_:
-        print_json({"name": about.name, "sha256": about.sha256, "columns": [*about.columns], "lacks": lacks})
+        print_json(
+            {"name": dictionary.name, "sha256": dictionary.sha256, "columns": [*dictionary.columns], "lacks": gaps}
+        )
         return
-    rows = [[name, c.type, c.unit, _allowed(c), lacks.get(name, "")] for name, c in about.columns.items()]
-    print_table(f"{about.name}, {about.sha256[:12]}", ["column", "type", "unit", "values", "missing"], rows)
-    if not about.outcome:
+
+    rows = [
+        [name, column.type, column.unit, _describe_values(column), gaps.get(name, "")]
+        for name, column in dictionary.columns.items()
+    ]
+    print_table(f"{dictionary.name}, {dictionary.sha256[:12]}", ["column", "type", "unit", "values", "missing"], rows)
+    if not dictionary.outcome:
         out.print("no outcome is named: set outcome = … above [columns]")
 
 
@@ -111,13 +123,14 @@ def publish(file: Annotated[Path, typer.Argument(help="study.toml")], data: Data
     from murmur.tables.study import load_study
 
     with exit_on_error(), connected(data) as client:
-        about = load_study(file)
-        view = client.publish_study(about.name, about.values)
+        dictionary = load_study(file)
+        view = client.publish_study(dictionary.name, dictionary.values)
+
     if json_:
         return print_json(view.model_dump(mode="json", exclude={"values"}))
     out.print(f"[bold]{plain(view.name)}[/] is published, with the dictionary {view.sha256[:12]}")
-    for name, lack in _lacks(about).items():
-        out.print(f"{plain(name)} has no {lack}: a table in another unit can't be detected", soft_wrap=True)
+    for name, gap in _find_gaps(dictionary).items():
+        out.print(f"{plain(name)} has no {gap}: a table in another unit can't be detected", soft_wrap=True)
     out.print(f"Invite sites with murmur coordinator invite; then: murmur study status {plain(view.name)}")
 
 
@@ -135,13 +148,13 @@ def status(target: Target, data: Data = None, json_: Json = False) -> None:
 def release(target: Target, site: Sites = None, data: Data = None, json_: Json = False) -> None:
     """Freeze the sites and their rows for further results. Sites join or leave in groups of three or more."""
     from murmur.commands.study.runs import name_of
-    from murmur.commands.study.status import described
+    from murmur.commands.study.status import describe_release
 
     with exit_on_error(), connected(data) as client:
-        made = client.study(name_of(target)).release(site or ())
+        new_release = client.study(name_of(target)).release(site or ())
     if json_:
-        return print_json(made.model_dump(mode="json"))
-    out.print(plain(described(made)), soft_wrap=True)
+        return print_json(new_release.model_dump(mode="json"))
+    out.print(plain(describe_release(new_release)), soft_wrap=True)
 
 
 @study.command()
@@ -164,20 +177,22 @@ def stats(
     from murmur.protocol.questions import StatsQuestion
     from murmur.study_results import check_files
 
-    chosen = [name.strip() for name in columns.split(",") if columns]
+    column_names = [name.strip() for name in columns.split(",")] if columns else []
 
-    def name_others(about: Study) -> None:
-        if json_ or chosen:
+    def print_undescribed_columns(dictionary: Study) -> None:
+        """Name the columns that are skipped when all are to be described."""
+        if json_ or column_names:
             return
         from murmur.studies.plan import describable
 
-        if others := sorted(about.columns.keys() - {*describable(about), about.person}):
-            out.print(f"not described, because they have no range or categories: {plain(', '.join(others))}")
+        undescribed = sorted(dictionary.columns.keys() - {*describable(dictionary), dictionary.person})
+        if undescribed:
+            out.print(f"not described, because they have no range or categories: {plain(', '.join(undescribed))}")
 
-    watch = watch or bool(csv)
+    watch = watch or bool(csv)  # writing a file needs the result
     with exit_on_error():
         check_files("statistics", csv=csv)
-        question = StatsQuestion(by=by, where=all_of(where or ()), columns=chosen)
+        question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names)
         summary = answer(
             target,
             question,
@@ -187,9 +202,9 @@ def stats(
             timeout_s=timeout,
             data=data,
             as_json=json_,
-            introduce=name_others,
+            introduce=print_undescribed_columns,
         )
-        if summary:
+        if summary:  # None if the run has only been started
             write_files(summary, csv=csv, plot=None, save=None)
             show_result(summary, as_json=json_)
 
@@ -217,14 +232,14 @@ def survival(
     from murmur.study_results import check_files
 
     try:
-        chosen = [float(time) for time in times.split(",") if times]
+        report_times = [float(time) for time in times.split(",")] if times else []
     except ValueError:
         fail("--times needs numbers with commas between them, as in 30,90,365")
 
-    watch = watch or bool(csv or plot)
+    watch = watch or bool(csv or plot)  # writing a file needs the result
     with exit_on_error():
         check_files("survival", csv=csv, plot=plot)
-        question = SurvivalQuestion(formula=formula, where=all_of(where or ()), event=event, times=chosen)
+        question = SurvivalQuestion(formula=formula, where=all_of(where or ()), event=event, times=report_times)
         curves = answer(
             target,
             question,
@@ -235,7 +250,7 @@ def survival(
             data=data,
             as_json=json_,
         )
-        if curves:
+        if curves:  # None if the run has only been started
             write_files(curves, csv=csv, plot=plot, save=None)
             show_result(curves, as_json=json_)
 
@@ -280,21 +295,25 @@ def fit(
     from murmur.protocol.questions import FitQuestion, RiskQuestion
     from murmur.study_results import check_files
 
-    if formula.endswith(".toml"):  # the formula was omitted
-        formula, maps = "", [Path(formula), *(maps or ())]
-    kinds = [kind for kind, chosen in (("curves", curves), ("trees", trees), ("network", network)) if chosen]
-    if len(kinds) + (family != "auto" or bool(time)) > 1:
+    if formula.endswith(".toml"):  # the formula was omitted, so the first map has taken its place
+        maps = [Path(formula), *(maps or ())]
+        formula = ""
+
+    # Each of these flags asks for a risk model instead of a regression.
+    risk_kinds = [kind for kind, is_set in (("curves", curves), ("trees", trees), ("network", network)) if is_set]
+    chooses_family = family != "auto" or bool(time)
+    if len(risk_kinds) > 1 or (risk_kinds and chooses_family):
         fail("use only one of --curves, --trees, --network and --family or --time")
-    if kinds and (where or site_effects or weights or errors != "auto"):
+    if risk_kinds and (where or site_effects or weights or errors != "auto"):
         fail("--where, --site-effects, --errors and --weights are for regressions")
-    if not formula and not kinds:
+    if not formula and not risk_kinds:
         fail("give a formula, for example 'ill ~ age + sex', or use --curves, --trees or --network")
 
-    watch = watch or bool(csv or plot or save)
+    watch = watch or bool(csv or plot or save)  # writing a file needs the result
     with exit_on_error():
-        check_files(kinds[0] if kinds else "regression", csv=csv, plot=plot, save=save)
-        if kinds:
-            question = RiskQuestion(kind=kinds[0], formula=formula, event=event, hold_out=hold_out)
+        check_files(risk_kinds[0] if risk_kinds else "regression", csv=csv, plot=plot, save=save)
+        if risk_kinds:
+            question = RiskQuestion(kind=risk_kinds[0], formula=formula, event=event, hold_out=hold_out)
         else:
             question = FitQuestion(
                 formula=formula,
@@ -306,6 +325,7 @@ def fit(
                 errors=errors,
                 weights=weights,
             )
+
         model = answer(
             target,
             question,
@@ -317,7 +337,7 @@ def fit(
             data=data,
             as_json=json_,
         )
-        if model:
+        if model:  # None if the run has only been started
             write_files(model, csv=csv, plot=plot, save=save)
             show_result(model, as_json=json_)
 
@@ -336,9 +356,9 @@ def result(
     from murmur.commands.study.show import show_result
 
     with exit_on_error():
-        earlier = find_result(version, data)
-        write_files(earlier, csv=csv, plot=plot, save=save)
-        show_result(earlier, as_json=json_)
+        earlier_result = find_result(version, data)
+        write_files(earlier_result, csv=csv, plot=plot, save=save)
+        show_result(earlier_result, as_json=json_)
 
 
 @study.command()
@@ -358,26 +378,43 @@ def report(
     from murmur.web.paper.sections import section
 
     with exit_on_error(), ExitStack() as stack:
-        about = LocalStudy(target, maps) if maps else stack.enter_context(connected(data)).study(name_of(target))
-        results = about.report(to, questions)
+        if maps:
+            analyses = LocalStudy(target, maps)
+        else:
+            client = stack.enter_context(connected(data))
+            analyses = client.study(name_of(target))
+        results = analyses.report(to, questions)
+
     if json_:
-        return print_json([one.to_dict() for one in results])
-    for number, shown in enumerate(map(section, results), 1):
-        out.print(f"{number}. {plain(shown.title)}", soft_wrap=True)
-        for warning in shown.warnings:
+        return print_json([study_result.to_dict() for study_result in results])
+    for number, report_section in enumerate(map(section, results), 1):
+        out.print(f"{number}. {plain(report_section.title)}", soft_wrap=True)
+        for warning in report_section.warnings:
             out.print(plain(warning), soft_wrap=True, style="yellow")
     out.print(f"wrote {plain(to / 'report.html')}, report.docx, questions.toml, and CSV and SVG files", soft_wrap=True)
 
 
-def _lacks(about: Study) -> dict[str, str]:
-    """Without a unit and a range, a table in another unit can't be told from a right one."""
-    numbers = {name: c for name, c in about.columns.items() if c.type in ("number", "whole")}
-    gaps = {
-        name: ", ".join(word for word, there in (("unit", c.unit), ("range", c.range)) if not there)
-        for name, c in numbers.items()
-    }
-    return {name: text for name, text in gaps.items() if text}
+def _find_gaps(dictionary: Study) -> dict[str, str]:
+    """Return what each incomplete numeric column lacks: "unit", "range" or "unit, range".
+
+    Without a unit and a range, a table in another unit can't be told from a correct one.
+    """
+    gaps: dict[str, str] = {}
+    for name, column in dictionary.columns.items():
+        if column.type not in ("number", "whole"):
+            continue
+        missing: list[str] = []
+        if not column.unit:
+            missing.append("unit")
+        if not column.range:
+            missing.append("range")
+        if missing:
+            gaps[name] = ", ".join(missing)
+    return gaps
 
 
-def _allowed(column: Column) -> str:
-    return " to ".join(f"{value:g}" for value in column.range or ()) or ", ".join(column.categories)
+def _describe_values(column: Column) -> str:
+    """Return a column's range, such as "0 to 120", or else its categories."""
+    if column.range:
+        return " to ".join(f"{bound:g}" for bound in column.range)
+    return ", ".join(column.categories)

@@ -2,137 +2,220 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from murmur.output import out, plain, print_json, print_table
 from murmur.protocol.study_results import RISK_TITLES, WARNINGS, p_text
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
 
-BARS = "▁▂▃▄▅▆▇█"
+BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
 
 def show_result(result: StudyResult, *, as_json: bool = False) -> None:
-    """Print a result of any kind, with its notes."""
+    """Print a result of any kind with its notes, and for a regression also a paragraph for a paper."""
     if as_json:
         return print_json(result.to_dict())
+
     if isinstance(result, SurvivalResult) or result.kind == "table":
-        _tables(result)
+        _print_report_tables(result)
     elif isinstance(result, StatisticsResult):
-        _statistics(result)
+        _print_statistics(result)
     elif isinstance(result, RegressionResult):
-        _regression(result)
+        _print_regression(result)
     else:
-        _risk_model(result)
+        _print_risk_model(result)
     if isinstance(result, RegressionResult | RiskModelResult):
-        _calibration(result)
+        _print_calibration(result)
+
+    # `note_values` has the key of each note, which says what the note is about.
     for note, (key, _) in zip(result.notes, result.note_values(), strict=True):
-        if key != "rows":  # the title has them
+        if key != "rows":  # the title already has the number of rows
             out.print(plain(note), soft_wrap=True, style="yellow" if key in WARNINGS else None)
     if isinstance(result, RegressionResult):
         out.print(f"\nFor a paper: {plain(result.paragraph)}", soft_wrap=True)
 
 
-def _tables(result: StudyResult) -> None:
+def _print_report_tables(result: StudyResult) -> None:
+    """Print the tables that a report has for this result."""
     from murmur.web.paper.sections import Table, section
 
-    title = f"{plain((shown := section(result)).title)}: {result.rows} rows from {result.sites} sites"
-    for table in (part for part in shown.parts if isinstance(part, Table)):
-        print_table(title, [*map(plain, table.rows[0])], table.rows[1:])
+    report_section = section(result)
+    title = f"{plain(report_section.title)}: {result.rows} rows from {result.sites} sites"
+    for part in report_section.parts:
+        if isinstance(part, Table):
+            header = [plain(cell) for cell in part.rows[0]]
+            print_table(title, header, part.rows[1:])
 
 
-def _statistics(result: StatisticsResult) -> None:
+def _print_statistics(result: StatisticsResult) -> None:
+    """Print a row of statistics for each column, then the counts of categories by outcome."""
     units = {name: column.get("unit") for name, column in result.dictionary["columns"].items()}
+    rows: list[list[str]] = []
+    for name in result.columns:
+        label = f"{name}, {units[name]}" if units[name] else name
+        rows.append([label, *_statistics_cells(result, name)])
     print_table(
         f"{result.rows} rows from {result.sites} sites",
         ["column", "missing", "mean ± deviation, or shares", "quartiles", ""],
-        [[f"{n}, {units[n]}" if units[n] else n, *_cells(result, n)] for n in result.columns],
-    )
-    rows = [(name, *row) for name in result.columns for row in result.labelled_by_outcome(name).items()]
-    if rows:
-        print_table(
-            f"Rows by {plain(result.dictionary['outcome'])}",
-            ["column", "", *map(plain, rows[0][2])],
-            [[name, code, *("hidden" if n is None else n for n in counts.values())] for name, code, counts in rows],
-        )
-
-
-def _cells(result: StatisticsResult, name: str) -> list[str]:
-    column = result.columns[name]
-    if column.hidden:
-        return ["", column.hidden, "", ""]
-    missing = column.missing_text(result.rows)
-    if column.counts:
-        shares = (f"{result.label(name, code)} {column.count_text(n)}" for code, n in column.counts.items())
-        return [missing, ", ".join(shares), "", ""]
-    most = max((n or 0 for n in column.histogram), default=0) or 1
-    bars = "".join("·" if n is None else " " if n == 0 else BARS[min(7, n * 8 // most)] for n in column.histogram)
-    quartiles = ", ".join(f"{value:g}" for value in column.quartiles)
-    return [missing, "hidden" if column.mean is None else " ± ".join(column.moment_texts), quartiles, bars]
-
-
-def _regression(fit: RegressionResult) -> None:
-    from murmur.studies.report import per
-
-    ratios = any(one.ratio is not None for one in fit.estimates)
-    rows = list[list[str]]()
-    for one in fit.estimates:
-        value, low, high = one.effect_texts
-        code = one.term.removeprefix(f"{one.column}: ")
-        term = one.term if code == one.term else f"{one.column}: {fit.label(one.column, code)}"
-        rows.append(
-            [
-                f"{term}, {per(one.unit)}" if one.unit else term,
-                value if one.ratio is None else f"{one.coefficient:.4g}",
-                f"{one.error:.3g}",
-                _p(one.p),
-                *["" if one.ratio is None else value] * ratios,
-                f"{low} to {high}",
-            ]
-        )
-    print_table(
-        f"{plain(fit.formula)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites",
-        ["term", "coefficient", "error", "p", *[fit.effect] * ratios, "95 % interval"],
         rows,
     )
+    _print_counts_by_outcome(result)
+
+
+def _print_counts_by_outcome(result: StatisticsResult) -> None:
+    """Print a row for each category of each column, with its count for each outcome; nothing if there are none."""
+    outcomes: list[str] = []
+    rows: list[list[object]] = []
+    for name in result.columns:
+        for category, count_by_outcome in result.labelled_by_outcome(name).items():
+            if not rows:  # all rows have the same outcomes
+                outcomes = list(count_by_outcome)
+            counts = ["hidden" if count is None else count for count in count_by_outcome.values()]
+            rows.append([name, category, *counts])
+
+    if rows:
+        print_table(f"Rows by {plain(result.dictionary['outcome'])}", ["column", "", *map(plain, outcomes)], rows)
+
+
+def _statistics_cells(result: StatisticsResult, name: str) -> list[str]:
+    """Return a column's four cells: its missing share, its mean and SD or its shares, quartiles, and histogram."""
+    column = result.columns[name]
+    if column.hidden:  # the reason why the whole column is suppressed
+        return ["", column.hidden, "", ""]
+
+    missing = column.missing_text(result.rows)
+    if column.counts:  # a column with categories
+        shares = (f"{result.label(name, code)} {column.count_text(count)}" for code, count in column.counts.items())
+        return [missing, ", ".join(shares), "", ""]
+
+    histogram = _draw_histogram(column.histogram)
+    quartiles = ", ".join(f"{quartile:g}" for quartile in column.quartiles)
+    mean_and_sd = "hidden" if column.mean is None else " ± ".join(column.moment_texts)
+    return [missing, mean_and_sd, quartiles, histogram]
+
+
+def _draw_histogram(counts: Sequence[int | None]) -> str:
+    """Return a character for each bin: a dot if it is suppressed, a space if it is empty, and otherwise a bar."""
+    largest_count = max((count or 0 for count in counts), default=0) or 1
+    bars = ""
+    for count in counts:
+        if count is None:
+            bars += "·"
+        elif count == 0:
+            bars += " "
+        else:
+            bars += BARS[min(7, count * 8 // largest_count)]
+    return bars
+
+
+def _print_regression(fit: RegressionResult) -> None:
+    """Print a regression's estimates, then its tests and the heterogeneity between sites, if it has them."""
+    _print_estimates(fit)
     for title, tests in (("Joint tests", fit.tests), ("Tests of proportional hazards", fit.proportional_hazards)):
         if tests:
-            print_table(title, ["term", "chi²", "df", "p"], [[t.term, f"{t.chi2:.2f}", t.df, _p(t.p)] for t in tests])
+            rows = [[test.term, f"{test.chi2:.2f}", test.df, _format_p(test.p)] for test in tests]
+            print_table(title, ["term", "chi²", "df", "p"], rows)
     if fit.heterogeneity:
-        rows = []
-        for one, sites in zip(fit.estimates, fit.heterogeneity, strict=True):
-            value, low, high = fit.random_effect_texts(sites)
-            rows.append([one.label, f"{sites.i2:.0%}", f"{sites.tau2:.3g}", _p(sites.p), f"{value} ({low} to {high})"])
-        header = ["term", "I²", "tau²", "p", f"random-effects {fit.effect}"]
-        print_table(f"Heterogeneity between {fit.heterogeneity[0].sites} sites", header, rows)
+        _print_heterogeneity(fit)
 
 
-def _calibration(model: RegressionResult | RiskModelResult) -> None:
-    if model.performance and len(groups := model.performance.calibration) > 1:
+def _print_estimates(fit: RegressionResult) -> None:
+    """Print a row for each term: its coefficient, standard error, p-value and confidence interval.
+
+    A term's effect is its ratio, such as an odds ratio, or else its coefficient. The interval is that of the effect.
+    Ratios get their own column if any term has one.
+    """
+    from murmur.studies.report import per
+
+    has_ratios = any(estimate.ratio is not None for estimate in fit.estimates)
+    rows = list[list[str]]()
+    for estimate in fit.estimates:
+        effect, low, high = estimate.effect_texts
+
+        # The term of a level is "column: code". Show the level's label instead of its code.
+        term = estimate.term
+        level_prefix = f"{estimate.column}: "
+        if term.startswith(level_prefix):
+            term = f"{estimate.column}: {fit.label(estimate.column, term.removeprefix(level_prefix))}"
+        if estimate.unit:
+            term = f"{term}, {per(estimate.unit)}"
+
+        coefficient = effect if estimate.ratio is None else f"{estimate.coefficient:.4g}"
+        row = [term, coefficient, f"{estimate.error:.3g}", _format_p(estimate.p)]
+        if has_ratios:
+            row.append("" if estimate.ratio is None else effect)
+        row.append(f"{low} to {high}")
+        rows.append(row)
+
+    title = f"{plain(fit.formula)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
+    header = ["term", "coefficient", "error", "p"]
+    if has_ratios:
+        header.append(fit.effect)
+    header.append("95 % interval")
+    print_table(title, header, rows)
+
+
+def _print_heterogeneity(fit: RegressionResult) -> None:
+    """Print for each term how much its effect differs between sites, and its random-effects estimate."""
+    rows = list[list[str]]()
+    for estimate, heterogeneity in zip(fit.estimates, fit.heterogeneity, strict=True):
+        effect, low, high = fit.random_effect_texts(heterogeneity)
+        rows.append(
+            [
+                estimate.label,
+                f"{heterogeneity.i2:.0%}",
+                f"{heterogeneity.tau2:.3g}",
+                _format_p(heterogeneity.p),
+                f"{effect} ({low} to {high})",
+            ]
+        )
+    header = ["term", "I²", "tau²", "p", f"random-effects {fit.effect}"]
+    print_table(f"Heterogeneity between {fit.heterogeneity[0].sites} sites", header, rows)
+
+
+def _print_calibration(model: RegressionResult | RiskModelResult) -> None:
+    """Print the predicted and observed risk by group, if the model has at least two groups."""
+    if not model.performance:
+        return
+    groups = model.performance.calibration
+    if len(groups) > 1:
         rows = [[group.rows, f"{group.expected:.1%}", f"{group.observed:.1%}"] for group in groups]
         print_table("Calibration", ["rows", "predicted", "observed"], rows)
 
 
-def _p(p: float) -> str:
-    return p_text(p, named=False)
+def _format_p(p_value: float) -> str:
+    return p_text(p_value, named=False)
 
 
-def _risk_model(model: RiskModelResult) -> None:
+def _print_risk_model(model: RiskModelResult) -> None:
+    """Print a risk model's columns, the most important first, each with its curve or else a bar for its importance."""
     title = f"{RISK_TITLES[model.kind]} for {plain(model.target)}: {model.rows} rows from {model.sites} sites"
-    rows = [
-        [name, f"{share:.0%}", _curve(model, name) if model.curves else BARS[-1] * round(share * 40)]
-        for name, share in sorted(model.importance.items(), key=lambda one: -one[1])
-        if name not in model.left_out
-    ]
+    by_importance = sorted(model.importance.items(), key=lambda name_and_share: -name_and_share[1])
+    rows = list[list[str]]()
+    for name, share in by_importance:
+        if name not in model.left_out:
+            drawing = _draw_curve(model, name) if model.curves else BARS[-1] * round(share * 40)
+            rows.append([name, f"{share:.0%}", drawing])
+
     if rows:
         return print_table(title, ["column", "importance", "added to the log-odds" if model.curves else ""], rows)
     out.print(f"[bold]{title}[/]", soft_wrap=True)
 
 
-def _curve(model: RiskModelResult, name: str) -> str:
-    """Categories with their effects; a number's curve as a sparkline between its ends."""
-    texts = [f"{label}: {effect:+.2f}" for label, effect in model.curves[name]]
+def _draw_curve(model: RiskModelResult, name: str) -> str:
+    """Return one line with what a column's bins add to the log-odds.
+
+    Categories, and numbers with fewer than three bins, are listed with their effects. Other numbers get a sparkline
+    between their first and last bins. The bin for missing values, which comes last, is not part of the sparkline.
+    """
+    bin_texts = [f"{label}: {effect:+.2f}" for label, effect in model.curves[name]]
     effects = [effect for label, effect in model.curves[name] if label != "missing"]
     if "categories" in model.dictionary["columns"][name] or len(effects) < 3:
-        return ", ".join(texts)
-    low = min(effects)
-    span = max(effects) - min(effects) or 1
-    line = "".join(BARS[round((effect - low) / span * 7)] for effect in effects[:: 1 + len(effects) // 16])
-    return f"{texts[0]} {line} {', '.join(texts[len(effects) - 1 :])}"
+        return ", ".join(bin_texts)
+
+    lowest = min(effects)
+    span = (max(effects) - lowest) or 1
+    step = 1 + len(effects) // 16  # at most 16 characters
+    sparkline = "".join(BARS[round((effect - lowest) / span * 7)] for effect in effects[::step])
+    last_and_missing = bin_texts[len(effects) - 1 :]
+    return f"{bin_texts[0]} {sparkline} {', '.join(last_and_missing)}"

@@ -13,38 +13,46 @@ if TYPE_CHECKING:
 
 
 def show_status(study: PublishedStudy, *, as_json: bool) -> None:
+    """Print whether each site is ready, the current release, and the ten newest runs; as JSON, with all runs."""
     sites = study.status()
     runs = study.runs()
     if as_json:
         rows = [site.model_dump(exclude={"obstacle"}) | {"ready": site.ready, "why": site.why()} for site in sites]
-        about = {"study": study.name, "sha256": study.sha256, "sites": rows, "runs": [run.id for run in runs]}
-        return print_json(about | study.model_dump(mode="json", include={"releases"}))
+        document = {"study": study.name, "sha256": study.sha256, "sites": rows, "runs": [run.id for run in runs]}
+        return print_json(document | study.model_dump(mode="json", include={"releases"}))
+
+    ready_count = sum(site.ready for site in sites)
     print_table(
-        f"{plain(study.name)}, {study.sha256[:12]}: {sum(site.ready for site in sites)} sites are ready",
+        f"{plain(study.name)}, {study.sha256[:12]}: {ready_count} sites are ready",
         ["site", "online", "", "yellow: to check or confirm"],
         [[site.site, site.online, site.why() or "ready", ", ".join(site.yellow)] for site in sites],
     )
-    if any(site.red and not site.obstacle for site in sites):
+    if any(site.red and not site.obstacle for site in sites):  # red columns are missing or don't fit at the site
         out.print("A site takes part in all analyses that don't need a column that doesn't fit there.", soft_wrap=True)
+
     for line in release_lines(study):
         out.print(plain(line), soft_wrap=True)
+
     for run in runs[:10]:
-        question = run.recipe.strategy.options.get("formula", run.recipe.strategy.name.removeprefix(ANALYSIS))
-        release = study.release_of(run.recipe.cohort.clients, run.recipe.strategy.options) or "-"
+        strategy = run.recipe.strategy
+        kind = strategy.name.removeprefix(ANALYSIS)
+        question = strategy.options.get("formula", kind)
+        release = study.release_of(run.recipe.cohort.clients, strategy.options) or "-"
         out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")
 
 
-def described(release: Release) -> str:
+def describe_release(release: Release) -> str:
+    """Return a line with a release's number and its sites."""
     return f"release {release.n}: all results are sums over {', '.join(release.sites)}"
 
 
 def release_lines(study: PublishedStudy) -> list[str]:
-    """The current release, and why later sites are left out."""
-    lines = [described(release) for release in study.releases[-1:]]
-    if late := study.late_sites(study.status()):
+    """Return up to two lines: the current release, and why sites that came later are left out of it."""
+    lines = [describe_release(release) for release in study.releases[-1:]]
+    if late_sites := study.late_sites(study.status()):
         lines.append(
-            f"not in release {study.releases[-1].n}: {', '.join(late)}. A result with one more site, minus a result "
-            f"without it, would reveal that site's sums. {FEWEST_SITES} or more new sites can join together: murmur "
-            f"study release {study.name}"
+            f"not in release {study.releases[-1].n}: {', '.join(late_sites)}. A result with one more site, minus a "
+            f"result without it, would reveal that site's sums. {FEWEST_SITES} or more new sites can join together: "
+            f"murmur study release {study.name}"
         )
     return lines
