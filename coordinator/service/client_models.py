@@ -36,8 +36,6 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
 def contributed_version(service: Service, client: str, reference: str) -> VersionView:
     """Return the promoted or final version that a reference names, if the client contributed to it.
 
-    Otherwise, return the newest earlier version of the same run that the client contributed to.
-
     Args:
         service: The coordinator's service.
         client: The client that asks.
@@ -45,12 +43,12 @@ def contributed_version(service: Service, client: str, reference: str) -> Versio
             where NAME stands for the newest finished run with this name.
 
     Raises:
-        NotFound: There is no such version, or the client contributed neither to it nor to an earlier one. The error is
-            the same in both cases, so that a client can't probe for other models.
+        NotFound: There is no such version, or the client did not contribute to it. The error is the same in both
+            cases, so that a client can't probe for other models.
     """
     for run_id, n in _candidate_versions(service, reference):
-        for version in service.versions(run_id, n=n):  # all versions up to n, newest first
-            if client in version.who:
+        for version in service.versions(run_id, n=n, most=1):
+            if version.n == n and client in version.who:
                 return version
     raise NotFound(f"{client} has not contributed to a finished or promoted model {reference!r}")
 
