@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.columns import Column
@@ -23,7 +24,7 @@ from murmur.tables.values import Value
 
 from .families import Family
 from .formulas.expressions import Array as Array
-from .formulas.expressions import Columns, Variable, number, variable
+from .formulas.expressions import Columns, Variable, require_number, variable
 from .formulas.formula import MOST_TERMS, Effect, Formula, parse_formula
 from .likelihood import Sample
 from .result import modelled_event
@@ -32,7 +33,14 @@ from .result import modelled_event
 
 
 class Factor(NamedTuple):
-    """A number, the indicator of a category, or one of a spline's pieces, of which the first is the number itself."""
+    """One multiplicand of a term: a number, the indicator of a category, or one piece of a spline.
+
+    Attributes:
+        variable: The variable that it is computed from.
+        category: The category that it indicates; empty for a number.
+        piece: Its position among a spline's basis functions. Piece 0 is the number itself.
+        knots: The spline's knots; empty if the variable is not a spline.
+    """
 
     variable: Variable
     category: str = ""
@@ -41,23 +49,41 @@ class Factor(NamedTuple):
 
     @property
     def suffix(self) -> str:
-        return f": {self.category}" if self.category else f" (spline {self.piece + 1})" if self.knots else ""
-
-    def of(self, values: Array) -> Array:
-        """Splines are restricted cubic ones: Harrell 2015, "Regression Modeling Strategies", section 2.4.5."""
+        """The text after the variable's name in the name of a term."""
         if self.category:
-            return np.where(np.isnan(values), np.nan, values == self.variable.column.categories.index(self.category))
+            return f": {self.category}"
+        if self.knots:
+            return f" (spline {self.piece + 1})"
+        return ""
+
+    def transform(self, values: Array) -> Array:
+        """Return the factor's (N,) values from those of its variable. Missing values stay NaN.
+
+        Splines are restricted cubic ones, which are linear beyond the outer knots. Their cubic pieces are divided by
+        the squared distance between the outer knots, so that they have the variable's unit.
+
+        Source: Harrell 2015, "Regression Modeling Strategies", section 2.4.5.
+        """
+        if self.category:
+            index = self.variable.column.categories.index(self.category)
+            return np.where(np.isnan(values), np.nan, values == index)
         if not self.piece:
             return values
-        knot, before, last = self.knots[self.piece - 1], *self.knots[-2:]
-        own, second, third = (np.maximum(values - at, 0) ** 3 for at in (knot, before, last))
-        tail = (second * (last - knot) - third * (before - knot)) / (last - before)
-        return (own - tail) / (last - self.knots[0]) ** 2
+
+        def cube_beyond(knot: float) -> Array:
+            return np.maximum(values - knot, 0) ** 3
+
+        knot = self.knots[self.piece - 1]
+        second_last, last = self.knots[-2:]
+        # Beyond the last knot, `tail` cancels the cubic and the quadratic part.
+        tail = cube_beyond(second_last) * (last - knot) - cube_beyond(last) * (second_last - knot)
+        tail = tail / (last - second_last)
+        return (cube_beyond(knot) - tail) / (last - self.knots[0]) ** 2
 
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One column of the design: (product of the factors - centre) / width. The constant has no factors."""
+    """One column of the design matrix: (product of the factors - centre) / width. The intercept has no factors."""
 
     factors: tuple[Factor, ...] = ()
     centre: float = 0.0
@@ -65,28 +91,36 @@ class Term:
 
     @property
     def column(self) -> str:
-        """The name of its variable or interaction."""
-        return ":".join(one.variable.name for one in self.factors)
+        """The name of its variable or interaction, as in "age:sex"; empty for the intercept."""
+        return ":".join(factor.variable.name for factor in self.factors)
 
     @property
     def name(self) -> str:
-        return " × ".join(one.variable.name + one.suffix for one in self.factors) or "constant"
+        """Its name in results, as in "age × sex: male"."""
+        return " × ".join(factor.variable.name + factor.suffix for factor in self.factors) or "constant"
 
     @property
     def categorical(self) -> bool:
-        return all(one.category for one in self.factors)
+        """Whether all its factors are indicators of categories, so that it is 0 or 1."""
+        return all(factor.category for factor in self.factors)
 
     def of(self, columns: Columns, rows: int) -> Array:
-        """(N,), with NaN for what is missing."""
-        factors = (one.of(one.variable.values(columns)) for one in self.factors)
-        return (math.prod(factors, start=np.ones(rows)) - self.centre) / self.width
+        """Return the term's (N,) scaled values for a table with this number of rows. Missing values are NaN."""
+        factor_values = (factor.transform(factor.variable.values(columns)) for factor in self.factors)
+        return (math.prod(factor_values, start=np.ones(rows)) - self.centre) / self.width
 
 
 @dataclass(frozen=True, slots=True)
 class Design:
-    """terms: the constant first, also if the formula has none. row_weights: the variable that weights rows.
+    """Everything that a site needs to turn its table into the numbers of a regression.
 
-    unused: the categories that have no term and are not the reference, by variable.
+    Attributes:
+        family: The family of regression.
+        formula: The parsed formula.
+        outcome: The outcome as a term: the indicator of the event, or a number. Only a linear regression scales it.
+        terms: The columns of the design matrix. The intercept comes first, even if the formula has none.
+        row_weights: The variable that weights the rows, if there is one.
+        unused: The categories that have no term and are not the reference, by variable.
     """
 
     family: Family
@@ -98,103 +132,143 @@ class Design:
 
     @property
     def variables(self) -> tuple[Variable, ...]:
-        """All that a complete row has."""
+        """All variables that a complete row has."""
         return tuple(filter(None, (self.row_weights, *self.formula.everything)))
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The study's columns in it."""
-        return tuple(dict.fromkeys(name for one in self.variables for name in one.columns))
+        """The study's columns that these variables need, each once."""
+        return tuple(dict.fromkeys(name for variable in self.variables for name in variable.columns))
 
     @property
     def binary(self) -> bool:
+        """Whether the outcome has two categories."""
         return self.outcome.categorical
 
     @property
     def references(self) -> dict[str, str]:
-        """The reference category of each variable that has one."""
-        coded = [(term.column, one) for term in self.terms for one in term.factors if one.category]
-        firsts = ((effect, one._replace(category=_categories(one.variable, self.unused)[0])) for effect, one in coded)
-        return {one.variable.name: one.category for effect, one in firsts if (effect, one) not in coded}
+        """The reference category by variable. A variable has one if an effect has no term for its first category."""
+        indicators = [(term.column, factor) for term in self.terms for factor in term.factors if factor.category]
+        references: dict[str, str] = {}
+        for effect_name, factor in indicators:
+            first_category = _used_categories(factor.variable, self.unused)[0]
+            if (effect_name, factor._replace(category=first_category)) not in indicators:
+                references[factor.variable.name] = first_category
+        return references
 
     def without(self, unused: Mapping[str, Sequence[str]]) -> Design:
-        """The design without these categories."""
-        return replace(self, terms=_terms(self.formula, unused), unused=unused)
+        """Return the design without these categories, which are listed by variable."""
+        return replace(self, terms=_build_terms(self.formula, unused), unused=unused)
 
     def inputs(self, columns: Columns, rows: int) -> Array:
-        """(N, P), with NaN for what is missing. columns: as `encoded` gives them."""
+        """Return the (N, P) design matrix for encoded columns with this number of rows. Missing values are NaN."""
         return np.stack([term.of(columns, rows) for term in self.terms], axis=1)
 
     @property
     def baseline(self) -> str:
-        """Without a constant, the column whose categories take its place, so that they are no comparisons."""
-        columns = (term.column for term in self.terms[1:] if term.categorical and not self.formula.constant)
-        return next(columns, "")
+        """The name of the effect whose categories replace a removed intercept, or empty if there is none.
+
+        Each of its categories has a term, so their coefficients are levels of the outcome and not comparisons.
+        """
+        if self.formula.constant:
+            return ""
+        return next((term.column for term in self.terms[1:] if term.categorical), "")
 
     def offset(self, columns: Columns, rows: int) -> Array:
-        """(N,), on the scale of the scaled outcome."""
-        return sum((one.values(columns) for one in self.formula.offsets), np.zeros(rows)) / self.outcome.width
+        """Return the (N,) sum of the formula's offsets, on the scale of the scaled outcome."""
+        total = sum((offset.values(columns) for offset in self.formula.offsets), np.zeros(rows))
+        return total / self.outcome.width
 
-    def sample(self, columns: Columns, people: Array, kept: Array) -> Sample:
-        """The rows of an (N,) mask, all of them complete."""
-        columns = {name: columns[name][kept] for name in self.columns}
-        rows = int(kept.sum())
-        formula = self.formula
-        optional = ((self.row_weights, 1.0), (formula.time, 0.0), (formula.entry, -np.inf))
-        parts = [self.inputs(columns, rows), self.outcome.of(columns, rows), self.offset(columns, rows)]
-        parts += [one.values(columns) if one else np.full(rows, default) for one, default in optional]
-        return Sample(*map(torch.from_numpy, (*parts, people[kept])))
+    def sample(self, columns: Columns, people: Array, complete_rows: Array) -> Sample:
+        """Return the tensors from which a site computes its likelihood.
+
+        Args:
+            columns: The site's encoded columns.
+            people: (N,) the number of each row's person.
+            complete_rows: The (N,) mask of the rows to use. They must have a value in every variable.
+        """
+        columns = {name: columns[name][complete_rows] for name in self.columns}
+        rows = int(complete_rows.sum())
+
+        def values_or(default: float, variable: Variable | None) -> Tensor:
+            return torch.from_numpy(variable.values(columns) if variable else np.full(rows, default))
+
+        return Sample(
+            x=torch.from_numpy(self.inputs(columns, rows)),
+            y=torch.from_numpy(self.outcome.of(columns, rows)),
+            offset=torch.from_numpy(self.offset(columns, rows)),
+            share=values_or(1.0, self.row_weights),
+            time=values_or(0.0, self.formula.time),
+            entry=values_or(-np.inf, self.formula.entry),
+            people=torch.from_numpy(people[complete_rows]),
+        )
 
 
 def parse(text: str, study: Study, family: Family, row_weights: str = "") -> Design:
-    """The design of a formula. study: a run's dictionary, as `plan` makes it. Raises OperatorError."""
+    """Return the design of a regression.
+
+    Args:
+        text: The formula.
+        study: A run's dictionary, as `plan` makes it. It says which category is the event, and names the time for a
+            Cox regression whose formula has no `Surv`.
+        family: The family of regression.
+        row_weights: The column or expression that weights the rows, or empty.
+
+    Raises:
+        OperatorError: The formula is invalid, has nothing to estimate, or does not suit the family.
+    """
     formula = parse_formula(text, study)
-    outcome = formula.outcome
-    categories = formula.outcome.column.categories
-    if len(categories) > 2:
-        raise OperatorError(f"{outcome.name} has {len(categories)} categories: an outcome is a number or has two")
-    rates = categories and formula.offsets and family.rates  # of events for the time of the offset
-    if (family.binary != bool(categories) and not rates) or (formula.time and not family.timed):
-        remedy = "use --family risk-ratio, or an offset" if categories and family.rates else "omit --family"
-        raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome.name}: {remedy}")
-    if categories:
-        explained = Term((Factor(outcome, categories[-1] if outcome.derived else modelled_event(study, outcome.name)),))
-    else:
-        factors = (Factor(number(outcome)),)
-        explained = _term(factors, centred=formula.constant) if family.gaussian else Term(factors)
+    _check_outcome(formula, family)
+    outcome = _outcome_term(formula, study, family)
+
     if family.timed and not (formula.constant and formula.effects):
         raise OperatorError("a Cox regression has no constant to fit or to remove: list its terms with +")
     if family.timed and not formula.time:
-        formula = replace(formula, time=_time(study, formula))
+        formula = replace(formula, time=_study_time(study, formula))
     if not formula.constant and not formula.effects:
         raise OperatorError(f"{text!r} has nothing to estimate: add a term")
-    weights = number(variable(row_weights, study)) if row_weights else None
-    return Design(family, formula, explained, _terms(formula, {}), weights)
+
+    weights = require_number(variable(row_weights, study)) if row_weights else None
+    return Design(family, formula, outcome, _build_terms(formula, {}), weights)
 
 
 def formula_columns(text: str, study: Study) -> tuple[str, list[str]]:
-    """The outcome and the other columns of a formula for curves, trees or a network. Raises OperatorError."""
+    """Return the names of the outcome and of the predictors in a formula for curves, trees or a network.
+
+    Raises:
+        OperatorError: The formula is more than a sum of columns, has too many terms, or has a number without a range.
+    """
     formula = parse_formula(text, study)
-    names = [one.name for one in formula.variables]
-    plain = all(len(effect) == 1 for effect in formula.effects) and len(formula.everything) == len(names) + 1
-    if not plain or formula.knots or any(one.derived for one in formula.everything):
+    predictors = [variable.name for variable in formula.variables]
+
+    has_only_main_effects = all(len(effect) == 1 for effect in formula.effects)
+    has_offset_or_time = len(formula.everything) != len(predictors) + 1
+    has_derived = any(variable.derived for variable in formula.everything)
+    if not has_only_main_effects or has_offset_or_time or formula.knots or has_derived:
         raise OperatorError("curves, trees and networks find shapes themselves: list columns with + between them")
-    _terms(formula, {})
-    return formula.outcome.name, names
+
+    _build_terms(formula, {})  # only for its checks
+    return formula.outcome.name, predictors
 
 
 def encoded(column: Column, values: Sequence[Value]) -> Array:
-    """(N,) numbers: categories by their number in the study, dates by their day, NaN for what is missing."""
+    """Return a column's values as (N,) numbers.
+
+    A category becomes its position in the dictionary, from 0, a date its ordinal day, and a missing value NaN.
+    """
     if column.type == "date":
         values = [None if value is None else date.fromisoformat(str(value)).toordinal() for value in values]
+
     if column.categories:
-        places = {category: float(at) for at, category in enumerate(column.categories)}
-        return np.array([np.nan if value is None else places[str(value)] for value in values], np.float64)
-    return np.array([np.nan if value is None else float(value) for value in values], np.float64)
+        positions = {category: float(index) for index, category in enumerate(column.categories)}
+        numbers = [np.nan if value is None else positions[str(value)] for value in values]
+    else:
+        numbers = [np.nan if value is None else float(value) for value in values]
+    return np.array(numbers, np.float64)
 
 
 def scaled(column: Column, encoded: Array) -> Array:
-    """A column by itself: numbers from -1 to 1 by their range, categories as they are."""
+    """Return a number's encoded values scaled so that its range is -1 to 1. Categories stay as they are."""
     if column.categories:
         return encoded
     assert column.range, "only numbers with a range are scaled"
@@ -202,7 +276,35 @@ def scaled(column: Column, encoded: Array) -> Array:
     return (encoded - (low + high) / 2) / ((high - low) / 2)
 
 
-def _time(study: Study, formula: Formula) -> Variable:
+def _check_outcome(formula: Formula, family: Family) -> None:
+    """Raise OperatorError unless the family can model the formula's left side."""
+    outcome = formula.outcome
+    categories = outcome.column.categories
+    if len(categories) > 2:
+        raise OperatorError(f"{outcome.name} has {len(categories)} categories: an outcome is a number or has two")
+
+    # With the time at risk as an offset, a family for counts can also model the rate of a binary event.
+    models_rate = categories and formula.offsets and family.rates
+    has_wrong_type = family.binary != bool(categories) and not models_rate
+    has_unusable_time = formula.time and not family.timed
+    if has_wrong_type or has_unusable_time:
+        remedy = "use --family risk-ratio, or an offset" if categories and family.rates else "omit --family"
+        raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome.name}: {remedy}")
+
+
+def _outcome_term(formula: Formula, study: Study, family: Family) -> Term:
+    """Return the outcome as a term: the indicator of the event, or a number, which a linear regression scales."""
+    outcome = formula.outcome
+    if outcome.column.categories:
+        event = outcome.column.categories[-1] if outcome.derived else modelled_event(study, outcome.name)
+        return Term((Factor(outcome, event),))
+
+    factors = (Factor(require_number(outcome)),)
+    return _scaled_term(factors, has_intercept=formula.constant) if family.gaussian else Term(factors)
+
+
+def _study_time(study: Study, formula: Formula) -> Variable:
+    """Return the dictionary's follow-up time for a formula that names none, or raise OperatorError."""
     if not study.time:
         raise OperatorError(f"{study.name} has no time column: set time = … in study.toml, or use --time")
     time = variable(study.time, study)
@@ -211,40 +313,77 @@ def _time(study: Study, formula: Formula) -> Variable:
     return time
 
 
-def _categories(one: Variable, unused: Mapping[str, Sequence[str]]) -> list[str]:
-    """Those that are used, the reference first."""
-    used = [code for code in one.column.categories if code not in unused.get(one.name, ())]
-    return sorted(used, key=lambda code: code != one.reference)
+def _used_categories(variable: Variable, unused: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return a variable's categories without the unused ones, with the reference first."""
+    used = [code for code in variable.column.categories if code not in unused.get(variable.name, ())]
+    return sorted(used, key=lambda code: code != variable.reference)
 
 
-def _terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple[Term, ...]:
-    """As in R, a variable has no reference category in an effect whose other variables are not an effect themselves."""
+def _build_terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple[Term, ...]:
+    """Return the columns of the design matrix: the intercept, then the terms of each effect.
+
+    An effect has a term for each combination of its variables' categories and spline pieces. As in R, a variable's
+    reference category is left out only if the model already has the effect without that variable. For a main effect,
+    that is the intercept. So `sex` has one term, but in `age:sex` without `age`, each sex has its own slope.
+
+    Raises:
+        OperatorError: There are too many terms, or a number has no range.
+    """
     terms = [Term()]
-    present = [set[Variable]()] * formula.constant
+    earlier_effects: list[set[Variable]] = []  # the empty set stands for the intercept
+    if formula.constant:
+        earlier_effects.append(set())
 
-    def factors(one: Variable, effect: Effect) -> list[Factor]:
-        if one.column.categories:
-            return [Factor(one, code) for code in _categories(one, unused)[{*effect} - {one} in present :]]
-        knots = tuple(formula.knots.get(one.name, ()))
-        return [Factor(one, "", piece, knots) for piece in range(max(1, len(knots) - 1))]
+    def factors_of(variable: Variable, effect: Effect) -> list[Factor]:
+        if variable.column.categories:
+            categories = _used_categories(variable, unused)
+            if set(effect) - {variable} in earlier_effects:
+                categories = categories[1:]
+            return [Factor(variable, category) for category in categories]
+
+        knots = tuple(formula.knots.get(variable.name, ()))
+        piece_count = max(1, len(knots) - 1)
+        return [Factor(variable, piece=piece, knots=knots) for piece in range(piece_count)]
 
     for effect in formula.effects:
-        choices = [factors(one, effect) for one in effect]
+        choices = [factors_of(variable, effect) for variable in effect]
         if len(terms) + math.prod(map(len, choices)) > MOST_TERMS:
             raise OperatorError(f"a formula can have {MOST_TERMS} terms, counting each category: leave out some")
-        terms += [_term(chosen[::-1], centred=formula.constant) for chosen in product(*choices[::-1])]
-        present += [{*effect}, set()] if len(effect) == 1 and terms[-1].categorical else [{*effect}]
+
+        # Reversing twice makes the first variable vary fastest, as in R.
+        for reversed_factors in product(*choices[::-1]):
+            terms.append(_scaled_term(reversed_factors[::-1], has_intercept=formula.constant))
+
+        earlier_effects.append(set(effect))
+        if len(effect) == 1 and terms[-1].categorical:
+            earlier_effects.append(set())  # if the model has no intercept, these categories replace it
     return tuple(terms)
 
 
-def _term(factors: tuple[Factor, ...], *, centred: bool) -> Term:
-    ends = [1.0]
-    for one in (factor for factor in factors if not factor.category):
-        if not (span := number(one.variable).column.range):
+def _scaled_term(factors: tuple[Factor, ...], *, has_intercept: bool) -> Term:
+    """Return the term for a product of factors, scaled by the dictionary's ranges to about -1 to 1.
+
+    Only a single number as the study has it is also centred, and only if an intercept can absorb the shift. Derived
+    numbers are not, because their range can be far wider than their values.
+
+    Raises:
+        OperatorError: A number has no range.
+    """
+    corners = [1.0]  # the product at each combination of the ends of the numbers' ranges
+    for factor in factors:
+        if factor.category:
+            continue
+        value_range = require_number(factor.variable).column.range
+        if not value_range:
             raise OperatorError(
-                f"{one.variable.name} has no range in the study, which sites need for scaling: add range = [low, high]"
+                f"{factor.variable.name} has no range in the study, which sites need for scaling: "
+                "add range = [low, high]"
             )
-        ends = [end * other for end in ends for other in one.of(np.array(span)).tolist()]
-    if len(ends) == 2 and len(factors) == 1 and centred and not (factors[0].variable.derived or factors[0].piece):
-        return Term(factors, (ends[0] + ends[1]) / 2, (ends[1] - ends[0]) / 2)
-    return Term(factors, width=max(map(abs, ends)) or 1.0)  # a derived range can be far wider than the values
+        ends = factor.transform(np.array(value_range)).tolist()
+        corners = [corner * end for corner in corners for end in ends]
+
+    is_single_number = len(corners) == 2 and len(factors) == 1
+    if is_single_number and has_intercept and not (factors[0].variable.derived or factors[0].piece):
+        low, high = corners
+        return Term(factors, centre=(low + high) / 2, width=(high - low) / 2)
+    return Term(factors, width=max(map(abs, corners)) or 1.0)

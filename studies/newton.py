@@ -1,4 +1,4 @@
-"""Newton's method at the server: the next weights from the summed likelihood of the current ones."""
+"""Newton's method at the server: the next coefficients from the summed likelihood of the current ones."""
 
 from __future__ import annotations
 
@@ -11,25 +11,32 @@ from murmur.protocol.errors import OperatorError
 
 from .likelihood import Likelihood
 
-# Bounds of the Newton decrement: the squared distance to the estimate, in standard errors.
+# Bounds on the Newton decrement, which is the squared distance to the estimate, in standard errors.
 CONVERGED = 1e-16
-ROUNDED = 1e-10  # if it no longer shrinks, rounding errors are the cause
+CONVERGED_IF_STALLED = 1e-10  # if it no longer shrinks below this, rounding errors are the cause
 NEAR = 1e-4  # from here, each step squares it, unless the estimate is infinite
-SLOW = 0.2  # ratio of two decrements; it is 1 / e on the way to infinity
+STALLED_RATIO = 0.2  # of two successive decrements; the ratio is 1 / e on the way to infinity
 
 MOST_STEPS = 40
-NOISE = 1e-6  # relative rise of the deviance that does not count
-SHORTER = 0.25  # factor for a step that was too long
+DEVIANCE_NOISE = 1e-6  # relative rise of the deviance that does not count
+BACKTRACKING = 0.25  # factor for a step that was too long
 
 
 class Verdict(Enum):
+    """What a step has shown. INFINITE means that there is no finite estimate, as when a term separates the outcomes."""
+
     CONTINUE = auto()
     CONVERGED = auto()
     INFINITE = auto()
 
 
 class Newton:
-    """state: keeps the last accepted weights, their deviance and decrement, and the step from them, between rounds."""
+    """Newton's method with backtracking, one step for each sum over the sites.
+
+    Args:
+        state: What the caller keeps between rounds; empty at first. It is updated in place with the last accepted
+            coefficients (`weights`), their `deviance` and `decrement`, and the step from them (`move`).
+    """
 
     def __init__(self, state: dict[str, Tensor]) -> None:
         self._state = state
@@ -41,28 +48,44 @@ class Newton:
 
     @property
     def weights(self) -> Tensor:
-        """The weights to try next, or the estimate."""
+        """The coefficients to try next, or the estimate after the verdict CONVERGED."""
         return self._state["weights"] + self.move
 
-    def step(self, weights: Tensor, summed: Likelihood, dispersion: float) -> Verdict:
-        """Take a step from these weights, or shorten the one that led to them if they fit worse than the last.
+    def step(self, coefficients: Tensor, likelihood: Likelihood, dispersion: float) -> Verdict:
+        """Take a step from these coefficients. If they fit worse than the last, shorten the step that led to them.
 
-        dispersion: the variance of the residuals in a linear regression, otherwise 1.
+        Args:
+            coefficients: The coefficients that the sites have just evaluated.
+            likelihood: Their likelihood, summed over the sites.
+            dispersion: What the decrement is divided by: the variance of the residuals in a linear regression,
+                otherwise 1, or the mean weight of weighted rows.
+
+        Raises:
+            OperatorError: Predictions are extreme before the first step, which only an offset can cause.
         """
         state = self._state
-        deviance = summed.deviance
-        if summed.extreme and "move" not in state:
+        deviance = likelihood.deviance
+        if likelihood.extreme and "move" not in state:
             raise OperatorError("the offset is too large: it is usually a logarithm, as in offset(log(days))")
-        if summed.extreme or deviance > state.get("deviance", torch.inf) + NOISE * (1 + deviance):
-            state["move"] = self.move * SHORTER
+
+        fits_worse = deviance > state.get("deviance", torch.inf) + DEVIANCE_NOISE * (1 + deviance)
+        if likelihood.extreme or fits_worse:
+            state["move"] = self.move * BACKTRACKING
             return Verdict.CONTINUE
-        move, singular = torch.linalg.solve_ex(summed.information, summed.score)
-        if singular:
-            state.setdefault("move", summed.score)
+
+        move, is_singular = torch.linalg.solve_ex(likelihood.information, likelihood.score)
+        if is_singular:
+            state.setdefault("move", likelihood.score)
             return Verdict.INFINITE
-        decrement = summed.score @ move / dispersion
-        stalled = decrement > SLOW * state.get("decrement", torch.inf)
-        state.update(weights=weights, deviance=deviance, decrement=decrement, move=move)
-        if abs(decrement) <= (ROUNDED if stalled else CONVERGED):
+
+        decrement = likelihood.score @ move / dispersion
+        stalled = decrement > STALLED_RATIO * state.get("decrement", torch.inf)
+        state.update(weights=coefficients, deviance=deviance, decrement=decrement, move=move)
+
+        tolerance = CONVERGED_IF_STALLED if stalled else CONVERGED
+        if abs(decrement) <= tolerance:
             return Verdict.CONVERGED
-        return Verdict.INFINITE if decrement < 0 or (stalled and decrement <= NEAR) else Verdict.CONTINUE
+        # A negative decrement means that the information matrix is no longer positive definite.
+        if decrement < 0 or (stalled and decrement <= NEAR):
+            return Verdict.INFINITE
+        return Verdict.CONTINUE

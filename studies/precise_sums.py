@@ -11,22 +11,29 @@ from torch import Tensor
 
 from murmur import Sent, Tensors
 
-FRACTION = "fraction/"
+FRACTION = "fraction/"  # the prefix of the tensors with the fractions
 
 
 def declare(shapes: Mapping[str, tuple[int, ...]], most: float) -> dict[str, Sent]:
-    """For `Algorithm.sends`. most: a bound on the values at one site."""
-    whole = {name: Sent(shape, most) for name, shape in shapes.items()}
-    return whole | {FRACTION + name: Sent(shape, 1.0) for name, shape in shapes.items()}
+    """Return the declaration, for `Algorithm.sends`, of what `split` makes of tensors with these shapes.
+
+    Args:
+        shapes: The shape of each tensor, by name.
+        most: A bound on the magnitude of the values at one site.
+    """
+    whole_parts = {name: Sent(shape, most) for name, shape in shapes.items()}
+    fractions = {FRACTION + name: Sent(shape, 1.0) for name, shape in shapes.items()}
+    return whole_parts | fractions
 
 
 def split(**values: Tensor) -> Tensors:
-    """What a site sends for these values."""
-    whole = {name: value.round() for name, value in values.items()}
-    return Tensors(whole | {FRACTION + name: value - whole[name] for name, value in values.items()})
+    """Return what a site sends for these tensors: the nearest whole numbers, and the remaining fractions."""
+    whole_parts = {name: value.round() for name, value in values.items()}
+    fractions = {FRACTION + name: value - whole_parts[name] for name, value in values.items()}
+    return Tensors(whole_parts | fractions)
 
 
 def join(total: Tensors) -> Tensors:
-    """The sums over all sites, with the two parts of each added."""
-    whole = {name: value for name, value in total.items() if not name.startswith(FRACTION)}
-    return Tensors({name: value + total.get(FRACTION + name, 0) for name, value in whole.items()})
+    """Add the summed fractions to the summed whole parts. Tensors that were not split stay as they are."""
+    whole_parts = {name: value for name, value in total.items() if not name.startswith(FRACTION)}
+    return Tensors({name: value + total.get(FRACTION + name, 0) for name, value in whole_parts.items()})

@@ -1,4 +1,4 @@
-"""A fitted regression in the study's own units: coefficients, errors, intervals, p-values, ratios and tests."""
+"""A fitted regression in the study's own units: coefficients, standard errors, intervals, p-values, ratios, tests."""
 
 from __future__ import annotations
 
@@ -13,145 +13,221 @@ from torch import Tensor
 from murmur.protocol.fit_checks import JointTest
 from murmur.protocol.study_results import NOTES, Estimate, Fit
 
-from .design import Array, Design, Factor
+from .design import Array, Design, Factor, Term
 from .families import family_named
 
 # P = terms
 
-LEVEL, NORMAL_REACH = 0.95, 1.959963984540054  # of intervals, and the standard errors that it spans on each side
+LEVEL = 0.95  # of confidence intervals
+NORMAL_REACH = 1.959963984540054  # the standard errors on each side of such an interval, for a normal distribution
 
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """weights (P,), covariance (P, P): for scaled columns. A constant without a variance has no estimate.
+    """The estimate of a regression, for the design's scaled terms.
 
-    freedom: the residual degrees of freedom for t and F tests; 0 for large-sample tests.
+    Attributes:
+        design: The design, without the categories that have no rows.
+        coefficients: (P,) the coefficients, the intercept first.
+        covariance: (P, P) their covariance. An intercept whose variance is 0 has no estimate.
+        freedom: The residual degrees of freedom for t and F tests, or 0 for large-sample tests.
     """
 
     design: Design
-    weights: Array
+    coefficients: Array
     covariance: Array
     freedom: int
 
     def estimates(self) -> list[Estimate]:
-        """The terms in the dictionary's units."""
+        """Return each term's estimate in the dictionary's units, with its Wald interval and its two-sided p-value.
+
+        These use the t distribution if there are residual degrees of freedom, otherwise the normal distribution. An
+        intercept without an estimate is left out.
+        """
         from scipy import special  # scipy.stats takes a second to import
 
-        design = self.design
-        terms = list[Estimate]()
-        back = np.diag([1 / term.width for term in design.terms])
-        back[0, 1:] = [-term.centre / term.width for term in design.terms[1:]]
-        back *= design.outcome.width
-        weights = back @ self.weights
-        errors = np.sqrt(np.diag(back @ self.covariance @ back.T))
-        weights[0] += design.outcome.centre
-        cdf = partial(special.stdtr, self.freedom) if self.freedom else special.ndtr
-        reach = float(special.stdtrit(self.freedom, (1 + LEVEL) / 2)) if self.freedom else NORMAL_REACH
-        for term, weight, error in zip(design.terms, weights.tolist(), errors.tolist(), strict=True):
-            if not term.factors and not self.covariance[0, 0]:
+        coefficients, standard_errors = self._unscale()
+        if self.freedom:
+            cdf = partial(special.stdtr, self.freedom)
+            critical_value = float(special.stdtrit(self.freedom, (1 + LEVEL) / 2))
+        else:
+            cdf = special.ndtr
+            critical_value = NORMAL_REACH
+
+        estimates = list[Estimate]()
+        for term, coefficient, standard_error in zip(self.design.terms, coefficients, standard_errors, strict=True):
+            is_intercept = not term.factors
+            if is_intercept and not self.covariance[0, 0]:
                 continue
-            low = weight - reach * error
-            high = weight + reach * error
-            has_ratio = not design.family.gaussian and bool(term.column)
-            ratio, ratio_low, ratio_high = map(_exp, (weight, low, high)) if has_ratio else (None, None, None)
-            label = " × ".join(map(_label, term.factors)) or term.name
-            if has_ratio and term.column == design.baseline:
-                label += f" ({design.family.effect.removesuffix(' ratio')}, not a ratio)"
-            terms.append(
+
+            low = coefficient - critical_value * standard_error
+            high = coefficient + critical_value * standard_error
+            has_ratio = not self.design.family.gaussian and bool(term.column)
+            estimates.append(
                 Estimate(
                     term=term.name,
                     column=term.column,
-                    label=label,
-                    unit=", ".join(one.variable.column.unit for one in term.factors if _has_unit(one)),
-                    coefficient=weight,
-                    error=error,
-                    p=float(2 * cdf(-abs(weight / error))),
+                    label=self._term_label(term, has_ratio),
+                    unit=", ".join(factor.variable.column.unit for factor in term.factors if _has_unit(factor)),
+                    coefficient=coefficient,
+                    error=standard_error,
+                    p=float(2 * cdf(-abs(coefficient / standard_error))),
                     low=low,
                     high=high,
-                    ratio=ratio,
-                    ratio_low=ratio_low,
-                    ratio_high=ratio_high,
+                    ratio=_capped_exp(coefficient) if has_ratio else None,
+                    ratio_low=_capped_exp(low) if has_ratio else None,
+                    ratio_high=_capped_exp(high) if has_ratio else None,
                 )
             )
-        return terms
+        return estimates
 
     def tests(self) -> list[JointTest]:
-        """Wald tests of the effects with several terms, and of the curved part of splines."""
+        """Return Wald tests that all terms of an effect are 0, and that all curved pieces of a spline are.
+
+        The statistic is b' V⁻¹ b, for the terms' coefficients b with the covariance V. It is compared with a chi²
+        distribution, or, if there are residual degrees of freedom, divided by the number of terms for an F test.
+        An effect with one term needs no joint test. Neither does one whose categories replace the intercept.
+        """
         from scipy import special
 
-        groups = dict[str, list[int]]()
+        terms_by_test = dict[str, list[int]]()
+        for index, term in enumerate(self.design.terms):
+            terms_by_test.setdefault(term.column, []).append(index)
+            if any(factor.piece for factor in term.factors):
+                terms_by_test.setdefault(f"{term.column}, nonlinear", []).append(index)
+
         tests = list[JointTest]()
-        for at, term in enumerate(self.design.terms):
-            groups.setdefault(term.column, []).append(at)
-            if any(one.piece for one in term.factors):
-                groups.setdefault(f"{term.column}, nonlinear", []).append(at)
-        for name, places in groups.items():
-            if ((df := len(places)) > 1 and name != self.design.baseline) or name.endswith(", nonlinear"):
-                own = self.weights[places]
-                chi2 = float(own @ np.linalg.solve(self.covariance[np.ix_(places, places)], own))
+        for name, terms in terms_by_test.items():
+            df = len(terms)
+            has_several_comparisons = df > 1 and name != self.design.baseline
+            if has_several_comparisons or name.endswith(", nonlinear"):
+                coefficients = self.coefficients[terms]
+                covariance = self.covariance[np.ix_(terms, terms)]
+                chi2 = float(coefficients @ np.linalg.solve(covariance, coefficients))
                 p = float(special.fdtrc(df, self.freedom, chi2 / df)) if self.freedom else chi2_p(chi2, df)
                 tests.append(JointTest(term=name, chi2=chi2, df=df, p=p))
         return tests
 
+    def _unscale(self) -> tuple[list[float], list[float]]:
+        """Return the coefficients and their standard errors for the terms and the outcome in their own units.
+
+        A scaled term is (x - centre) / width. So the coefficient of x is the scaled one divided by the width, and the
+        centre moves into the intercept. This is a linear map A, under which the covariance V becomes A V A'.
+        """
+        design = self.design
+        to_units = np.diag([1 / term.width for term in design.terms])
+        to_units[0, 1:] = [-term.centre / term.width for term in design.terms[1:]]
+        to_units *= design.outcome.width
+
+        coefficients = to_units @ self.coefficients
+        coefficients[0] += design.outcome.centre
+        standard_errors = np.sqrt(np.diag(to_units @ self.covariance @ to_units.T))
+        return coefficients.tolist(), standard_errors.tolist()
+
+    def _term_label(self, term: Term, has_ratio: bool) -> str:
+        """Return a term's name for readers. A category that replaces the intercept has odds or a rate, not a ratio."""
+        label = " × ".join(map(_factor_label, term.factors)) or term.name
+        if has_ratio and term.column == self.design.baseline:
+            label += f" ({self.design.family.effect.removesuffix(' ratio')}, not a ratio)"
+        return label
+
 
 def hazard_tests(
-    estimates: Sequence[Estimate], information: Tensor, trend: Tensor, times: Tensor, events: int
+    estimates: Sequence[Estimate], information: Tensor, trend: Tensor, time_sums: Tensor, events: int
 ) -> list[JointTest]:
-    """Whether scaled Schoenfeld residuals change with time. Grambsch and Therneau 1994, doi:10.1093/biomet/81.3.515.
+    """Test a Cox regression for proportional hazards: whether its scaled Schoenfeld residuals change with time.
 
-    trend: (P,), the sum of residual times time. times: the sums of the events' times and of their squares.
+    With the trend u, the information matrix I, and the variance v of the events' times, the chi² statistic of term j
+    is (I⁻¹ u)ⱼ² / ((I⁻¹)ⱼⱼ v). That of all terms together is u' I⁻¹ u / v.
+
+    Source: Grambsch and Therneau 1994, "Proportional Hazards Tests and Diagnostics Based on Weighted Residuals",
+    doi:10.1093/biomet/81.3.515.
+
+    Args:
+        estimates: The terms, for their names.
+        information: Their (P, P) information matrix at the estimate.
+        trend: (P,) the sum over the events of the Schoenfeld residual multiplied by the time.
+        time_sums: The sum of the events' times, and the sum of their squares.
+        events: The number of events.
+
+    Returns:
+        A test for each term, and last one for all terms. There are none if all events are at one time.
     """
-    variation = float(times[1] - times[0] ** 2 / events) / events
-    if variation <= 1e-12 * float(times[1]) / events:  # all events at one time
+    time_sum, square_sum = time_sums
+    time_variance = float(square_sum - time_sum**2 / events) / events
+    if time_variance <= 1e-12 * float(square_sum) / events:
         return []
-    inverse = information.inverse()
-    each = ((inverse @ trend).square() / inverse.diagonal() / variation).tolist()
-    tests = [(one.term, chi2, 1) for one, chi2 in zip(estimates, each, strict=True)]
-    tests.append(("all terms", float(trend @ inverse @ trend) / variation, len(each)))
-    return [JointTest(term=term, chi2=chi2, df=df, p=chi2_p(chi2, df)) for term, chi2, df in tests]
+
+    covariance = information.inverse()
+    chi2_by_term = ((covariance @ trend).square() / covariance.diagonal() / time_variance).tolist()
+    overall_chi2 = float(trend @ covariance @ trend) / time_variance
+
+    statistics = [(estimate.term, chi2, 1) for estimate, chi2 in zip(estimates, chi2_by_term, strict=True)]
+    statistics.append(("all terms", overall_chi2, len(chi2_by_term)))
+    return [JointTest(term=term, chi2=chi2, df=df, p=chi2_p(chi2, df)) for term, chi2, df in statistics]
 
 
 def chi2_p(chi2: float, df: int) -> float:
+    """Return the p-value of a chi² statistic with `df` degrees of freedom."""
     from scipy import special
 
     return float(special.chdtrc(df, chi2))
 
 
 def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]) -> list[str]:
-    """The labels of the terms whose interval excludes 0 in one fit only, or on different sides."""
+    """Return the labels of the terms whose interval excludes 0 in one fit only, or on different sides."""
+
+    def conclusion(estimate: Estimate) -> tuple[bool, bool]:
+        return estimate.low > 0, estimate.high < 0
+
     pairs = zip(pooled, adjusted, strict=True)
-    return [one.label for one, other in pairs if (one.low > 0, one.high < 0) != (other.low > 0, other.high < 0)]
+    return [before.label for before, after in pairs if conclusion(before) != conclusion(after)]
 
 
 def method(design: Design, errors: str, *, site_effects: bool) -> str:
-    """Sentences for the methods of a paper."""
+    """Return sentences for a paper's methods about what is special in a regression; empty if nothing is.
+
+    Args:
+        design: The regression's design.
+        errors: The kind of standard errors, such as "robust".
+        site_effects: Whether each site had its own intercept.
+    """
     formula = design.formula
-    weights = design.row_weights
-    sentences = (
-        design.family.method,
-        formula.entry and f"Rows were at risk after {formula.entry.name}.",
-        site_effects and not design.family.timed and "Each site had its own intercept.",
-        *(f"{one.name} was an offset." for one in formula.offsets),
-        *(
-            f"{name} was a restricted cubic spline with knots at {', '.join(f'{knot:g}' for knot in knots)}."
-            for name, knots in formula.knots.items()
-        ),
-        weights and f"Rows were weighted by {weights.name}.",
-        NOTES.get(f"{errors}_errors"),
-    )
-    return " ".join(one for one in sentences if one)
+    sentences = [design.family.method]
+    if formula.entry:
+        sentences.append(f"Rows were at risk after {formula.entry.name}.")
+    if site_effects and not design.family.timed:
+        sentences.append("Each site had its own intercept.")
+    for offset in formula.offsets:
+        sentences.append(f"{offset.name} was an offset.")
+    for name, knots in formula.knots.items():
+        knots_text = ", ".join(f"{knot:g}" for knot in knots)
+        sentences.append(f"{name} was a restricted cubic spline with knots at {knots_text}.")
+    if design.row_weights:
+        sentences.append(f"Rows were weighted by {design.row_weights.name}.")
+    sentences.append(NOTES.get(f"{errors}_errors", ""))
+    return " ".join(filter(None, sentences))
 
 
 def paragraph(fit: Fit) -> str:
-    """A regression in the words of a paper's results section."""
+    """Return a regression in the words of a paper's results: its data, its notes, its method and its effects."""
     family = family_named(fit.family)
-    effects = "; ".join(f"{one.label} {one.text}" for one in fit.estimates if one.column or len(fit.estimates) == 1)
-    elsewhere = ("rows", "event", "to_check", "site_effects", "weights", f"{fit.errors}_errors")
-    sentences = (
+    opening = (
         f"A {family.title} regression for {fit.target} was fitted to {fit.rows} complete rows from {fit.sites} sites"
-        + (f" with {fit.events} events." if fit.event else "."),
-        *(NOTES[key].format(**values) for key, values in fit.note_values() if key not in elsewhere),
-        NOTES["to_check"].format(columns=", ".join(map(fit.label, fit.to_check))) if fit.to_check else "",
+    )
+    opening += f" with {fit.events} events." if fit.event else "."
+
+    in_other_sentences = ("rows", "event", "to_check", "site_effects", "weights", f"{fit.errors}_errors")
+    notes = [NOTES[key].format(**values) for key, values in fit.note_values() if key not in in_other_sentences]
+    if fit.to_check:
+        notes.append(NOTES["to_check"].format(columns=", ".join(map(fit.label, fit.to_check))))
+
+    # The intercept is only reported if it is the whole model.
+    reported = [estimate for estimate in fit.estimates if estimate.column or len(fit.estimates) == 1]
+    effects = "; ".join(f"{estimate.label} {estimate.text}" for estimate in reported)
+    sentences = (
+        opening,
+        *notes,
         fit.method or family.method,
         "Only masked sums over all sites were shared (Murmur, federated Newton's method).",
         f"{family.effect.capitalize()}s with 95 % confidence intervals: {effects}.",
@@ -160,15 +236,18 @@ def paragraph(fit: Fit) -> str:
 
 
 def per(unit: str) -> str:
-    """What a coefficient is for: one of the unit."""
-    return f"per {unit.removesuffix('s') if unit in ('years', 'months', 'weeks', 'days', 'hours') else unit}"
+    """Return what a coefficient refers to, as in "per year" or "per mmol/L"."""
+    singular = unit.removesuffix("s") if unit in ("years", "months", "weeks", "days", "hours") else unit
+    return f"per {singular}"
 
 
 def _has_unit(factor: Factor) -> bool:
+    """Return whether a factor's coefficient is per unit of its variable, which those of a spline are not."""
     return bool(factor.variable.column.unit) and not factor.knots
 
 
-def _label(factor: Factor) -> str:
+def _factor_label(factor: Factor) -> str:
+    """Return a factor's name for readers, as in "Sex: Male" or "Age, per year"."""
     column = factor.variable.column
     name = column.label or factor.variable.name
     if factor.category:
@@ -176,5 +255,6 @@ def _label(factor: Factor) -> str:
     return f"{name}, {per(column.unit)}" if _has_unit(factor) else name + factor.suffix
 
 
-def _exp(value: float) -> float:
+def _capped_exp(value: float) -> float:
+    """Return the exponential, capped so that it does not overflow."""
     return math.exp(min(value, 700.0))

@@ -20,33 +20,62 @@ from murmur.tables.study import Study
 # N = rows
 
 Array = np.ndarray[Any, Any]
-Columns = Mapping[str, Array]
+Columns = Mapping[str, Array]  # (N,) numbers by column; categories are numbered from 0, and missing values are NaN
 
 CONDITION = Column(type="yes/no")
 MOST_CATEGORIES = 64  # of `cut` and `factor`
 MOST_DAYS = 50_000.0  # between two dates of a life
+_GRID_POINTS = 33  # values of each operand at which a function is tried, to find the range of its result
+
+# By operator or function, and number of operands.
 _ARITHMETIC: dict[tuple[str, int], Callable[..., Array]] = {
-    ("+", 2): np.add, ("-", 2): np.subtract, ("*", 2): np.multiply, ("/", 2): np.divide, ("^", 2): np.power,
-    ("-", 1): np.negative, ("log", 1): np.log, ("log2", 1): np.log2, ("log10", 1): np.log10, ("log1p", 1): np.log1p,
-    ("exp", 1): np.exp, ("sqrt", 1): np.sqrt, ("abs", 1): np.abs, ("pmin", 2): np.minimum, ("pmax", 2): np.maximum,
-}  # fmt: skip
+    ("+", 2): np.add,
+    ("-", 2): np.subtract,
+    ("*", 2): np.multiply,
+    ("/", 2): np.divide,
+    ("^", 2): np.power,
+    ("-", 1): np.negative,
+    ("log", 1): np.log,
+    ("log2", 1): np.log2,
+    ("log10", 1): np.log10,
+    ("log1p", 1): np.log1p,
+    ("exp", 1): np.exp,
+    ("sqrt", 1): np.sqrt,
+    ("abs", 1): np.abs,
+    ("pmin", 2): np.minimum,
+    ("pmax", 2): np.maximum,
+}
 _COMPARE = dict(
     zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
 )
-_FUNCTIONS = {  # with their arguments; ? marks an optional one
-    **{name: " ".join("xy"[:count]) for name, count in _ARITHMETIC if name.isalnum()},
-    "I": "x", "cut": "x breaks right?", "factor": "x", "relevel": "x ref", "days": "start end", "ifelse": "test yes no",
-    "is.na": "x", "spline": "x knots", "offset": "x",
-}  # fmt: skip
+
+# The parameters of each function. A question mark makes one optional.
+_FUNCTIONS = {
+    **{name: "x" if count == 1 else "x y" for name, count in _ARITHMETIC if name.isalnum()},
+    "I": "x",
+    "cut": "x breaks right?",
+    "factor": "x",
+    "relevel": "x ref",
+    "days": "start end",
+    "ifelse": "test yes no",
+    "is.na": "x",
+    "spline": "x knots",
+    "offset": "x",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A column of the study, or values that are computed from some.
+    """A column of the study, or values that are computed from its columns.
 
-    column: its type, categories and range. columns: the study's that it needs. bounded: whether all values are in the
-    range; that of log(x) is only typical if x can be 0. inner: the steps of computing a number.
-    reference: the category to compare with; by default the first.
+    Attributes:
+        name: The column's name, or the expression as it was written.
+        column: Its type, categories and range.
+        columns: The study's columns that it needs. A constant needs none.
+        compute: Computes its values from these columns. `values` calls it.
+        bounded: Whether all values are within the range. If x can be 0, the range of log(x) is only typical.
+        inner: The intermediate variables of a computed number, which disclosure control also checks.
+        reference: The reference category. If it is empty, the first category is the reference.
     """
 
     name: str
@@ -59,164 +88,281 @@ class Variable:
 
     @property
     def derived(self) -> bool:
+        """Whether it is computed, rather than a column of the study as it is."""
         return self.columns != (self.name,)
 
     def values(self, columns: Columns) -> Array:
-        """(N,), as `encoded` gives them. What is not defined, such as log(0), is missing."""
+        """Return the (N,) values, encoded like the columns. An undefined value, such as log(0), is missing (NaN)."""
         with np.errstate(all="ignore"):
             values = np.asarray(self.compute(columns), np.float64)
         return np.where(np.isfinite(values), values, np.nan)
 
 
 def variable(text: str, study: Study) -> Variable:
-    """The variable for a column's name or an expression. Raises OperatorError."""
-    return variable_of(Node("name", text) if text in study.columns else read(text), study)
+    """Return the variable for a column's name or an expression, or raise OperatorError."""
+    node = Node("name", text) if text in study.columns else read(text)
+    return variable_of(node, study)
 
 
 def variable_of(node: Node, study: Study) -> Variable:
-    """The same for a tree."""
-    if not (compiled := _compile(node, study)).columns:
+    """Return the variable for a parsed expression. Raise OperatorError if it is invalid or uses no column."""
+    compiled = _compile(node, study)
+    if not compiled.columns:
         raise OperatorError(f"{node.source} names no column of {study.name}")
     return compiled
 
 
 def derived_columns(variables: Iterable[Variable]) -> dict[str, dict[str, Any]]:
-    """For `Result.derived`."""
-    return {one.name: one.column.model_dump(mode="json", exclude_defaults=True) for one in variables if one.derived}
+    """Return the definitions of the derived variables as JSON values, by name, for `Result.derived`."""
+    return {
+        variable.name: variable.column.model_dump(mode="json", exclude_defaults=True)
+        for variable in variables
+        if variable.derived
+    }
 
 
-def condition(one: Variable) -> Variable:
-    """The variable, if it is 1 for yes and 0 for no. Raises OperatorError."""
-    if one.column.categories != CONDITION.categories:
-        example = f'== "{one.column.categories[0]}"' if one.column.categories else "> 0"
-        raise OperatorError(f"{one.name} is not a condition: compare it, as in {one.name} {example}")
-    return one
+def require_condition(variable: Variable) -> Variable:
+    """Return the variable if it is a condition, which is 1 for yes and 0 for no. Otherwise raise OperatorError."""
+    categories = variable.column.categories
+    if categories != CONDITION.categories:
+        example = f'== "{categories[0]}"' if categories else "> 0"
+        raise OperatorError(f"{variable.name} is not a condition: compare it, as in {variable.name} {example}")
+    return variable
 
 
-def number(one: Variable) -> Variable:
-    """The variable, if it is a number or a condition, which counts as 0 or 1. Raises OperatorError."""
-    if one.column.type not in ("number", "whole") and one.column.categories != CONDITION.categories:
-        remedy = "use days(start, end)" if one.column.type == "date" else "compare it with =="
-        raise OperatorError(f"{one.name} is a {one.column.type}, not a number: {remedy}")
-    return one
+def require_number(variable: Variable) -> Variable:
+    """Return the variable if it is a number, or a condition, which counts as 0 or 1. Otherwise raise OperatorError."""
+    column = variable.column
+    if column.type not in ("number", "whole") and column.categories != CONDITION.categories:
+        remedy = "use days(start, end)" if column.type == "date" else "compare it with =="
+        raise OperatorError(f"{variable.name} is a {column.type}, not a number: {remedy}")
+    return variable
 
 
-def arguments(call: Node) -> dict[str, Node]:
-    """A call's arguments by name, in the function's order. Raises OperatorError."""
+def bind_arguments(call: Node) -> dict[str, Node]:
+    """Return a call's arguments by the names of the function's parameters, in the order of the parameters.
+
+    As in R, named arguments are matched first, and the others fill the remaining parameters from left to right.
+
+    Raises:
+        OperatorError: There is no such function, or the arguments don't match its parameters.
+    """
     if call.value in ("mi", "mice", "impute"):
         raise OperatorError("Murmur has no multiple imputation: regressions use complete rows, and count the others")
     if call.value not in _FUNCTIONS:
         raise OperatorError(f"there is no function {call.value}: use {', '.join(_FUNCTIONS)}")
+
     signature = _FUNCTIONS[call.value].split()
-    names = [name.rstrip("?") for name in signature]
-    given = {part.key: part for part in call.parts if part.key}
-    free = [name for name in names if name not in given]
-    given |= dict(zip(free, (part for part in call.parts if not part.key), strict=False))
-    if len(given) < len(call.parts) or not {*names} >= given.keys() >= {*names} & {*signature}:
-        raise OperatorError(f"{call.source}: write it as {call.value}({', '.join(names)})")
-    return {name: given[name] for name in names if name in given}
+    parameters = [name.rstrip("?") for name in signature]
+    required = {name for name in signature if not name.endswith("?")}
+
+    arguments = {part.key: part for part in call.parts if part.key}
+    positional = [part for part in call.parts if not part.key]
+    unbound = [name for name in parameters if name not in arguments]
+    arguments |= dict(zip(unbound, positional, strict=False))
+
+    has_surplus = len(arguments) < len(call.parts)  # too many arguments, or a name twice
+    has_unknown = not arguments.keys() <= set(parameters)
+    lacks_required = not required <= arguments.keys()
+    if has_surplus or has_unknown or lacks_required:
+        raise OperatorError(f"{call.source}: write it as {call.value}({', '.join(parameters)})")
+    return {name: arguments[name] for name in parameters if name in arguments}
 
 
-def rising(node: Node, fewest: int) -> list[float]:
-    """The numbers of a list. Raises OperatorError."""
-    numbers = [_literal(part) for part in (node.parts if node.kind == "list" else [node])]
-    if not fewest <= len(numbers) < MOST_CATEGORIES or any(a >= b for a, b in pairwise(numbers)):
+def rising_numbers(node: Node, fewest: int) -> list[float]:
+    """Return the numbers of a list, such as breaks or knots. A single number counts as a list.
+
+    Raises:
+        OperatorError: There are fewer than `fewest` numbers or too many, or they don't rise strictly.
+    """
+    entries = node.parts if node.kind == "list" else [node]
+    numbers = [_literal_number(entry) for entry in entries]
+    is_rising = all(earlier < later for earlier, later in pairwise(numbers))
+    if not fewest <= len(numbers) < MOST_CATEGORIES or not is_rising:
         raise OperatorError(f"{node.source}: list {fewest} to {MOST_CATEGORIES - 1} rising numbers, as in [60, 70, 80]")
     return numbers
 
 
 def _compile(node: Node, study: Study) -> Variable:
-    named = arguments(node) if node.kind == "call" else {}
-    sign = node.value if named else node.kind
-    parts = [*named.values()] or node.parts
-    if sign == "name":
-        return _column(node.value, study)
-    if sign == "number":
+    """Turn a parsed expression into a variable, recursively, and check the types of its operands.
+
+    Calls and operators are treated alike: both are an operation with operands. No data is read here. The variable
+    carries a function that sites later apply to their columns.
+
+    Raises:
+        OperatorError: The expression names an unknown column, or an operand does not suit its operation.
+    """
+    if node.kind == "call":
+        arguments = bind_arguments(node)
+        operation = node.value
+        operands = tuple(arguments.values())
+    else:
+        arguments = {}
+        operation = node.kind
+        operands = node.parts
+
+    if operation == "name":
+        return _column_variable(node.value, study)
+    if operation == "number":
         return _constant(node.value, float(node.value), Column())
-    if sign in ("text", "list", "~", ":", "spline", "offset"):
+    if operation in ("text", "list", "~", ":", "spline", "offset"):
         raise OperatorError(f"{node.source} can't be used here: a column, a number or a condition is needed")
-    if sign in COMPARISONS and parts[0].kind in ("text", "number"):
-        sign = sign.translate(str.maketrans("<>", "><"))
-        parts = parts[::-1]
-    first = _compile(parts[0], study)
-    match sign:
-        case "I":
+
+    if operation in COMPARISONS and operands[0].kind in ("text", "number"):
+        # Put the literal on the right: 60 < age becomes age > 60.
+        operation = operation.translate(str.maketrans("<>", "><"))
+        operands = operands[::-1]
+
+    first = _compile(operands[0], study)
+    match operation:
+        case "I":  # as in R, it only keeps a formula from reading arithmetic as terms
             return first
         case "relevel":
-            return replace(first, reference=first.column.categories[_level(first, parts[1])])
+            reference = first.column.categories[_category_index(first, operands[1])]
+            return replace(first, reference=reference)
         case "factor":
             return first if first.column.categories else _factor(node, first)
         case "cut":
-            return _cut(node, number(first), named)
+            return _cut(node, require_number(first), arguments)
         case "is.na":
-            return _derived(node, CONDITION, np.isnan, [first], keep_missing=False)
-        case "in":  # as in R, a missing value is in no list
-            listed = parts[1].parts if parts[1].kind == "list" else parts[1:]
-            codes = [_level(first, one) if first.column.categories else _literal(one) for one in listed]
-            return _derived(node, CONDITION, lambda x: np.isin(x, codes), [first], keep_missing=False)
-        case _ if sign in COMPARISONS:
-            return _derived(node, CONDITION, _COMPARE[sign], _compared(node, first, parts[1], study))
+            return _derive(node, CONDITION, np.isnan, [first], keep_missing=False)
+        case "in":
+            return _membership(node, first, operands[1])
+        case _ if operation in COMPARISONS:
+            sides = _comparison_sides(node, first, operands[1], study)
+            return _derive(node, CONDITION, _COMPARE[operation], sides)
         case _:
-            return _combined(node, sign, [first, *(_compile(part, study) for part in parts[1:])])
+            others = [_compile(operand, study) for operand in operands[1:]]
+            return _combine(node, operation, [first, *others])
 
 
-def _combined(node: Node, sign: str, operands: Sequence[Variable]) -> Variable:
-    if sign == "!":
-        return _derived(node, CONDITION, np.logical_not, [condition(operands[0])])
-    if sign in ("&", "|"):  # one side can decide, even if the other is missing
-        decisive = float(sign == "|")
+def _membership(node: Node, variable: Variable, choices: Node) -> Variable:
+    """Return the condition that a variable has one of the listed values. As in R, a missing value is in no list."""
+    entries = choices.parts if choices.kind == "list" else [choices]
+    if variable.column.categories:
+        codes = [_category_index(variable, entry) for entry in entries]
+    else:
+        codes = [_literal_number(entry) for entry in entries]
+    return _derive(node, CONDITION, lambda values: np.isin(values, codes), [variable], keep_missing=False)
 
-        def decide(x: Array, y: Array) -> Array:
-            return np.where((x == decisive) | (y == decisive), decisive, (x + y) / 2)
 
-        return _derived(node, CONDITION, decide, [*map(condition, operands)], keep_missing=False)
-    if sign in ("days", "-") and [one.column.type for one in operands] == ["date", "date"]:
-        span = Column(type="whole", unit="days", range=(-MOST_DAYS, MOST_DAYS))
-        return _derived(node, span, np.subtract, operands[:: -1 if sign == "days" else 1])
-    if sign == "days":
+def _combine(node: Node, operation: str, operands: Sequence[Variable]) -> Variable:
+    """Return the variable for a logical operation, a difference of two dates, or arithmetic on compiled operands."""
+    if operation == "!":
+        return _derive(node, CONDITION, np.logical_not, [require_condition(operands[0])])
+    if operation in ("&", "|"):
+        return _and_or(node, operation, operands)
+
+    if operation in ("days", "-") and [operand.column.type for operand in operands] == ["date", "date"]:
+        duration = Column(type="whole", unit="days", range=(-MOST_DAYS, MOST_DAYS))
+        end_and_start = operands[::-1] if operation == "days" else operands  # days(start, end) is end - start
+        return _derive(node, duration, np.subtract, end_and_start)
+    if operation == "days":
         raise OperatorError(f"{node.source}: both columns must be dates")
-    if sign == "ifelse":
-        condition(operands[0])
-    function = _choose if sign == "ifelse" else _ARITHMETIC[sign, len(operands)]
-    grids = [_grid(number(one)) for one in operands]
+
+    return _arithmetic(node, operation, operands)
+
+
+def _and_or(node: Node, operation: str, operands: Sequence[Variable]) -> Variable:
+    """Return the condition a & b, or a | b. As in R, one side can decide even if the other is missing."""
+    decisive = 1.0 if operation == "|" else 0.0
+
+    def decide(left: Array, right: Array) -> Array:
+        is_decided = (left == decisive) | (right == decisive)
+        # Otherwise both sides are equal, or one is missing. Their mean is right in either case.
+        return np.where(is_decided, decisive, (left + right) / 2)
+
+    conditions = [require_condition(operand) for operand in operands]
+    return _derive(node, CONDITION, decide, conditions, keep_missing=False)
+
+
+def _arithmetic(node: Node, operation: str, operands: Sequence[Variable]) -> Variable:
+    """Return the number that `ifelse` or an entry of `_ARITHMETIC` computes from the operands.
+
+    Sites scale a number by its range, which must not depend on their data. So the range is found by trying the
+    function on a grid over the operands' ranges. If a trial is not finite, as for log(0), the result is not `bounded`.
+    """
+    if operation == "ifelse":
+        require_condition(operands[0])
+        function = _if_else
+    else:
+        function = _ARITHMETIC[operation, len(operands)]
+
+    grids = [_grid(require_number(operand)) for operand in operands]
     with np.errstate(all="ignore"):
-        samples = function(*np.meshgrid(*grids))
-    finite = samples[np.isfinite(samples)]
-    span = (float(finite.min()), float(finite.max())) if len(finite) and finite.min() < finite.max() else None
-    derived = _derived(node, Column(range=span), function, operands, keep_missing=sign != "ifelse")
-    inner = [step for one in operands if one.columns for step in (one, *one.inner)]
-    if sign in ("pmin", "pmax", "abs"):  # beside the plain number, these single out the rows beyond their bend
-        sides = [*operands, _constant("0", 0.0, Column())][:2]
-        inner.append(_derived(replace(node, source=" < ".join(one.name for one in sides)), CONDITION, np.less, sides))
-    return replace(derived, bounded=derived.bounded and len(finite) == samples.size, inner=tuple(inner))
+        trials = function(*np.meshgrid(*grids))
+    finite = trials[np.isfinite(trials)]
+    value_range = None
+    if len(finite) and finite.min() < finite.max():
+        value_range = (float(finite.min()), float(finite.max()))
+
+    derived = _derive(node, Column(range=value_range), function, operands, keep_missing=operation != "ifelse")
+    bounded = derived.bounded and len(finite) == trials.size
+    return replace(derived, bounded=bounded, inner=_inner_variables(node, operation, operands))
 
 
-def _choose(test: Array, yes: Array, no: Array) -> Array:
+def _inner_variables(node: Node, operation: str, operands: Sequence[Variable]) -> tuple[Variable, ...]:
+    """Return the intermediate variables of a computation, without constants, for disclosure control to check."""
+    inner: list[Variable] = []
+    for operand in operands:
+        if operand.columns:
+            inner += [operand, *operand.inner]
+
+    if operation in ("pmin", "pmax", "abs"):
+        # Together with the number itself, these functions single out the rows beyond their bend. So the condition
+        # that divides the rows at the bend counts as a step too.
+        left = operands[0]
+        right = _constant("0", 0.0, Column()) if operation == "abs" else operands[1]
+        comparison = replace(node, source=f"{left.name} < {right.name}")
+        inner.append(_derive(comparison, CONDITION, np.less, [left, right]))
+    return tuple(inner)
+
+
+def _if_else(test: Array, yes: Array, no: Array) -> Array:
+    """Choose `yes` or `no` for each row. The result is missing where the test is."""
     return np.where(test == 1, yes, np.where(test == 0, no, np.nan))
 
 
-def _grid(one: Variable) -> Array:
-    """Values across a variable's range; none if it has no range."""
-    if not one.columns:
-        return one.values({}).reshape(1)
-    if not (span := (0.0, 1.0) if one.column.categories else one.column.range):
+def _grid(variable: Variable) -> Array:
+    """Return evenly spaced values across a variable's range, and the value in it that is nearest to 0.
+
+    A constant has only its value, and a variable without a range has none.
+    """
+    if not variable.columns:
+        return variable.values({}).reshape(1)
+
+    value_range = (0.0, 1.0) if variable.column.categories else variable.column.range
+    if not value_range:
         return np.zeros(0)
-    return np.append(np.linspace(*span, 33), np.clip(0.0, *span))
+    low, high = value_range
+    return np.append(np.linspace(low, high, _GRID_POINTS), np.clip(0.0, low, high))
 
 
-def _derived(
+def _derive(
     node: Node, column: Column, function: Callable[..., Any], operands: Sequence[Variable], *, keep_missing: bool = True
 ) -> Variable:
+    """Return the variable that applies a function to the values of other variables.
+
+    Args:
+        node: The expression, whose text becomes the variable's name.
+        column: The type, categories and range of the result.
+        function: Takes the (N,) values of each operand.
+        operands: The variables that it is applied to.
+        keep_missing: Whether the result is missing wherever an operand is. If False, the function decides.
+    """
+
     def compute(columns: Columns) -> Array:
-        values = [one.values(columns) for one in operands]
-        return np.where(keep_missing & reduce(np.logical_or, map(np.isnan, values)), np.nan, function(*values))
+        values = [operand.values(columns) for operand in operands]
+        any_missing = reduce(np.logical_or, map(np.isnan, values))
+        return np.where(keep_missing & any_missing, np.nan, function(*values))
 
-    needed = tuple(dict.fromkeys(name for one in operands for name in one.columns))
-    bounded = bool(column.categories) or all(one.bounded for one in operands)
-    return Variable(node.source, column, needed, compute, bounded)
+    needed_columns = tuple(dict.fromkeys(name for operand in operands for name in operand.columns))
+    bounded = bool(column.categories) or all(operand.bounded for operand in operands)
+    return Variable(node.source, column, needed_columns, compute, bounded)
 
 
-def _column(name: str, study: Study) -> Variable:
+def _column_variable(name: str, study: Study) -> Variable:
+    """Return the variable for a column, or raise OperatorError if the study has none that formulas may use."""
     if name not in study.columns:
         raise OperatorError(f"{name!r}: there is no such column; {study.name} has {', '.join(study.columns)}")
     if name == study.person:
@@ -230,66 +376,122 @@ def _constant(name: str, value: float, column: Column) -> Variable:
     return Variable(name, column, (), lambda _: value)
 
 
-def _literal(node: Node) -> float:
+def _literal_number(node: Node) -> float:
+    """Return the value of a number as it is written, which may have a minus sign, or raise OperatorError."""
     if node.kind == "-" and len(node.parts) == 1:
-        return -_literal(node.parts[0])
+        return -_literal_number(node.parts[0])
     if node.kind != "number":
         raise OperatorError(f"{node.source} is not a number")
     return float(node.value)
 
 
-def _level(one: Variable, node: Node) -> int:
-    """The number of the category that a code or a label names."""
-    if not (categories := one.column.categories):
-        raise OperatorError(f"{one.name} has no categories: use cut() or factor()")
-    codes = {**YES_NO, "TRUE": "yes", "FALSE": "no"} if categories == CONDITION.categories else {}
-    labels = [*one.column.labels.values()]
-    codes |= {label: code for code, label in one.column.labels.items() if labels.count(label) == 1}
-    text = node.source if node.parts else node.value
-    if (code := text if text in categories else codes.get(text) or codes.get(text.lower())) not in categories:
-        raise OperatorError(f"{one.name} has no category {text!r}; it has {', '.join(categories)}")
+def _category_index(variable: Variable, node: Node) -> int:
+    """Return the position, from 0, of the variable's category that a node names.
+
+    A category can be named by its code, or by a label that no other category has. A condition also accepts the usual
+    spellings of yes and no.
+
+    Raises:
+        OperatorError: The variable has no such category.
+    """
+    categories = variable.column.categories
+    if not categories:
+        raise OperatorError(f"{variable.name} has no categories: use cut() or factor()")
+
+    code_by_alias: dict[str, str] = {}
+    if categories == CONDITION.categories:
+        code_by_alias = {**YES_NO, "TRUE": "yes", "FALSE": "no"}
+    labels = [*variable.column.labels.values()]
+    code_by_alias |= {label: code for code, label in variable.column.labels.items() if labels.count(label) == 1}
+
+    text = node.source if node.parts else node.value  # a code such as -1 is parsed as an operator with an operand
+    if text in categories:
+        return categories.index(text)
+    code = code_by_alias.get(text) or code_by_alias.get(text.lower())
+    if code not in categories:
+        raise OperatorError(f"{variable.name} has no category {text!r}; it has {', '.join(categories)}")
     return categories.index(code)
 
 
-def _compared(node: Node, first: Variable, other: Node, study: Study) -> list[Variable]:
-    if first.column.categories:
+def _comparison_sides(node: Node, left: Variable, right_node: Node, study: Study) -> list[Variable]:
+    """Return both sides of the comparison `node` as variables whose encoded values can be compared.
+
+    The left side decides how the right one is read. Next to categories it names a category, or else another column.
+    Next to a date, a text is a date.
+
+    Raises:
+        OperatorError: The sides are of different kinds, or categories are compared by order.
+    """
+    if left.column.categories:
         if node.kind not in ("==", "!="):
             raise OperatorError(f"{node.source}: compare categories with ==, != or in, and join conditions with &")
-        if other.kind != "name" or other.value not in study.columns or other.value in first.column.categories:
-            return [first, _constant(other.source, _level(first, other), first.column)]
-    if first.column.type == "date" and other.kind == "text":
+        names_column = right_node.kind == "name" and right_node.value in study.columns
+        if not names_column or right_node.value in left.column.categories:
+            return [left, _constant(right_node.source, _category_index(left, right_node), left.column)]
+
+    if left.column.type == "date" and right_node.kind == "text":
         try:
-            return [first, _constant(other.source, date.fromisoformat(other.value).toordinal(), first.column)]
+            day = date.fromisoformat(right_node.value).toordinal()
         except ValueError:
-            raise OperatorError(f'{other.source} is not a date: write it as "2024-12-31"') from None
-    second = _compile(other, study)
-    if len({(one.column.type == "date", one.column.categories) for one in (first, second)}) > 1:
+            raise OperatorError(f'{right_node.source} is not a date: write it as "2024-12-31"') from None
+        return [left, _constant(right_node.source, day, left.column)]
+
+    right = _compile(right_node, study)
+    only_one_is_date = (left.column.type == "date") != (right.column.type == "date")
+    if only_one_is_date or left.column.categories != right.column.categories:
         raise OperatorError(f"{node.source} compares values of different kinds; put categories and dates in quotes")
-    return [first, second]
+    return [left, right]
 
 
-def _factor(node: Node, whole: Variable) -> Variable:
-    low, high = whole.column.range or (0, MOST_CATEGORIES)
+def _factor(node: Node, variable: Variable) -> Variable:
+    """Return a whole number as categories, one for each value in its range, or raise OperatorError."""
+    low, high = variable.column.range or (0, MOST_CATEGORIES)  # without a range, there are too many values
     codes = range(math.ceil(low), math.floor(high) + 1)
-    if whole.column.type != "whole" or not 2 <= len(codes) <= MOST_CATEGORIES:
+    if variable.column.type != "whole" or not 2 <= len(codes) <= MOST_CATEGORIES:
         raise OperatorError(f"{node.source} needs whole numbers with a range of 2 to {MOST_CATEGORIES}: use cut()")
-    return _derived(node, Column(categories=tuple(map(str, codes))), lambda x: x - codes[0], [whole])
+
+    column = Column(categories=tuple(map(str, codes)))
+    return _derive(node, column, lambda values: values - codes[0], [variable])
 
 
-def _cut(node: Node, cut: Variable, named: Mapping[str, Node]) -> Variable:
-    """Intervals include their upper end, as in R. Unlike there, values beyond the breaks have categories too."""
-    closed = named["right"].source.upper() if "right" in named else "TRUE"
-    if closed not in ("TRUE", "FALSE"):
+def _cut(node: Node, variable: Variable, arguments: Mapping[str, Node]) -> Variable:
+    """Return a number as categories: the intervals between the breaks of `cut(x, breaks, right)`.
+
+    As in R, intervals include their upper end, unless `right` is FALSE. Unlike in R, the values below the first break
+    and above the last have categories too. Breaks that don't divide the number's range are ignored.
+
+    Raises:
+        OperatorError: An argument is invalid, or no break is inside the range.
+    """
+    right_argument = arguments["right"].source.upper() if "right" in arguments else "TRUE"
+    if right_argument not in ("TRUE", "FALSE"):
         raise OperatorError(f"{node.source}: right is TRUE or FALSE")
-    right = closed == "TRUE"
-    (low, high) = (cut.bounded and cut.column.range) or (-math.inf, math.inf)
-    breaks = [
-        b for b in rising(named["breaks"], 1) if math.isfinite(b) and (low <= b < high if right else low < b <= high)
-    ]
+    includes_upper_end = right_argument == "TRUE"
+
+    if variable.bounded and variable.column.range:
+        low, high = variable.column.range
+    else:
+        low, high = -math.inf, math.inf
+    finite_breaks = [point for point in rising_numbers(arguments["breaks"], 1) if math.isfinite(point)]
+    if includes_upper_end:
+        breaks = [point for point in finite_breaks if low <= point < high]
+    else:
+        breaks = [point for point in finite_breaks if low < point <= high]
     if not breaks:
-        raise OperatorError(f"{node.source} has no break inside the range of {cut.name}")
-    below, between, above = ("≤ {}", "({}, {}]", "> {}") if right else ("< {}", "[{}, {})", "≥ {}")
-    ends = [repr(one).removesuffix(".0") for one in breaks]
-    names = (below.format(ends[0]), *(between.format(*pair) for pair in pairwise(ends)), above.format(ends[-1]))
-    side = "left" if right else "right"
-    return _derived(node, Column(categories=names), lambda x: np.searchsorted(breaks, x, side), [cut])
+        raise OperatorError(f"{node.source} has no break inside the range of {variable.name}")
+
+    column = Column(categories=_interval_names(breaks, includes_upper_end))
+    side = "left" if includes_upper_end else "right"  # with "left", a value on a break is in the lower interval
+    return _derive(node, column, lambda values: np.searchsorted(breaks, values, side), [variable])
+
+
+def _interval_names(breaks: Sequence[float], includes_upper_end: bool) -> tuple[str, ...]:
+    """Return the names of the intervals around the breaks, as in "≤ 60", "(60, 70]" and "> 70"."""
+    if includes_upper_end:
+        below, between, above = "≤ {}", "({}, {}]", "> {}"
+    else:
+        below, between, above = "< {}", "[{}, {})", "≥ {}"
+
+    ends = [repr(point).removesuffix(".0") for point in breaks]
+    inner_names = [between.format(lower, upper) for lower, upper in pairwise(ends)]
+    return (below.format(ends[0]), *inner_names, above.format(ends[-1]))

@@ -10,18 +10,25 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node, roles
 from murmur.tables.study import Study
 
-from .expressions import Variable, arguments, number, rising, variable_of
+from .expressions import Variable, bind_arguments, require_number, rising_numbers, variable_of
 
 MOST_TERMS = 200  # coefficients of a model
 
-Effect = tuple[Variable, ...]  # a variable, an interaction of several, or none for the constant
+Effect = tuple[Variable, ...]  # one variable, an interaction of several, or none for the intercept
 
 
 @dataclass(frozen=True, slots=True)
 class Formula:
-    """outcome: also the event of `Surv`, which gives `time` and, for late entry, `entry`.
+    """A formula whose parts are variables of a study.
 
-    effects: without the constant; interactions last. knots: of each variable that is a spline.
+    Attributes:
+        outcome: The left side, or the event of `Surv`.
+        effects: The right side without the intercept: main effects first, then interactions by their order.
+        constant: Whether the model has an intercept.
+        offsets: The variables that enter with a fixed coefficient of 1.
+        knots: The knots of each variable that is a spline, by its name.
+        time: The follow-up time of `Surv`.
+        entry: The time of a late entry in `Surv`.
     """
 
     outcome: Variable
@@ -34,8 +41,8 @@ class Formula:
 
     @property
     def variables(self) -> tuple[Variable, ...]:
-        """Those of the effects."""
-        return tuple(dict.fromkeys(one for effect in self.effects for one in effect))
+        """The variables of the effects, each once."""
+        return tuple(dict.fromkeys(variable for effect in self.effects for variable in effect))
 
     @property
     def everything(self) -> tuple[Variable, ...]:
@@ -44,8 +51,8 @@ class Formula:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The study's columns that it needs."""
-        return tuple(dict.fromkeys(name for one in self.everything for name in one.columns))
+        """The study's columns that the formula needs, each once."""
+        return tuple(dict.fromkeys(name for variable in self.everything for name in variable.columns))
 
 
 def parse_formula(text: str, study: Study) -> Formula:
@@ -65,8 +72,8 @@ def parse_formula(text: str, study: Study) -> Formula:
     effects = [effect for effect in expansion.effects(right_side) if effect]  # without the intercept
     effects.sort(key=len)
 
-    time = number(variable_of(parts.time, study)) if parts.time else None
-    entry = number(variable_of(parts.entry, study)) if parts.entry else None
+    time = require_number(variable_of(parts.time, study)) if parts.time else None
+    entry = require_number(variable_of(parts.entry, study)) if parts.entry else None
     outcome = variable_of(parts.outcome, study)
     if time and len(outcome.column.categories) != 2:
         raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
@@ -91,81 +98,128 @@ def _check_distinct(names: list[str], formula: str) -> None:
 
 
 class _Expansion:
-    """Turns the right side into effects, and collects what else it says."""
+    """The expansion of a formula's right side into effects, by the rules of R.
+
+    The notation is from Wilkinson and Rogers 1973, "Symbolic Description of Factorial Models for Analysis of Variance".
+
+    Attributes:
+        constant: Whether the model has an intercept. `effects` fills in this and the other attributes as it reads.
+        offsets: The arguments of `offset`.
+        knots: The knots of each spline, by the name of its variable.
+    """
 
     def __init__(self, study: Study) -> None:
         self._study = study
-        self._linear = set[str]()
+        self._without_spline = set[str]()  # the names of variables that have occurred outside `spline`
         self.constant = True
         self.offsets = list[Variable]()
         self.knots = dict[str, list[float]]()
 
-    def effects(self, node: Node, *, added: bool = True) -> list[Effect]:
-        """added: the node is a summand of the formula, not a part of an interaction or of what is removed."""
+    def effects(self, node: Node, *, is_summand: bool = True) -> list[Effect]:
+        """Return the distinct effects that a part of the right side stands for. Record its intercept and offsets.
+
+        Args:
+            node: The part to expand.
+            is_summand: Whether the part is added to the formula, and is neither inside an interaction nor removed.
+                Only a summand can be an offset, or add or remove the intercept.
+
+        Raises:
+            OperatorError: The part is not a valid term, or has too many effects.
+        """
         match node:
-            case Node("number", "0" | "1") if added:
+            case Node("number", "0" | "1") if is_summand:
                 self.constant = node.value == "1"
                 return []
-            case Node("-", parts=(*kept, Node("number", "1"))) if added:
-                effects = self.effects(kept[0]) if kept else []
+
+            case Node("-", parts=(*before_minus, Node("number", "1"))) if is_summand:  # a - 1, or -1 alone
+                effects = self.effects(before_minus[0]) if before_minus else []
                 self.constant = False
                 return effects
-            case Node("call", "offset") if added:
-                self.offsets.append(number(variable_of(arguments(node)["x"], self._study)))
+
+            case Node("call", "offset") if is_summand:
+                offset = variable_of(bind_arguments(node)["x"], self._study)
+                self.offsets.append(require_number(offset))
                 return []
+
             case Node("+", parts=(left, right)):
-                return _distinct(self.effects(left, added=added) + self.effects(right, added=added))
+                left_effects = self.effects(left, is_summand=is_summand)
+                right_effects = self.effects(right, is_summand=is_summand)
+                return _distinct(left_effects + right_effects)
+
             case Node("-", parts=(left, right)):
-                effects = self.effects(left, added=added)
-                removed = [{*one} for one in self.effects(right, added=False)]
-                if any(one not in map(set, effects) for one in removed):
+                effects = self.effects(left, is_summand=is_summand)
+                present = [set(effect) for effect in effects]  # as sets, because a:b is the same as b:a
+                removed = [set(effect) for effect in self.effects(right, is_summand=False)]
+                if any(effect not in present for effect in removed):
                     raise OperatorError(f"{right.source} is not a term to remove: for a difference, write I(a - b)")
-                return [effect for effect in effects if {*effect} not in removed]
-            case Node("*" | ":", parts=(left, right)):
-                some = self.effects(left, added=False)
-                others = self.effects(right, added=False)
-                return _distinct((some + others) * (node.kind == "*") + _crossed(some, others))
+                return [effect for effect in effects if set(effect) not in removed]
+
+            case Node("*" | ":", parts=(left, right)):  # a * b is a + b + a:b
+                left_effects = self.effects(left, is_summand=False)
+                right_effects = self.effects(right, is_summand=False)
+                interactions = _interactions(left_effects, right_effects)
+                if node.kind == ":":
+                    return interactions
+                return _distinct(left_effects + right_effects + interactions)
+
             case Node("^", parts=(Node("+") as base, Node("number", "2" | "3" as power))):
-                effects = self.effects(base, added=False)
-                pairs = _crossed(effects, effects)
-                return _distinct(effects + (pairs if power == "2" else _crossed(pairs, effects)))
+                # (a + b + c)^2 is the main effects with all interactions of up to two of them.
+                effects = self.effects(base, is_summand=False)
+                interactions = _interactions(effects, effects)
+                if power == "3":
+                    interactions = _interactions(interactions, effects)
+                return _distinct(effects + interactions)
+
             case Node("^" | "/" | "-" | "number"):
-                nested = ". For b within a, write a + a:b" * (node.kind == "/")
-                raise OperatorError(
-                    f"{node.source} is not a term: put arithmetic inside I(), as in I(age / 10){nested}"
-                )
+                message = f"{node.source} is not a term: put arithmetic inside I(), as in I(age / 10)"
+                if node.kind == "/":
+                    message += ". For b within a, write a + a:b"
+                raise OperatorError(message)
+
             case Node("|"):
                 raise OperatorError(
                     "Murmur has no mixed models: use --site-effects for sites. Errors are clustered by person if "
                     "people have several rows. For 'or', write I(a | b)"
                 )
+
             case _:
                 return [(self._variable(node),)]
 
     def _variable(self, node: Node) -> Variable:
+        """Return the variable of a single term. For `spline(x, knots)`, return x and record its knots.
+
+        Raises:
+            OperatorError: The term is invalid, or its variable occurs with different knots, or with and without them.
+        """
         if (node.kind, node.value) == ("call", "spline"):
-            named = arguments(node)
-            one = number(variable_of(named["x"], self._study))
-            knots = rising(named["knots"], 3)
-            if one.column.categories or not all(map(math.isfinite, knots)):
+            spline_arguments = bind_arguments(node)
+            variable = require_number(variable_of(spline_arguments["x"], self._study))
+            knots = rising_numbers(spline_arguments["knots"], 3)
+            if variable.column.categories or not all(map(math.isfinite, knots)):
                 raise OperatorError(f"{node.source} needs a number and finite knots")
-            conflict = self.knots.setdefault(one.name, knots) != knots or one.name in self._linear
+            first_knots = self.knots.setdefault(variable.name, knots)
+            has_conflict = knots != first_knots or variable.name in self._without_spline
         else:
-            self._linear.add((one := variable_of(node, self._study)).name)
-            conflict = one.name in self.knots
-        if conflict:
-            raise OperatorError(f"a spline includes the line: write {one.name} as the same spline everywhere")
-        return one
+            variable = variable_of(node, self._study)
+            self._without_spline.add(variable.name)
+            has_conflict = variable.name in self.knots
+
+        if has_conflict:
+            raise OperatorError(f"a spline includes the line: write {variable.name} as the same spline everywhere")
+        return variable
 
 
-def _crossed(some: list[Effect], others: list[Effect]) -> list[Effect]:
-    return _distinct([tuple(dict.fromkeys(one + other)) for one, other in product(some, others)])
+def _interactions(left_effects: list[Effect], right_effects: list[Effect]) -> list[Effect]:
+    """Return the interaction of each left effect with each right one. A variable counts once, so a:a is a."""
+    pairs = product(left_effects, right_effects)
+    return _distinct([tuple(dict.fromkeys(left + right)) for left, right in pairs])
 
 
 def _distinct(effects: list[Effect]) -> list[Effect]:
-    first = dict[frozenset[Variable], Effect]()
+    """Return the first effect of each set of variables, or raise OperatorError if there are too many."""
+    by_variables = dict[frozenset[Variable], Effect]()
     for effect in effects:
-        first.setdefault(frozenset(effect), effect)
-    if len(first) > MOST_TERMS:
+        by_variables.setdefault(frozenset(effect), effect)
+    if len(by_variables) > MOST_TERMS:
         raise OperatorError(f"a formula can have {MOST_TERMS} terms: leave out some")
-    return [*first.values()]
+    return [*by_variables.values()]

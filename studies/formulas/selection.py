@@ -10,60 +10,99 @@ from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
 from murmur.studies.disclosure.cells import SiteData
 from murmur.tables.study import Study
 
-from .expressions import Array, Variable, condition, variable_of
+from .expressions import Array, Variable, require_condition, variable_of
 
-EXCLUDED = "excluded"
+# N = rows
+
+EXCLUDED = "excluded"  # the key of the cells with the excluded rows
 
 
 class Filtered(Analysis):
-    """An analysis of the rows that meet a condition. where: empty for all. A row is excluded if it is not known."""
+    """An analysis of the rows that meet a filter.
+
+    Attributes:
+        where: The filter, or empty for all rows. A row is also excluded if a missing value leaves the filter undecided.
+    """
 
     where: str = ""
 
     def selected(self, data: SiteData) -> Array:
-        """(N,): the rows that meet the condition."""
-        return self._remaining(data)[-1]
+        """Return the (N,) mask of the rows that meet the filter."""
+        return self._rows_after_each_condition(data)[-1]
 
     def exclusion_cells(self, data: SiteData, analysed: Array | None = None) -> dict[Hashable, list[Array]]:
-        """For `cells`. analysed: the rows of the result, if they are not all selected ones."""
-        steps = self._remaining(data)
-        after = [*steps[1:], steps[-1] if analysed is None else analysed]
-        return {EXCLUDED: [rows & ~kept for rows, kept in zip(steps, after, strict=True)]} if self.where else {}
+        """Return the cells that a subclass adds to its `cells`, so that sites count the excluded rows.
+
+        Args:
+            data: The site's table.
+            analysed: The (N,) mask of the result's rows, if these are fewer than the selected rows.
+
+        Returns:
+            Under `EXCLUDED`, a mask of the rows that each condition newly excludes, and a last mask of the rows that
+            are selected but not analysed. Without a filter, there are no cells.
+        """
+        before = self._rows_after_each_condition(data)
+        if not self.where:
+            return {}
+
+        final_rows = before[-1] if analysed is None else analysed
+        after = [*before[1:], final_rows]
+        return {EXCLUDED: [rows & ~remaining for rows, remaining in zip(before, after, strict=True)]}
 
     def record_exclusions(self, server: Server, census: Census) -> None:
-        """For `begin`: put the result's fields about the filter into `server.state["selection"]`."""
+        """Put the result's fields about the filter into `server.state["selection"]`. Subclasses call this in `begin`.
+
+        The fields are the counts for a flow chart, from the total of `exclusion_cells`. A count is None if it is
+        suppressed, because it is small or would reveal a small one.
+        """
         server.state["selection"] = {}
         if not self.where:
             return
+
         counts = census.cells[EXCLUDED]
-        hidden = counts.with_complements(counts.small())
-        *rows, incomplete = (None if hide else int(n) for n, hide in zip(counts.rows, hidden, strict=True))
-        people = counts.people[hidden]
-        few = hidden.any() and max(people.max(), people.sum() - counts.repeated) < counts.limit
-        steps = zip(conditions(self.where, self.about), rows, strict=True)
+        suppressed = counts.with_complements(counts.small())
+        published = [None if hide else int(rows) for rows, hide in zip(counts.rows, suppressed, strict=True)]
+        *excluded_rows, incomplete_rows = published
+
+        # The screened rows minus all published counts are the suppressed cells together. If these may be too few
+        # people, the number of screened rows is suppressed too.
+        reveals_small_group = False
+        if suppressed.any():
+            people = counts.people[suppressed]
+            fewest_people = max(people.max(), people.sum() - counts.repeated)  # a person can be in several cells
+            reveals_small_group = fewest_people < counts.limit
+
+        exclusions = zip(conditions(self.where, self.about), excluded_rows, strict=True)
         server.state["selection"] = {
             "where": self.where,
-            "screened": None if few else int(census.rows[EVERYONE].rows),
-            "exclusions": [{"condition": one.name, "rows": n} for one, n in steps],
-            "incomplete": incomplete,
+            "screened": None if reveals_small_group else int(census.rows[EVERYONE].rows),
+            "exclusions": [{"condition": condition.name, "rows": rows} for condition, rows in exclusions],
+            "incomplete": incomplete_rows,
         }
 
-    def _remaining(self, data: SiteData) -> list[Array]:
-        steps = [data.known()]
-        for one in conditions(self.where, self.about):
-            steps.append(steps[-1] & (one.values(data.columns) == 1))
-        return steps
+    def _rows_after_each_condition(self, data: SiteData) -> list[Array]:
+        """Return (N,) masks: all rows, then those that remain after each of the filter's conditions in turn."""
+        masks = [data.known()]
+        for condition in conditions(self.where, self.about):
+            is_met = condition.values(data.columns) == 1
+            masks.append(masks[-1] & is_met)
+        return masks
 
 
 def conditions(where: str, study: Study) -> list[Variable]:
-    """The conditions that & joins, in their order. Raises OperatorError."""
-    return [condition(variable_of(node, study)) for node in _joined(read(where))] if where else []
+    """Return the conditions that a filter joins with &, in their order. Raise OperatorError if it is invalid."""
+    if not where:
+        return []
+    return [require_condition(variable_of(node, study)) for node in _split_at_and(read(where))]
 
 
 def where_columns(where: str, study: Study) -> list[str]:
-    """The study's columns that a filter needs. Raises OperatorError."""
-    return [*dict.fromkeys(name for one in conditions(where, study) for name in one.columns)]
+    """Return the study's columns that a filter needs, each once. Raise OperatorError if it is invalid."""
+    return [*dict.fromkeys(name for condition in conditions(where, study) for name in condition.columns)]
 
 
-def _joined(node: Node) -> list[Node]:
-    return [one for part in node.parts for one in _joined(part)] if node.kind == "&" else [node]
+def _split_at_and(node: Node) -> list[Node]:
+    """Return the operands of a chain of &, from left to right."""
+    if node.kind != "&":
+        return [node]
+    return [operand for part in node.parts for operand in _split_at_and(part)]
