@@ -1,4 +1,8 @@
-"""Columns as bins with about equally many rows, chosen from counts that were summed over all sites."""
+"""Columns as bins with about equally many rows, chosen from counts that were summed over all sites.
+
+A *cell* is a fixed, narrow part of a number's range. Sites count their people in each cell, and the server joins
+neighbouring cells into *bins*, which are all that a risk model sees of a column.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +28,28 @@ NEVER = float(np.finfo(np.float32).max)  # an edge that no value reaches; versio
 
 
 def cell_borders(cells: int, per_octave: int) -> Array:
-    """Borders of cells from 0 to 1: `cells` equal ones, of which the lowest `per_octave` are divided logarithmically.
+    """Return the borders of cells from 0 to 1, which are equally wide except for finer ones near 0.
 
-    Laboratory values need this: their range reaches thousands of times the median.
+    Laboratory values need the finer cells: their range reaches thousands of times the median.
+
+    Args:
+        cells: The number of equal cells into which the range is divided first.
+        per_octave: How many of the lowest equal cells are replaced by logarithmic ones. It is also the number of
+            logarithmic cells for each halving of the value.
     """
-    lowest = per_octave / cells * 2.0 ** (np.arange(-OCTAVES * per_octave, 0) / per_octave)
-    return np.concatenate([[0], lowest, np.arange(per_octave, cells + 1) / cells])
+    octaves_below = np.arange(-OCTAVES * per_octave, 0) / per_octave
+    logarithmic_borders = per_octave / cells * 2.0**octaves_below
+    equal_borders = np.arange(per_octave, cells + 1) / cells
+    return np.concatenate([[0], logarithmic_borders, equal_borders])
 
 
-def count_cells(borders: Array, places: Array, weights: Array | None = None) -> Tensor:
-    """The number of places, from 0 to 1, in each cell, or the sum of their weights."""
-    return torch.from_numpy(np.bincount(borders[1:-1].searchsorted(places, "right"), weights, len(borders) - 1))
+def count_cells(borders: Array, positions: Array, weights: Array | None = None) -> Tensor:
+    """Return the number of positions in each cell between these borders, or the sum of their weights.
+
+    A position on a border counts for the cell above it. Positions beyond the borders count for the outermost cells.
+    """
+    cell_of_position = borders[1:-1].searchsorted(positions, "right")
+    return torch.from_numpy(np.bincount(cell_of_position, weights, minlength=len(borders) - 1))
 
 
 BORDERS = cell_borders(1024, 16)  # the edges of a column's bins are chosen from these
@@ -42,55 +57,89 @@ CELLS = len(BORDERS) - 1
 
 
 def cells_of(column: Column, values: Array, shares: Array | None = None) -> Tensor:
-    """(CELLS,): a site's people in each cell. values: from `encoded`. shares: see `SiteData.shares`."""
-    if column.categories:  # each has its own bin
+    """Return the (CELLS,) histogram of a site's people over a column's range. Missing values are left out.
+
+    Args:
+        column: The column's definition. For categories the histogram is zero, because each has its own bin.
+        values: (N,) its encoded values.
+        shares: (N,) each row's share of its person. Without them, each row counts as one person.
+    """
+    if column.categories:
         return torch.zeros(CELLS)
+
     known = ~np.isnan(values)
-    return count_cells(BORDERS, (scaled(column, values[known]) + 1) / 2, None if shares is None else shares[known])
+    positions = (scaled(column, values[known]) + 1) / 2  # from 0 to 1
+    weights = None if shares is None else shares[known]
+    return count_cells(BORDERS, positions, weights)
 
 
 def edges_of(column: Column, cells: Tensor, fewest: int = FEWEST_PEOPLE) -> Tensor:
-    """(BINS - 2,): where each bin after the first starts, in the column's unit, padded with NEVER."""
-    starts = range(1, len(column.categories)) if column.categories else _quantiles(column, cells, fewest)
-    return torch.tensor([*starts, *[NEVER] * BINS][: BINS - 2], dtype=torch.float32)
+    """Return the (BINS - 2,) values at which a column's bins after the first start, padded with `NEVER`.
+
+    Args:
+        column: The column's definition. The edges are in its unit, or are the positions of its categories.
+        cells: The sum of `cells_of` over all sites.
+        fewest: The fewest people in a number's bin.
+    """
+    starts = range(1, len(column.categories)) if column.categories else _quantile_edges(column, cells, fewest)
+    padded = [*starts, *[NEVER] * BINS]
+    return torch.tensor(padded[: BINS - 2], dtype=torch.float32)
 
 
 def sizes(edges: Tensor) -> list[int]:
-    """The number of each column's bins, without the one for missing values. edges: (K, BINS - 2)."""
+    """Return the number of each column's bins, without the one for missing values, from (K, BINS - 2) edges."""
     return ((edges < NEVER).sum(1) + 1).tolist()
 
 
 def binned(model: Mapping[str, Tensor], columns: Sequence[Array]) -> Tensor:
-    """(N, K): the bin of each value, compared in float32 as xgboost does. Unused columns count as missing."""
+    """Return the (N, K) bin of each value. All values of a column that the model does not use count as missing.
+
+    Values are compared with the model's edges in float32, as xgboost does.
+    """
     values_KN = torch.from_numpy(np.stack(columns)).float()
     bins_KN = torch.searchsorted(model["edges"], values_KN, right=True)
-    return torch.where(values_KN.isnan() | (model["used"] == 0)[:, None], MISSING, bins_KN).T.contiguous()
+    is_unused_K = model["used"] == 0
+    is_missing_KN = values_KN.isnan() | is_unused_K[:, None]
+    return torch.where(is_missing_KN, MISSING, bins_KN).T.contiguous()
 
 
 def rounded(rows: Tensor) -> Tensor:
-    """Counts as a model may show them: two significant digits, and multiples of ten from ten up."""
+    """Round counts as a model may show them: to multiples of ten with two significant digits, and to at least ten."""
     step = 10 ** (rows.clamp(min=100).log10().floor() - 1)
     return ((rows / step).round() * step).clamp(min=10)
 
 
 def blurred(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
-    """Log-odds of groups in steps of about `limit` events: with all digits, they give away rows and events."""
+    """Round the log-odds of groups, because with all digits they would reveal a group's rows and events.
+
+    One more event moves a group's log-odds by about 1 / hessian. They are rounded to the power of two that is nearest
+    to the effect of `limit` events, which is the minimum cell size.
+    """
     step = 2 ** (limit / hessian).log2().round()
     return (values / step).round() * step
 
 
-def _quantiles(column: Column, cells: Tensor, fewest: int) -> list[float]:
+def _quantile_edges(column: Column, cells: Tensor, fewest: int) -> list[float]:
+    """Return the values that divide a number's histogram `cells` into bins with about equally many people.
+
+    Cells join the current bin from the lowest up. The bin is closed once it has its share of the people who are not
+    in an earlier bin, provided that it and the rest each have at least `fewest` people.
+    """
     assert column.range, "models only have numbers with a range"
     low = column.range[0]
     span = column.range[1] - column.range[0]
-    inside = 0.0
-    remaining = float(cells.sum())
-    starts = list[float]()
-    for rows, (start, end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
-        inside += rows
-        if inside >= max(fewest, remaining / (MISSING - len(starts))) and remaining - inside >= fewest:
-            edge = low + end * span
-            digits = 1 - math.floor(math.log10((end - start) * span))
-            starts.append(math.ceil(edge) if column.type == "whole" else round(edge, digits))
-            inside, remaining = 0.0, remaining - inside
-    return starts
+
+    people_in_bin = 0.0
+    people_left = float(cells.sum())  # in the current bin and above it
+    edges = list[float]()
+    for people, (cell_start, cell_end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
+        people_in_bin += people
+        bins_left = BINS - 1 - len(edges)  # without the bin for missing values
+        is_full = people_in_bin >= max(fewest, people_left / bins_left)
+        if is_full and people_left - people_in_bin >= fewest:
+            edge = low + cell_end * span
+            decimals = 1 - math.floor(math.log10((cell_end - cell_start) * span))  # two digits of the cell's width
+            edges.append(math.ceil(edge) if column.type == "whole" else round(edge, decimals))
+            people_left -= people_in_bin
+            people_in_bin = 0.0
+    return edges

@@ -1,7 +1,8 @@
-"""A study's model on new rows: the version has all that this needs, its dictionary included."""
+"""Predictions of a study's model for new rows. A version has everything that they need, including its dictionary."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,7 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
-from murmur.tables.blocks import RowBlock, open_mapped
+from murmur.tables.blocks import Blocks, RowBlock, open_mapped
 from murmur.tables.columns import Column, Source
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_labels, check_units, read_study
@@ -27,7 +28,7 @@ from .families import family_named
 from .plan import RISK_MODELS
 from .result import dictionary_text
 
-# N = rows
+# N = rows, K = columns
 
 
 class FittedModel(Protocol):
@@ -35,12 +36,12 @@ class FittedModel(Protocol):
 
     @property
     def name(self) -> str:
-        """Of the column that it adds."""
+        """The name of the column with its predictions."""
         ...
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """That it needs."""
+        """The study's columns that it needs."""
         ...
 
     @property
@@ -49,12 +50,14 @@ class FittedModel(Protocol):
         ...
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        """(N,) predictions, NaN where a needed value is missing. columns: as `encoded` gives them."""
+        """Return (N,) predictions from encoded columns. A prediction is NaN if it needs a value that is missing."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RegressionModel:
+    """A regression as a `FittedModel`. Its `weights` are the coefficients of the design's scaled terms."""
+
     name: str
     columns: tuple[str, ...]
     unused: Mapping[str, Sequence[str]]
@@ -65,118 +68,180 @@ class RegressionModel:
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         design = self.design
         rows = len(columns[self.columns[0]])
-        eta = design.inputs(columns, rows) @ self.weights.numpy() + design.offset(columns, rows)
-        for one in design.formula.variables:
-            levels = [one.column.categories.index(code) for code in self.unused.get(one.name, ())]
-            eta[np.isin(one.values(columns), levels)] = np.nan
-        return self.inverse_link(torch.from_numpy(eta)).numpy() * design.outcome.width + design.outcome.centre
+        linear_predictor = design.inputs(columns, rows) @ self.weights.numpy() + design.offset(columns, rows)
+
+        for variable in design.formula.variables:
+            unused_levels = [variable.column.categories.index(code) for code in self.unused.get(variable.name, ())]
+            linear_predictor[np.isin(variable.values(columns), unused_levels)] = np.nan
+
+        scaled_outcome = self.inverse_link(torch.from_numpy(linear_predictor)).numpy()
+        return scaled_outcome * design.outcome.width + design.outcome.centre
 
 
 @dataclass(frozen=True, slots=True)
 class BinnedModel:
-    """Curves, trees or a network; they also predict for rows with missing values."""
+    """Curves, trees or a network as a `FittedModel`. These also predict for rows with missing values."""
 
     name: str
     columns: tuple[str, ...]
-    kind: RiskModel
+    analysis: RiskModel
     version: Mapping[str, Tensor]
     unused: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
-        unused = np.full(len(columns[self.columns[0]]), np.nan)
-        bins = binned(self.version, [columns.get(name, unused) for name in self.kind.columns])
-        return self.kind.log_odds(self.version, bins).sigmoid().numpy()
+        all_missing = np.full(len(columns[self.columns[0]]), np.nan)  # for the columns that the fit left out
+        bins = binned(self.version, [columns.get(name, all_missing) for name in self.analysis.columns])
+        return self.analysis.log_odds(self.version, bins).sigmoid().numpy()
 
 
 def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
-    """The model of a version's tensors, and its dictionary. Raises OperatorError if it predicts nothing."""
+    """Return the model in the last version of a study's run, and the dictionary of its columns.
+
+    Raises:
+        OperatorError: The version has no model that can predict: it has statistics or survival curves, or a regression
+            that has no terms, has site effects, or is of a family without predictions.
+    """
     result = read_result(version)
     study = read_study(result.dictionary, "the model")
     if isinstance(result, RiskFit):
-        kind = RISK_MODELS[result.kind](dictionary=dictionary_text(study))
-        needed = tuple(name for name in kind.columns if name not in result.left_out)
-        return BinnedModel("risk", needed, kind, version if "used" in version else _upgraded(version, kind)), study
-    if not isinstance(result, Fit):
-        raise OperatorError(f"this version has {result.kind}, which can't predict: use one from murmur study fit")
-    family = family_named(result.family)
-    if not family.inverse_link:
-        raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
-    design = parse(result.formula, study, family)
-    inputs = (*design.formula.variables, *design.formula.offsets)
-    needed = tuple(dict.fromkeys(name for one in inputs for name in one.columns))
-    if result.site_effects or not needed:
-        raise OperatorError("a model can only predict if it has terms and no site effects, which stay at the sites")
-    weights = version["weights"].double()
-    return RegressionModel(family.prediction, needed, result.unused, design, family.inverse_link, weights), study
+        return _load_risk_model(result, study, version), study
+    if isinstance(result, Fit):
+        return _load_regression(result, study, version), study
+    raise OperatorError(f"this version has {result.kind}, which can't predict: use one from murmur study fit")
 
 
 def write_predictions(
     model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO
 ) -> tuple[int, int]:
-    """Write the table's rows with a prediction and the names of missing values, in a form that its spreadsheet opens.
+    """Copy a table's rows to a CSV file, each with its prediction and the names of its missing values.
 
-    Returns the number of rows, and of those without a prediction. A block of rows is in memory at a time.
-    Raises OperatorError for what `murmur table check` refuses.
+    The separator and the decimal mark follow the table's, so that the same spreadsheet program opens the file. Only
+    one block of rows is in memory at a time.
+
+    Args:
+        model: The model, from `load_model`.
+        study: Its dictionary.
+        path: The table with the new rows.
+        mapping: How that table names and writes the study's columns.
+        file: Where to write.
+
+    Returns:
+        The number of rows, and the number of those without a prediction.
+
+    Raises:
+        OperatorError: The table has a mistake that `murmur table check` would refuse too.
     """
-    rows = 0
-    unpredicted = 0
-    mark = "."
+    row_count = 0
+    unpredicted_count = 0
+    decimal_mark = "."
     with open_mapped(path, study.part(model.columns), mapping) as table:
         separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
-        units = {name: table.units.get(place, "") for name, place in table.places.items()}
-        for name, source in sources.items():
-            check_units(units, name, study.columns[name], source)
-            check_labels(table.labels.get(table.places[name], {}), name, study.columns[name], source)
+        _check_units_and_labels(table, study, sources)
         header = [*table.header, model.name, "missing"]
+
         for block in table.blocks:
             columns: dict[str, Array] = {}
-            for name, place in table.places.items():
-                cells = [row[place] for row in block.rows]
-                values, sources[name] = _values(name, study.columns[name], cells, block, sources[name])
+            for name, position in table.places.items():
+                cells = [row[position] for row in block.rows]
+                values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
                 if unused := model.unused.get(name):
                     values = [None if value in unused else value for value in values]
                 columns[name] = encoded(study.columns[name], values)
-            if not rows:
-                mark = "," if separator == ";" and all(one.decimal != "." for one in sources.values()) else "."
+
+            if not row_count:  # the first block decides the file's format
+                uses_comma = separator == ";" and all(source.decimal != "." for source in sources.values())
+                decimal_mark = "," if uses_comma else "."
                 if not all(cell.isascii() for row in (table.header, *block.rows) for cell in row):
                     file.write("\ufeff")  # without a byte order mark, Excel does not read UTF-8
                 write_rows(file, [header], separator)
+
             predictions = model(columns)
-            write_rows(file, _rows(predictions, columns, block, mark), separator)
-            rows = rows + len(predictions)
-            unpredicted = unpredicted + int(np.isnan(predictions).sum())
-    if not rows:
+            write_rows(file, _output_rows(predictions, columns, block, decimal_mark), separator)
+            row_count += len(predictions)
+            unpredicted_count += int(np.isnan(predictions).sum())
+
+    if not row_count:
         write_rows(file, [header], separator)
-    return rows, unpredicted
+    return row_count, unpredicted_count
 
 
-def _upgraded(version: Mapping[str, Tensor], kind: RiskModel) -> dict[str, Tensor]:
-    """Trees in their first format, which used all columns and scaled the edges of numbers from -1 to 1."""
-    low, high = torch.tensor([column.range or (-1.0, 1.0) for column in kind.columns.values()]).T[:, :, None]
-    return {**version, "edges": (low + (version["edges"] + 1) / 2 * (high - low)).float(), "used": torch.ones(len(low))}
+def _load_risk_model(result: RiskFit, study: Study, version: Mapping[str, Tensor]) -> BinnedModel:
+    analysis = RISK_MODELS[result.kind](dictionary=dictionary_text(study))
+    needed_columns = tuple(name for name in analysis.columns if name not in result.left_out)
+    if "used" not in version:
+        version = _upgrade_trees(version, analysis)
+    return BinnedModel("risk", needed_columns, analysis, version)
 
 
-def _rows(predictions: Array, columns: Mapping[str, Array], block: RowBlock, mark: str) -> Iterator[Sequence[Any]]:
-    unknown = {name: mask.tolist() for name, column in columns.items() if (mask := np.isnan(column)).any()}
-    for at, (row, value) in enumerate(zip(block.rows, predictions.tolist(), strict=True)):
-        lacking = ", ".join(name for name, missing in unknown.items() if missing[at])
-        yield [*row, f"{value:.6g}".replace(".", mark) if value == value else "", lacking]
+def _load_regression(result: Fit, study: Study, version: Mapping[str, Tensor]) -> RegressionModel:
+    """Rebuild a regression's design from its formula and dictionary, or raise OperatorError if it can't predict."""
+    family = family_named(result.family)
+    if not family.inverse_link:
+        raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
+
+    design = parse(result.formula, study, family)
+    inputs = (*design.formula.variables, *design.formula.offsets)
+    needed_columns = tuple(dict.fromkeys(name for variable in inputs for name in variable.columns))
+    if result.site_effects or not needed_columns:
+        raise OperatorError("a model can only predict if it has terms and no site effects, which stay at the sites")
+
+    weights = version["weights"].double()
+    return RegressionModel(family.prediction, needed_columns, result.unused, design, family.inverse_link, weights)
 
 
-def _values(name: str, column: Column, cells: list[str], block: RowBlock, source: Source) -> tuple[list[Value], Source]:
-    """A block's values. Once one block shows what the decimal mark is, it is the one of all further blocks."""
+def _upgrade_trees(version: Mapping[str, Tensor], analysis: RiskModel) -> dict[str, Tensor]:
+    """Convert trees from their first format, which used all columns and scaled the edges of numbers from -1 to 1."""
+    ranges_K2 = torch.tensor([column.range or (-1.0, 1.0) for column in analysis.columns.values()])
+    low, high = ranges_K2.T[:, :, None]
+    edges = low + (version["edges"] + 1) / 2 * (high - low)
+    return {**version, "edges": edges.float(), "used": torch.ones(len(low))}
+
+
+def _check_units_and_labels(table: Blocks, study: Study, sources: Mapping[str, Source]) -> None:
+    """Raise OperatorError if the table's file states units or labels that contradict the study or the mapping."""
+    units = {name: table.units.get(position, "") for name, position in table.places.items()}
+    for name, source in sources.items():
+        check_units(units, name, study.columns[name], source)
+        check_labels(table.labels.get(table.places[name], {}), name, study.columns[name], source)
+
+
+def _output_rows(
+    predictions: Array, columns: Mapping[str, Array], block: RowBlock, decimal_mark: str
+) -> Iterator[Sequence[Any]]:
+    """Yield each of a block's rows with two more cells: its prediction, and the columns in which it has no value."""
+    missing_by_column: dict[str, list[bool]] = {}
+    for name, values in columns.items():
+        is_missing = np.isnan(values)
+        if is_missing.any():
+            missing_by_column[name] = is_missing.tolist()
+
+    for index, (row, prediction) in enumerate(zip(block.rows, predictions.tolist(), strict=True)):
+        missing_names = ", ".join(name for name, missing in missing_by_column.items() if missing[index])
+        prediction_text = "" if math.isnan(prediction) else f"{prediction:.6g}".replace(".", decimal_mark)
+        yield [*row, prediction_text, missing_names]
+
+
+def _convert_cells(
+    name: str, column: Column, cells: list[str], block: RowBlock, source: Source
+) -> tuple[list[Value], Source]:
+    """Return the values of one column's cells in a block, and the source with which to read the next block.
+
+    If exactly one decimal mark explains this block's values, the returned source has it. So all later blocks are read
+    with the same mark, even if they would be ambiguous by themselves.
+    """
     values = convert(name, column, cells, block.numbers, source)
     if source.decimal or column.categories or not any("," in cell or "." in cell for cell in cells):
         return values, source
-    fitting = [mark for mark in (".", ",") if _same(name, column, cells, block, source, mark, values)]
-    return values, source.model_copy(update={"decimal": fitting[0]}) if len(fitting) == 1 else source
 
+    def explains_values(decimal_mark: str) -> bool:
+        with_mark = source.model_copy(update={"decimal": decimal_mark})
+        try:
+            return convert(name, column, cells, block.numbers, with_mark) == values
+        except OperatorError:
+            return False
 
-def _same(
-    name: str, column: Column, cells: list[str], block: RowBlock, source: Source, mark: str, values: list[Value]
-) -> bool:
-    try:
-        return convert(name, column, cells, block.numbers, source.model_copy(update={"decimal": mark})) == values
-    except OperatorError:
-        return False
+    possible_marks = [mark for mark in (".", ",") if explains_values(mark)]
+    if len(possible_marks) == 1:
+        return values, source.model_copy(update={"decimal": possible_marks[0]})
+    return values, source

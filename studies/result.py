@@ -16,13 +16,13 @@ from murmur.tables.study import Study
 
 
 def dictionary_text(study: Study) -> str:
-    """A study, or a part of it, as the option `dictionary` of an algorithm."""
+    """Return a study, or a part of it, as JSON for the option `dictionary` of an algorithm."""
     return json.dumps(study.values, ensure_ascii=False)
 
 
 @lru_cache(maxsize=16)
 def read_dictionary(text: str) -> Study:
-    """The opposite; raises OperatorError."""
+    """Return the study that `dictionary_text` has written, or raise OperatorError."""
     try:
         return Study.model_validate_json(text)
     except ValidationError:
@@ -30,20 +30,24 @@ def read_dictionary(text: str) -> Study:
 
 
 def modelled_event(study: Study, outcome: str) -> str:
-    """The category that a run with this dictionary models. `plan` names it there unless it is the second."""
+    """Return the category that a run with this dictionary models. `plan` names it there unless it is the second."""
     column = study.columns[outcome]
     return column.event or column.categories[1]
 
 
 def outcome_fields(study: Study, outcome: str) -> dict[str, Any]:
-    """What a model's result says about its outcome."""
+    """Return the fields of a model's result that name its outcome and event. A number has no event."""
     column = study.columns[outcome]
     event = modelled_event(study, outcome) if column.categories else None
-    return {"outcome": outcome, "event": event, "event_label": event and column.labels.get(event, event)}
+    event_label = event and column.labels.get(event, event)
+    return {"outcome": outcome, "event": event, "event_label": event_label}
 
 
 def written(result: Result) -> dict[str, Tensor]:
-    """The tensors that `read_result` reads."""
-    values = {RESULT: result.to_dict(), DICTIONARY: result.dictionary}
-    texts = {name: json.dumps(value, ensure_ascii=False, allow_nan=False) for name, value in values.items()}
-    return {name: torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8) for name, text in texts.items()}
+    """Return a result and its dictionary as the tensors that `read_result` reads."""
+    return {RESULT: _json_tensor(result.to_dict()), DICTIONARY: _json_tensor(result.dictionary)}
+
+
+def _json_tensor(value: object) -> Tensor:
+    text = json.dumps(value, ensure_ascii=False, allow_nan=False)
+    return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)

@@ -25,7 +25,7 @@ from .design import Array, encoded
 
 
 class StudySite:
-    """The task of a study: data alone, for algorithms that compute from columns. See `StudyTable`."""
+    """The task of a study. It has only data, a `StudyTable`, for algorithms that compute from columns."""
 
     def __init__(self, mapping: str | Path, **policy: Any) -> None:
         self._table = StudyTable(Path(mapping), **policy)
@@ -35,10 +35,15 @@ class StudySite:
 
 
 class StudyTable(Dataset[Any]):
-    """A site's table with its limits, a data set of one example. mapping: path of map.toml.
+    """A site's table with the site's rules for disclosure. As a data set it has one example, which is the table itself.
 
-    memory: the folder of the site's `Memory`. Without it, nothing is frozen or compared: one person holds all tables.
-    The other arguments are from the site's policy.
+    Args:
+        mapping: The path of map.toml, which names the table and the dictionary that the site has accepted.
+        memory: The folder of the site's `Memory`. Without it, no rows are frozen and no row sets are compared, which
+            suits one person who holds all tables.
+        min_people: The site's minimum cell size. This and the next two arguments are from the site's policy.
+        require_padding: Whether the site demands padding, even if the dictionary does not.
+        totals_agreed: Whether the site has agreed that results without it may reveal its totals.
     """
 
     def __init__(
@@ -52,7 +57,7 @@ class StudyTable(Dataset[Any]):
     ) -> None:
         self._path = mapping
         self._require_padding = require_padding
-        self._latest = Snapshot()
+        self._latest = Snapshot()  # without a memory, this keeps the rows between the rounds of a run
         self.memory = Memory(Path(memory)) if memory else None
         self.min_people = min_people
         self.totals_agreed = totals_agreed
@@ -60,78 +65,122 @@ class StudyTable(Dataset[Any]):
     def __len__(self) -> int:
         return 1
 
-    def __getitem__(self, at: int) -> StudyTable:
-        if at:
-            raise IndexError(at)
+    def __getitem__(self, index: int) -> StudyTable:
+        if index:
+            raise IndexError(index)
         return self
 
     @property
     def pads(self) -> bool:
         """Whether the site or the dictionary that it has accepted demands padding."""
-        return self._require_padding or _load(self._path)[1].differences == "pad"
+        if self._require_padding:
+            return True
+        _, dictionary = _load_mapping_and_dictionary(self._path)
+        return dictionary.differences == "pad"
 
     def rows(
-        self, about: Study, sha256: str = "", release: int = 1, *, renew: bool | None = None
+        self, run_dictionary: Study, sha256: str = "", release: int = 1, *, renew: bool | None = None
     ) -> tuple[Snapshot, dict[str, Array], tuple[int, int]]:
-        """The frozen table, the run's columns in it, and the people who have changed: for this release, and at all.
+        """Return the rows from which the site answers a run.
 
-        about, sha256: the run's dictionary, and the hash of the whole one; empty: any. renew: None in a run's first
-        sum, which counts the changes; then whether all sites together have enough of them.
-        Raises OperatorError if the site has accepted another dictionary, or if one of the columns doesn't fit.
+        A site answers from a frozen copy of its table, because two answers that differ by a few new rows would reveal
+        them. It freezes its current rows only if the copy lacks a column, or if the study has a new release and the
+        server asks for renewal.
+
+        Args:
+            run_dictionary: The part of the dictionary that the run uses.
+            sha256: The hash of the whole dictionary, which must be the one that the site has accepted. Empty for any.
+            release: The study's release.
+            renew: None in a run's first sum, which counts the changed people. Afterwards, whether all sites together
+                have enough of them to take in the changes.
+
+        Returns:
+            The frozen table; the run's encoded columns in it, by name; and two counts of the people whose current rows
+            differ from the frozen ones: those that a new release may take in now, and all. Both are 0 after the first
+            sum.
+
+        Raises:
+            OperatorError: The site has accepted another dictionary, or one of the columns does not fit it.
         """
-        mapping, dictionary = _load(self._path)
-        _check_dictionary(about, sha256, dictionary)
-        keys = {name: _key(name, dictionary, mapping) for name in about.columns}
+        mapping, dictionary = _load_mapping_and_dictionary(self._path)
+        _check_dictionary(run_dictionary, sha256, dictionary)
+        keys = {name: _column_key(name, dictionary, mapping) for name in run_dictionary.columns}
+
         table = self.memory.frozen() if self.memory else self._latest
+        is_first_sum = renew is None
+        has_all_columns = {*keys.values()} <= table.keys()
+        is_new_release = table.get(RELEASE, release) != release
+
         changed = 0
-        usable = {*keys.values()} <= table.keys()
-        due = table.get(RELEASE, release) != release
-        if renew is None or not usable or (due and renew):
-            current = self._read([*keys], mapping, dictionary)
-            if self.memory and usable and renew is None:
+        if is_first_sum or not has_all_columns or (is_new_release and renew):
+            current = self._read_current([*keys], mapping, dictionary)
+            if self.memory and has_all_columns and is_first_sum:
                 changed = changed_people(table, current)
             else:
-                table = self._latest = self.memory.freeze(current, release) if self.memory else current
-        elif self.memory and due:
-            self.memory.freeze(table, release)
-        return table, {name: table[key] for name, key in keys.items()}, (changed if due else 0, changed)
+                table = self.memory.freeze(current, release) if self.memory else current
+                self._latest = table
+        elif self.memory and is_new_release:
+            self.memory.freeze(table, release)  # too few people have changed, so the old rows serve this release too
 
-    def _read(self, names: Sequence[str], mapping: TableMapping, dictionary: Study) -> Snapshot:
-        """These columns; with a memory also all others that fit, so that later questions get the same rows."""
+        columns = {name: table[key] for name, key in keys.items()}
+        changed_for_release = changed if is_new_release else 0
+        return table, columns, (changed_for_release, changed)
+
+    def _read_current(self, names: Sequence[str], mapping: TableMapping, dictionary: Study) -> Snapshot:
+        """Read the named columns from the site's file, and return them encoded, with the people of the rows.
+
+        With a memory, all other columns that fit the study are read too, so that later questions get the same rows.
+
+        Raises:
+            OperatorError: A named column, or the one that identifies people, does not fit the study (is "red").
+        """
         needed = [*names, dictionary.person] if dictionary.person else names
         if self.memory:
-            checked = check_site(mapping, dictionary)[1]
+            checks = check_site(mapping, dictionary)[1]
         else:
-            checked = check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
-        red = [column for column in checked if column.level == Level.RED and column.name in needed]
-        refuse_data({f"{column.name}: does not fit the study": f"{self._path}: {column.said}" for column in red})
-        values = {column.name: column.values for column in checked if column.level != Level.RED}
-        table = _people(values.pop(dictionary.person, None) or [None] * len(values[names[0]]))
-        for name, own in values.items():
-            if (column := dictionary.columns[name]).type != "text":
-                table[_key(name, dictionary, mapping)] = encoded(column, own)
+            checks = check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
+
+        failed = [check for check in checks if check.level == Level.RED and check.name in needed]
+        refuse_data({f"{check.name}: does not fit the study": f"{self._path}: {check.said}" for check in failed})
+
+        values_by_column = {check.name: check.values for check in checks if check.level != Level.RED}
+        identifiers = values_by_column.pop(dictionary.person, None)
+        if not identifiers:
+            identifiers = [None] * len(values_by_column[names[0]])
+
+        table = _identify_rows(identifiers)
+        for name, values in values_by_column.items():
+            column = dictionary.columns[name]
+            if column.type != "text":
+                table[_column_key(name, dictionary, mapping)] = encoded(column, values)
         return table
 
 
 def site_status(path: Path) -> SiteStatus:
-    """How the table of a mapping on this machine fits its study. Raises OperatorError if it can't be read."""
-    columns = check_site(*_load(path))[1]
-    red, yellow = (tuple(c.name for c in columns if c.level == level) for level in (Level.RED, Level.YELLOW))
+    """Return how the table of a map.toml on this machine fits its study. Raise OperatorError if it can't be read."""
+    mapping, dictionary = _load_mapping_and_dictionary(path)
+    _, checks = check_site(mapping, dictionary)
+    red = tuple(check.name for check in checks if check.level == Level.RED)
+    yellow = tuple(check.name for check in checks if check.level == Level.YELLOW)
     return SiteStatus(site=str(path), online=True, red=red, yellow=yellow)
 
 
-def _load(path: Path) -> tuple[TableMapping, Study]:
+def _load_mapping_and_dictionary(path: Path) -> tuple[TableMapping, Study]:
     mapping = load_mapping(path)
     if not mapping.table or not mapping.study:
         raise OperatorError(f"{path} needs the paths study = … and table = …, above [columns]")
     return mapping, load_study(Path(mapping.study))
 
 
-def _check_dictionary(about: Study, sha256: str, accepted: Study) -> None:
-    """A run may choose columns, their roles and the event. Everything else must be as the site has accepted it."""
+def _check_dictionary(run_dictionary: Study, sha256: str, accepted: Study) -> None:
+    """Raise OperatorError unless a run's dictionary is a part of the one that the site has accepted.
+
+    A run may choose columns, their roles and the event. It may not use the column that identifies people.
+    """
     if sha256 and accepted.sha256 != sha256:
         raise OperatorError("a site has another version of the study: check its table again").without_data()
-    for name, column in about.columns.items():
+
+    for name, column in run_dictionary.columns.items():
         if name == accepted.person:
             raise OperatorError(f"{name} identifies people, so no run may use it").without_data()
         if name not in accepted.columns or accepted.columns[name].model_copy(update={"event": column.event}) != column:
@@ -139,25 +188,33 @@ def _check_dictionary(about: Study, sha256: str, accepted: Study) -> None:
             raise OperatorError(message).without_data()
 
 
-def _key(name: str, dictionary: Study, mapping: TableMapping) -> str:
-    """It changes with the column's meaning, so a corrected unit or code never leaves old values in use."""
-    column = dictionary.columns[name].model_dump(exclude_defaults=True, exclude={"label", "labels", "event", "usual"})
-    sources = [mapping.source(one) for one in (name, dictionary.person)]
-    read = [source.model_dump(exclude_defaults=True, exclude={"guess", "confirmed"}) for source in sources]
-    return sha256_hex(repr((name, column, dictionary.person, read, mapping.rows)).encode())
+def _column_key(name: str, dictionary: Study, mapping: TableMapping) -> str:
+    """Return a column's key in a frozen table: a hash of its definition and of how it and the people are read.
 
-
-def _people(identifiers: Sequence[Value]) -> Snapshot:
-    """People numbered in the order of their first row, and a hash that recognizes each row in a later table.
-
-    A row without an identifier is a separate person, known by its position.
+    The key changes with the column's meaning, so a corrected unit or code never leaves old values in use.
     """
-    numbers = dict[Value | tuple[int], int]()
-    seen = Counter[Value | tuple[int]]()
-    hashes = bytearray()
-    keys = [(row,) if person is None else person for row, person in enumerate(identifiers)]
-    for key in keys:
-        seen[key] += 1
-        hashes += hashlib.blake2b(repr((key, seen[key])).encode(), digest_size=8).digest()
-    people = np.array([numbers.setdefault(key, len(numbers)) for key in keys], np.int64)
-    return {PEOPLE: people, ROW_IDS: np.frombuffer(hashes, np.uint64)}
+    column = dictionary.columns[name]
+    definition = column.model_dump(exclude_defaults=True, exclude={"label", "labels", "event", "usual"})
+    sources = [mapping.source(name), mapping.source(dictionary.person)]
+    source_settings = [source.model_dump(exclude_defaults=True, exclude={"guess", "confirmed"}) for source in sources]
+    return sha256_hex(repr((name, definition, dictionary.person, source_settings, mapping.rows)).encode())
+
+
+def _identify_rows(identifiers: Sequence[Value]) -> Snapshot:
+    """Return the number of each row's person, and a hash that recognizes the row in a later table.
+
+    People are numbered in the order of their first row. A row's hash is of its person and its position among that
+    person's rows. A row without an identifier is a separate person, known by its position in the table.
+    """
+    # A position is wrapped in a tuple, so that it can't equal an identifier.
+    person_keys = [(row,) if identifier is None else identifier for row, identifier in enumerate(identifiers)]
+
+    rows_so_far = Counter[Value | tuple[int]]()
+    row_hashes = bytearray()
+    for key in person_keys:
+        rows_so_far[key] += 1
+        row_hashes += hashlib.blake2b(repr((key, rows_so_far[key])).encode(), digest_size=8).digest()
+
+    person_numbers = dict[Value | tuple[int], int]()
+    people = np.array([person_numbers.setdefault(key, len(person_numbers)) for key in person_keys], np.int64)
+    return {PEOPLE: people, ROW_IDS: np.frombuffer(row_hashes, np.uint64)}

@@ -1,4 +1,14 @@
-"""Binned decision trees as tensors: where rows go, and how nodes are split by sums over all sites."""
+"""Binned decision trees as tensors: where rows go, and how nodes are split by sums over all sites.
+
+A model has these tensors, with a line for each tree and an entry for each possible node. The root is node 0, and the
+children of node i are 2i + 1 and 2i + 2.
+
+    column   the column by which the node is split, or -1 for a leaf
+    cut      the highest bin that goes to the left child
+    left     1 if missing values go to the left child
+    value    what the tree adds to the log-odds of the rows that end here
+    cover    the rounded number of people in the node
+"""
 
 from __future__ import annotations
 
@@ -10,37 +20,58 @@ from torch import Tensor
 
 from .bins import BINS, MISSING, blurred, rounded
 
-# N = rows, M = nodes of a tree, L = nodes of a level, C = columns of a tree. Children of node i are 2i + 1 and 2i + 2.
+# N = rows, K = columns, M = nodes of a tree, L = nodes of a level, C = columns of a tree
+
+# The sums over a group of rows, in the order of their last axis.
+_GRADIENT, _HESSIAN, _PEOPLE = range(3)
 
 
 def score(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
-    """(N,) log-odds by the model's first trees."""
-    total = model["base"].expand(len(bins)).clone()
-    depth = model["value"].shape[1].bit_length() - 1
+    """Return the (N,) log-odds of rows with (N, K) bins, from the model's base and the given number of first trees."""
+    log_odds = model["base"].expand(len(bins)).clone()
+    node_count = model["value"].shape[1]
+    depth = node_count.bit_length() - 1
     for tree in range(trees):
-        total += model["value"][tree].take(descend(model, bins, tree, depth))
-    return total
+        leaves = descend(model, bins, tree, depth)
+        log_odds += model["value"][tree].take(leaves)
+    return log_odds
 
 
 def descend(model: Mapping[str, Tensor], bins: Tensor, tree: int, levels: int) -> Tensor:
-    """(N,): each row's node after this number of levels, or its leaf if that is higher up."""
-    column, cut, left = (model[name][tree, :, None] for name in ("column", "cut", "left"))
-    node = torch.arange(len(column))[:, None]
-    bin_ = torch.arange(BINS)
-    goes_left = torch.where(bin_ == MISSING, left == 1, bin_ <= cut)
-    following = torch.where(column < 0, node, 2 * node + 2 - goes_left.long())  # (M, BINS)
-    at = torch.zeros(len(bins), 1, dtype=torch.int64)
-    column = column.clamp(min=0)
+    """Return (N,) the node of a tree that each row reaches after this number of levels, or its leaf if that is higher.
+
+    A table has the next node for every node and bin, so that all rows go down one level with one lookup.
+    """
+    column_M1 = model["column"][tree, :, None]
+    cut_M1 = model["cut"][tree, :, None]
+    missing_goes_left_M1 = model["left"][tree, :, None] == 1
+
+    nodes_M1 = torch.arange(len(column_M1))[:, None]
+    all_bins = torch.arange(BINS)
+    goes_left = torch.where(all_bins == MISSING, missing_goes_left_M1, all_bins <= cut_M1)
+    child = 2 * nodes_M1 + 2 - goes_left.long()
+    next_node = torch.where(column_M1 < 0, nodes_M1, child)  # (M, BINS); a leaf leads to itself
+
+    node_N1 = torch.zeros(len(bins), 1, dtype=torch.int64)
+    column_M1 = column_M1.clamp(min=0)  # at a leaf, any column will do
     for _ in range(levels):
-        at = following.take(at * BINS + bins.gather(1, column.take(at)))
-    return at[:, 0]
+        bin_N1 = bins.gather(1, column_M1.take(node_N1))
+        node_N1 = next_node.take(node_N1 * BINS + bin_N1)
+    return node_N1[:, 0]
 
 
 @dataclass(frozen=True, slots=True)
 class Splits:
-    """The best split of each node of a level, (L,) each; gain: 0 or less where there is none.
+    """The best split of each node of one level of a tree.
 
-    left: 1 if missing values go left. values, rows: (L, 2), of both children; own: (L,), of the node itself.
+    Attributes:
+        column: (L,) the column to split by, as its position among the tree's columns.
+        cut: (L,) the highest bin that goes left.
+        left: (L,) 1 if missing values go left.
+        gain: (L,) how much the split improves the fit. A node is only split if this is positive.
+        values: (L, 2) the values of the left and the right child.
+        people: (L, 2) the people in these children.
+        node_value: (L,) the value of the node itself.
     """
 
     column: Tensor
@@ -48,56 +79,85 @@ class Splits:
     left: Tensor
     gain: Tensor
     values: Tensor
-    rows: Tensor
-    own: Tensor
+    people: Tensor
+    node_value: Tensor
 
     def write(self, model: Mapping[str, Tensor], tree: int, level: int, columns: Sequence[int], rate: float) -> None:
-        """Put the splits into a model's tree. columns: of the study, by the tree's numbers."""
-        start = 2**level - 1
-        for node in range(len(self.gain)):
-            at = start + node
-            if not level:
-                model["value"][tree, 0] = rate * self.own[0]
-            if self.gain[node] > 0:
-                model["column"][tree, at] = columns[int(self.column[node])]
-                model["cut"][tree, at], model["left"][tree, at] = self.cut[node], self.left[node]
-                model["value"][tree, 2 * at + 1 : 2 * at + 3] = rate * self.values[node]
-                model["cover"][tree, 2 * at + 1 : 2 * at + 3] = rounded(self.rows[node])
+        """Put the splits that have a gain, and their children, into the model's tensors.
+
+        Args:
+            model: The model to change in place.
+            tree: The number of the tree.
+            level: The level that is split, where the root's is 0.
+            columns: The model's index of each of the tree's columns.
+            rate: The factor for all values.
+        """
+        first_node = 2**level - 1
+        for position in range(len(self.gain)):
+            node = first_node + position
+            if level == 0:  # every other node got its value when its parent was split
+                model["value"][tree, 0] = rate * self.node_value[0]
+
+            if self.gain[position] > 0:
+                model["column"][tree, node] = columns[int(self.column[position])]
+                model["cut"][tree, node] = self.cut[position]
+                model["left"][tree, node] = self.left[position]
+                children = slice(2 * node + 1, 2 * node + 3)
+                model["value"][tree, children] = rate * self.values[position]
+                model["cover"][tree, children] = rounded(self.people[position])
 
 
 def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
-    """sums: (L, C, BINS, 3), gradients, Hessians and people. fewest: people in a child. limit: see `blurred`."""
-    whole = sums[:, 0].sum(1)  # (L, 3), the same for each column
-    below = sums[:, :, :MISSING].cumsum(2)[:, :, :-1]
+    """Find the best split of each node of a level, among all columns, cuts, and both sides for missing values.
+
+    A group whose gradients sum to G and whose Hessians sum to H has the value -G / (H + ridge) and the quality
+    G² / (H + ridge). The gain of a split is the quality of both children minus that of the node.
+
+    Source: Chen and Guestrin 2016, "XGBoost: A Scalable Tree Boosting System", arXiv:1603.02754.
+
+    Args:
+        sums: (L, C, BINS, 3) the gradients, Hessians and people of all sites, by node, column and bin.
+        ridge: The weight of the penalty on the values.
+        fewest: The fewest people in a child.
+        limit: The minimum cell size. Values are rounded to the effect of about this many events. 0 keeps them exact.
+    """
+    node_sums = sums[:, 0].sum(1)  # (L, 3), the same for each column
+    up_to_cut = sums[:, :, :MISSING].cumsum(2)[:, :, :-1]
     missing = sums[:, :, MISSING, None]
-    left = torch.stack([below, below + missing], 1)  # (L, 2, C, cuts, 3): missing values right, then left
-    right = whole[:, None, None, None] - left
+    left = torch.stack([up_to_cut, up_to_cut + missing], 1)  # (L, 2, C, cuts, 3): missing values right, then left
+    right = node_sums[:, None, None, None] - left
 
-    def quality(side: Tensor) -> Tensor:
-        return side[..., 0] ** 2 / (side[..., 1] + ridge)
+    def quality(group: Tensor) -> Tensor:
+        return group[..., _GRADIENT] ** 2 / (group[..., _HESSIAN] + ridge)
 
-    def value(side: Tensor) -> Tensor:
-        exact = -side[..., 0] / (side[..., 1] + ridge)
-        return blurred(exact, side[..., 1] + ridge, limit) if limit else exact
+    def value(group: Tensor) -> Tensor:
+        penalized_hessian = group[..., _HESSIAN] + ridge
+        exact = -group[..., _GRADIENT] / penalized_hessian
+        return blurred(exact, penalized_hessian, limit) if limit else exact
 
-    gain = quality(left) + quality(right) - quality(whole)[:, None, None, None]
-    gain[(left[..., 2] < fewest) | (right[..., 2] < fewest)] = -1
-    gain = (gain * 1e6).round() / 1e6  # ties that rounding would break go to the lowest column and cut
-    flat = gain.flatten(1)
-    best = flat.argmax(1)
+    gain = quality(left) + quality(right) - quality(node_sums)[:, None, None, None]  # (L, 2, C, cuts)
+    has_small_child = (left[..., _PEOPLE] < fewest) | (right[..., _PEOPLE] < fewest)
+    gain[has_small_child] = -1
+    gain = (gain * 1e6).round() / 1e6  # so that ties go to the lowest column and cut, whatever the rounding errors
+
+    # Find each node's best candidate, and split its flat index into the three axes again.
+    flat_gain = gain.flatten(1)
+    best = flat_gain.argmax(1)
+    _, _, column_count, cut_count = gain.shape
+    missing_goes_left = best // (column_count * cut_count)
+    column_and_cut = best % (column_count * cut_count)
+    column = column_and_cut // cut_count
+    cut = column_and_cut % cut_count
+
     nodes = torch.arange(len(sums))
-    cuts = gain.shape[3]
-    side = best // (gain.shape[2] * cuts)
-    rest = best % (gain.shape[2] * cuts)
-    column = rest // cuts
-    cut = rest % cuts
-    children = torch.stack([left[nodes, side, column, cut], right[nodes, side, column, cut]], 1)
+    best_split = (nodes, missing_goes_left, column, cut)
+    children = torch.stack([left[best_split], right[best_split]], 1)  # (L, 2, 3)
     return Splits(
         column=column,
         cut=cut,
-        left=side,
-        gain=flat[nodes, best],
+        left=missing_goes_left,
+        gain=flat_gain[nodes, best],
         values=value(children),
-        rows=children[..., 2],
-        own=value(whole),
+        people=children[..., _PEOPLE],
+        node_value=value(node_sums),
     )

@@ -18,26 +18,36 @@ from murmur.protocol.study_results import RiskFit, read_result
 
 from .bins import MISSING, NEVER, sizes
 
-NO_PARENT = 2**31 - 1
+NO_PARENT = 2**31 - 1  # the parent of a root
+NO_CHILD = -1  # the children of a leaf
 FORMAT = (2, 1, 0)  # the version of xgboost whose format this is
 
 
 def xgboost_json(version: Mapping[str, Tensor]) -> str:
-    """The file's text. Raises OperatorError for a version that has neither trees nor curves."""
+    """Return the text of an xgboost model file that predicts the same risks as a study's trees or curves.
+
+    Curves become one tree for each column.
+
+    Raises:
+        OperatorError: The version has neither trees nor curves, or has trees without the row counts that xgboost needs.
+    """
     result = read_result(version)
     if not isinstance(result, RiskFit) or "cover" not in version:
         raise OperatorError("this result has no xgboost file: run murmur study fit with --trees or --curves")
+
     names = [name for name in result.dictionary["columns"] if name != result.outcome]
     lists = {name: tensor.tolist() for name, tensor in version.items()}
     if result.kind == "trees":
-        roots = [_tree(lists, tree, 0) for tree in range(len(lists["value"]))]
+        roots = [_read_subtree(lists, tree, 0) for tree in range(len(lists["value"]))]
     else:
-        roots = [_curve(lists, column, size) for column, size in enumerate(sizes(version["edges"]))]
+        bin_counts = sizes(version["edges"])
+        roots = [_curve_as_tree(lists, column, bin_count) for column, bin_count in enumerate(bin_counts)]
+
     model = {
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(roots))},
         "iteration_indptr": [*range(len(roots) + 1)],
         "tree_info": [0] * len(roots),
-        "trees": [{"id": n, **_arrays(root, len(names))} for n, root in enumerate(roots)],
+        "trees": [{"id": index, **_tree_fields(root, len(names))} for index, root in enumerate(roots)],
     }
     learner = {
         "attributes": {"dictionary": json.dumps(result.dictionary, ensure_ascii=False), "event": result.target},
@@ -58,7 +68,15 @@ def xgboost_json(version: Mapping[str, Tensor]) -> str:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Node:
-    """value: a leaf's log-odds, or the threshold below which rows go to the first child. cover: its rows."""
+    """A node of a tree, with everything below it.
+
+    Attributes:
+        value: A leaf's log-odds, or a split's threshold. Rows below the threshold go to the left child.
+        cover: The number of rows in the node.
+        column: The column of a split.
+        missing_left: 1 if missing values go to the left child.
+        children: The left and the right child; none for a leaf.
+    """
 
     value: float
     cover: float
@@ -71,42 +89,57 @@ def _split(column: int, threshold: float, left: _Node, right: _Node, missing_lef
     return _Node(threshold, left.cover + right.cover, column, missing_left, (left, right))
 
 
-def _tree(model: Mapping[str, Any], tree: int, node: int) -> _Node:
-    column, cut, left, value, cover = (model[name][tree][node] for name in ("column", "cut", "left", "value", "cover"))
+def _read_subtree(model: Mapping[str, Any], tree: int, node: int) -> _Node:
+    """Return a node of one of the model's trees with its descendants. The children of node i are 2i + 1 and 2i + 2."""
+    column = model["column"][tree][node]
     if column < 0:
-        return _Node(value, cover or 1.0)
-    first = _tree(model, tree, 2 * node + 1)
-    second = _tree(model, tree, 2 * node + 2)
-    return _split(column, model["edges"][column][cut], first, second, left)
+        cover = model["cover"][tree][node] or 1.0  # a root has no count
+        return _Node(model["value"][tree][node], cover)
+
+    left = _read_subtree(model, tree, 2 * node + 1)
+    right = _read_subtree(model, tree, 2 * node + 2)
+    cut = model["cut"][tree][node]
+    return _split(column, model["edges"][column][cut], left, right, missing_left=model["left"][tree][node])
 
 
-def _curve(model: Mapping[str, Any], column: int, size: int) -> _Node:
-    """A tree with a leaf for each bin."""
+def _curve_as_tree(model: Mapping[str, Any], column: int, bin_count: int) -> _Node:
+    """Return a column's curve as a balanced tree with a leaf for each bin. An unused column is a single leaf."""
 
-    def between(start: int, end: int) -> _Node:
-        if (middle := (start + end) // 2) == start:
-            return _Node(model["curve"][column][start], model["cover"][column][start])
-        return _split(column, model["edges"][column][middle - 1], between(start, middle), between(middle, end))
+    def leaf(bin_index: int) -> _Node:
+        return _Node(model["curve"][column][bin_index], model["cover"][column][bin_index])
 
-    missing = between(MISSING, MISSING + 1)
-    return _split(column, NEVER, between(0, size), missing) if model["used"][column] else missing
+    def subtree(start: int, stop: int) -> _Node:
+        middle = (start + stop) // 2
+        if middle == start:
+            return leaf(start)
+        threshold = model["edges"][column][middle - 1]
+        return _split(column, threshold, subtree(start, middle), subtree(middle, stop))
+
+    if not model["used"][column]:
+        return leaf(MISSING)
+    # Every known value is below NEVER, so only missing values go right.
+    return _split(column, NEVER, subtree(0, bin_count), leaf(MISSING))
 
 
-def _arrays(root: _Node, columns: int) -> dict[str, Any]:
-    """Nodes in breadth-first order: xgboost expects a right child directly after the left one."""
+def _tree_fields(root: _Node, column_count: int) -> dict[str, Any]:
+    """Return a tree as xgboost stores it: as lists with an entry for each node.
+
+    The nodes are in breadth-first order, because xgboost expects a right child directly after the left one.
+    """
     nodes = [root]
     parents = [NO_PARENT]
-    left = list[int]()
-    for number, node in enumerate(nodes):
-        left.append(len(nodes) if node.children else -1)
+    left_children = list[int]()
+    for index, node in enumerate(nodes):  # the list grows while it is read
+        left_children.append(len(nodes) if node.children else NO_CHILD)
         nodes += node.children
-        parents += [number] * len(node.children)
-    about = {"num_deleted": 0, "num_feature": columns, "num_nodes": len(nodes), "size_leaf_vector": 1}
+        parents += [index] * len(node.children)
+
+    parameters = {"num_deleted": 0, "num_feature": column_count, "num_nodes": len(nodes), "size_leaf_vector": 1}
     return {
-        "tree_param": {name: str(value) for name, value in about.items()},
+        "tree_param": {name: str(value) for name, value in parameters.items()},
         "parents": parents,
-        "left_children": left,
-        "right_children": [child + (child > 0) for child in left],
+        "left_children": left_children,
+        "right_children": [NO_CHILD if left == NO_CHILD else left + 1 for left in left_children],
         "split_indices": [node.column for node in nodes],
         "split_conditions": [node.value for node in nodes],
         "split_type": [0] * len(nodes),
