@@ -1,8 +1,17 @@
-"""Comparisons with training alone as tables and sentences: a site's for its page and terminal, and a simulation's."""
+"""Comparisons with training alone, as tables and sentences: at one site, and for all clients of a simulation."""
 
 from __future__ import annotations
 
-from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, FEWEST, POOLED, TUNED, Baselines, SiteComparison
+from murmur.protocol.evaluation.comparison import (
+    ALONE,
+    FEDERATED,
+    FEWEST,
+    POOLED,
+    TUNED,
+    Baselines,
+    Comparison,
+    SiteComparison,
+)
 
 from ..text.language import _
 from .evaluation import METRICS, VERDICTS, label, text
@@ -15,55 +24,153 @@ HEADLINES = {
     "unclear": "No difference shown between the federated model and one trained alone",
     "too few": "This site has too few people in its test data to compare models",
 }
-SHOWN_METRICS = 2
-SHOWN_CLIENTS = 10
+MOST_METRICS = 2  # in a site's tables
+MOST_CLIENTS = 10  # that are listed one by one
 
 
-def site_section(of: SiteComparison) -> Section:
-    """The verdict as the title, with its evidence."""
-    names = [*of.metrics[FEDERATED]][:SHOWN_METRICS]
+def site_section(comparison: SiteComparison) -> Section:
+    """Return a site's comparison of the federated model with its own, in the reader's language.
+
+    The title is the verdict on the main metric. The evidence follows: each model's metrics, and their paired
+    differences if the site has enough people for them.
+    """
+    metrics = [*comparison.metrics[FEDERATED]][:MOST_METRICS]
+    tables = [_models_table(comparison, metrics)]
     notes = list[str]()
     warnings = list[str]()
-    values = [[_("Model"), *(_(METRICS[name]) for name in names)]]
-    values += [[_(MODELS[model]), *(text(own.get(name)) for name in names)] for model, own in of.metrics.items()]
-    differences = [[_("Models"), _("Metric"), _("Difference"), _("Result")]]
-    for pair, own in of.differences.items():
-        models = " − ".join(_(MODELS[model]) for model in pair.split(" - "))
-        differences += [[models, label(one), text(one), _(VERDICTS[one.verdict])] for n in names if (one := own.get(n))]
-    if main := next(iter(of.gain.values()), None):
-        notes.append(_("{metric} decides: federated minus alone is {difference}. The true difference probably lies in this range.", metric=label(main), difference=text(main)))  # noqa: E501 # fmt: skip
-        if main.verdict == "unclear":
-            notes.append(_("The range includes zero, so these data can't tell which model is better. That does not mean that they are equal."))  # noqa: E501 # fmt: skip
-        if main.name == "accuracy":
-            warnings.append(_("The AUC is not compared: that needs {n} people with each outcome. Accuracy says little if one outcome is rare.", n=FEWEST))  # noqa: E501 # fmt: skip
-    notes.append(_("Training alone had the run's model, training settings and number of rounds ({rounds}), but not its algorithm; fine-tuning had {more}. A model designed for this site may do better.", rounds=of.rounds, more=of.fine_tune))  # noqa: E501 # fmt: skip
-    if of.other_start:
-        warnings.append(_("The run may have started from other weights than the training alone. If they were pretrained, that favors the federated model: compare again with --init FILE."))  # noqa: E501 # fmt: skip
-    caption = _("{model} on this site's test data: {n} people, 95 % intervals", model=of.model, n=of.people)
-    tables = [Table("models", caption, values), Table("differences", _("Paired differences"), differences)]
-    return Section(_(HEADLINES[of.verdict]), tables[: 1 + bool(main)], [], notes, warnings)
+
+    main_gain = next(iter(comparison.gain.values()), None)  # federated minus alone, in the main metric
+    if main_gain:
+        tables.append(_differences_table(comparison, metrics))
+        notes.append(
+            _(
+                "{metric} decides: federated minus alone is {difference}. The true difference probably lies in this "
+                "range.",
+                metric=label(main_gain),
+                difference=text(main_gain),
+            )
+        )
+        if main_gain.verdict == "unclear":
+            notes.append(
+                _(
+                    "The range includes zero, so these data can't tell which model is better. That does not mean that "
+                    "they are equal."
+                )
+            )
+        if main_gain.name == "accuracy":
+            warnings.append(
+                _(
+                    "The AUC is not compared: that needs {n} people with each outcome. Accuracy says little if one "
+                    "outcome is rare.",
+                    n=FEWEST,
+                )
+            )
+
+    notes.append(
+        _(
+            "Training alone had the run's model, training settings and number of rounds ({rounds}), but not its "
+            "algorithm; fine-tuning had {more}. A model designed for this site may do better.",
+            rounds=comparison.rounds,
+            more=comparison.fine_tune,
+        )
+    )
+    if comparison.other_start:
+        warnings.append(
+            _(
+                "The run may have started from other weights than the training alone. If they were pretrained, that "
+                "favors the federated model: compare again with --init FILE."
+            )
+        )
+    return Section(_(HEADLINES[comparison.verdict]), tables, records=[], notes=notes, warnings=warnings)
 
 
-def baselines_section(of: Baselines, metric: str = "", *, matrix: bool = True) -> Section:
-    """One metric by client, by default the main one; with many clients, only the summary. In English."""
-    metric = metric or of.common_metrics[0]
-    models = [m for m in (ALONE, POOLED) if m in of.overall.metrics]
-    notes = []
-    gains = {client: one.gain.get(metric) for client, one in of.clients.items()}
-    clients = [*of.clients] if len(of.clients) <= SHOWN_CLIENTS else []
-    rows = [["client", *models, FEDERATED, "federated − alone"]]
-    for name, one in (*((client, of.clients[client]) for client in clients), ("all examples", of.overall)):
-        others = (f"{one.metrics[m][metric].value:.3f}" if m in one.metrics else "–" for m in models)
-        rows.append([name, *others, text(one.metrics[FEDERATED][metric]), text(one.gain.get(metric))])
-    for name, share in (("mean", 1.0), ("worst tenth", 0.1)):
-        rows.append([name, *(f"{of.mean(m, metric, worst=share):.3f}" for m in (*models, FEDERATED)), ""])
-    tables = [Table("clients", f"{METRICS[metric]} on test data, with 95 % intervals", rows)]
-    for verdict, words in (VERDICTS | {"": "too few people, or no training data"}).items():
-        if these := [client for client, gain in gains.items() if (gain.verdict if gain else "") == verdict]:
-            where = ", ".join(these) if clients else f"{len(these)} of {len(gains)} clients"
-            notes.append(f"{METRICS[metric]}, federated against alone, at {where}: {words}.")
-    if matrix and clients and POOLED in models:
-        cells = [[client, *(f"{at[c][metric]:.3f}" for c in clients)] for client, at in of.matrix.items()]
-        tables.append(Table("matrix", "Each client's own model at every client", [["trained at", *clients], *cells]))
-    notes += [] if clients else ["--json shows each client and the cross-site matrix."]
-    return Section("Baselines", tables, [], [*notes, *of.notes], [])
+def baselines_section(baselines: Baselines, metric: str = "", *, matrix: bool = True) -> Section:
+    """Return a simulation's comparison of the federated model with training alone and on pooled data, in English.
+
+    With more than `MOST_CLIENTS` clients, only the summary over all of them is shown.
+
+    Args:
+        baselines: The comparison.
+        metric: The metric to show. By default, the main one.
+        matrix: Whether to add the table of each client's own model at every client. It is only shown if the clients
+            are listed and there is a pooled model.
+    """
+    metric = metric or baselines.common_metrics[0]
+    other_models = [model for model in (ALONE, POOLED) if model in baselines.overall.metrics]
+    listed_clients = [*baselines.clients] if len(baselines.clients) <= MOST_CLIENTS else []
+
+    tables = [_clients_table(baselines, metric, other_models, listed_clients)]
+    if matrix and listed_clients and POOLED in other_models:
+        tables.append(_matrix_table(baselines, metric, listed_clients))
+
+    notes = _verdict_notes(baselines, metric, name_clients=bool(listed_clients))
+    if not listed_clients:
+        notes.append("--json shows each client and the cross-site matrix.")
+    return Section("Baselines", tables, records=[], notes=[*notes, *baselines.notes], warnings=[])
+
+
+def _models_table(comparison: SiteComparison, metrics: list[str]) -> Table:
+    """Return the table with a row for each model and a column for each of these metrics."""
+    rows = [[_("Model"), *(_(METRICS[metric]) for metric in metrics)]]
+    for model, estimates in comparison.metrics.items():
+        cells = [text(estimates.get(metric)) for metric in metrics]
+        rows.append([_(MODELS[model]), *cells])
+
+    caption = _(
+        "{model} on this site's test data: {n} people, 95 % intervals", model=comparison.model, n=comparison.people
+    )
+    return Table("models", caption, rows)
+
+
+def _differences_table(comparison: SiteComparison, metrics: list[str]) -> Table:
+    """Return the table with a row for each pair of models and each of these metrics that the pair has."""
+    rows = [[_("Models"), _("Metric"), _("Difference"), _("Result")]]
+    for pair, differences in comparison.differences.items():
+        pair_name = " − ".join(_(MODELS[model]) for model in pair.split(" - "))
+        for metric in metrics:
+            if difference := differences.get(metric):
+                rows.append([pair_name, label(difference), text(difference), _(VERDICTS[difference.verdict])])
+    return Table("differences", _("Paired differences"), rows)
+
+
+def _clients_table(baselines: Baselines, metric: str, other_models: list[str], clients: list[str]) -> Table:
+    """Return one metric by model: at each of these clients, on all examples, and as means over the clients."""
+
+    def row_of(name: str, comparison: Comparison) -> list[str]:
+        row = [name]
+        for model in other_models:
+            row.append(f"{comparison.metrics[model][metric].value:.3f}" if model in comparison.metrics else "–")
+        return [*row, text(comparison.metrics[FEDERATED][metric]), text(comparison.gain.get(metric))]
+
+    rows = [["client", *other_models, FEDERATED, "federated − alone"]]
+    rows += [row_of(client, baselines.clients[client]) for client in clients]
+    rows.append(row_of("all examples", baselines.overall))
+    for name, worst_share in (("mean", 1.0), ("worst tenth", 0.1)):
+        means = [baselines.mean(model, metric, worst=worst_share) for model in (*other_models, FEDERATED)]
+        rows.append([name, *(f"{mean:.3f}" for mean in means), ""])
+    return Table("clients", f"{METRICS[metric]} on test data, with 95 % intervals", rows)
+
+
+def _matrix_table(baselines: Baselines, metric: str, clients: list[str]) -> Table:
+    rows = [["trained at", *clients]]
+    for trained_at, metrics_by_client in baselines.matrix.items():
+        cells = [f"{metrics_by_client[client][metric]:.3f}" for client in clients]
+        rows.append([trained_at, *cells])
+    return Table("matrix", "Each client's own model at every client", rows)
+
+
+def _verdict_notes(baselines: Baselines, metric: str, *, name_clients: bool) -> list[str]:
+    """Return a sentence for each verdict on federated against alone, which names or counts the clients that have it."""
+    verdict_by_client: dict[str, str] = {}
+    for client, comparison in baselines.clients.items():
+        gain = comparison.gain.get(metric)
+        verdict_by_client[client] = gain.verdict if gain else ""
+
+    notes: list[str] = []
+    wordings = VERDICTS | {"": "too few people, or no training data"}
+    for verdict, wording in wordings.items():
+        clients = [client for client in verdict_by_client if verdict_by_client[client] == verdict]
+        if clients:
+            where = ", ".join(clients) if name_clients else f"{len(clients)} of {len(verdict_by_client)} clients"
+            notes.append(f"{METRICS[metric]}, federated against alone, at {where}: {wording}.")
+    return notes

@@ -12,6 +12,7 @@ from ..text.language import _, many
 from .figures import calibration_plot, interval_plot, roc_plot
 from .sections import Figure, Section, Table
 
+# The metrics' names for readers. Of those that an evaluation has, the first is its main metric.
 METRICS = {
     "auc": "AUC",
     "accuracy": "Accuracy",
@@ -26,142 +27,283 @@ METRICS = {
     "loss": "Loss per token",
 }
 VERDICTS = {"better": "better", "worse": "worse", "unclear": "no difference shown"}
-TOLERANCE = 0.002  # of an AUC; a larger possible error is stated
+AUC_TOLERANCE = 0.002  # a larger possible error of an AUC is stated in a note
 
 
-def label(one: Estimate) -> str:
-    """The metric's name, with its class."""
-    return _(METRICS[one.name]) if one.of is None else _("{metric}, class {n}", metric=_(METRICS[one.name]), n=one.of)
+def label(estimate: Estimate) -> str:
+    """Return the name of an estimate's metric, with its class if it is about one."""
+    metric = _(METRICS[estimate.name])
+    return metric if estimate.of is None else _("{metric}, class {n}", metric=metric, n=estimate.of)
 
 
-def text(one: Estimate | None) -> str:
-    """The value with its interval; a dash if there is none."""
-    if one is None:
+def text(estimate: Estimate | None) -> str:
+    """Return an estimate with its interval, as in "0.812 (0.790 to 0.834)", or a dash for None."""
+    if estimate is None:
         return "–"
-    small = one.name not in ("rmse", "mae")
-    digits = (f"{x:.3f}" if small else number(x) for x in (one.value, one.low, one.high))
-    value, low, high = (re.sub("^-", "−", x) for x in digits)
+    has_unit = estimate.name in ("rmse", "mae")  # these can be of any magnitude
+
+    def format_number(value: float) -> str:
+        digits = number(value) if has_unit else f"{value:.3f}"
+        return re.sub("^-", "−", digits)
+
+    value, low, high = map(format_number, (estimate.value, estimate.low, estimate.high))
     return _("{value} ({low} to {high})", value=value, low=low, high=high)
 
 
 def current(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
-    """Of a model's evaluations, newest first: the newest with pooled figures, and those that add a site's results."""
-    shown = [one for one in evaluations if one.pooled][:1]
-    for one in evaluations:
-        shown += [one] * bool(one.by_site.keys() - {site for other in shown for site in other.by_site})
-    return shown or [one for one in evaluations if one.state == "finished"][:1]
+    """Choose which of a model's evaluations to show. They must be sorted from the newest to the oldest.
+
+    Returns:
+        The newest evaluation with pooled figures, and each one that adds results of another site. If there are none
+        of these, the newest one that has finished.
+    """
+    selected = [evaluation for evaluation in evaluations if evaluation.pooled][:1]
+    for evaluation in evaluations:
+        covered_sites = {site for other in selected for site in other.by_site}
+        if evaluation.by_site.keys() - covered_sites:
+            selected.append(evaluation)
+
+    if selected:
+        return selected
+    return [evaluation for evaluation in evaluations if evaluation.state == "finished"][:1]
 
 
-def evaluation_section(of: Evaluation, names: Mapping[str, str] | None = None) -> Section:
-    """What to show of a finished evaluation. names: what to call the sites instead."""
+def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None = None) -> Section:
+    """Return what to show of a finished evaluation: the pooled results, then those that sites share, with notes.
 
-    def listed(sites: Sequence[str]) -> str:
-        return ", ".join((names or {}).get(site, site) for site in sites)
-
+    Args:
+        evaluation: The evaluation.
+        names: What to call sites instead of their own names, as a model card does.
+    """
+    names = names or {}
     parts = list[Table | Figure]()
     notes = list[str]()
-    warnings = list[str]()
-    if pooled := of.pooled:
-        parts += scores_parts(pooled, _("Pooled"), of.against_name)
-        notes += [_("The pooled sites are {sites}.", sites=listed(of.sites or ())), *scores_notes(pooled)]
-        notes += [_("The ROC curve moves in steps of {n} people.", n=of.min_people)] * bool(pooled.roc)
-        notes += _class_names(pooled, of.classes)
-    for name, mean in of.site_means.items():
+
+    if pooled := evaluation.pooled:
+        parts += scores_parts(pooled, _("Pooled"), evaluation.against_name)
+        notes.append(_("The pooled sites are {sites}.", sites=_join_sites(evaluation.sites or (), names)))
+        notes += scores_notes(pooled)
+        if pooled.roc:
+            notes.append(_("The ROC curve moves in steps of {n} people.", n=evaluation.min_people))
+        notes += _class_notes(pooled, evaluation.classes)
+
+    for metric, mean in evaluation.site_means.items():
         notes.append(
             _(
                 "The mean of the sites' own {metric} is {value}. It compares people within a site, while the pooled "
                 "figure also rewards a model for differences between sites.",
-                metric=_(METRICS[name]),
+                metric=_(METRICS[metric]),
                 value=f"{mean:.3f}",
             )
         )
-    rows = {
-        _("{site} (external)", site=listed([s])) if s in (of.external or ()) else listed([s]): one
-        for s, one in of.by_site.items()
-    }
-    if rows:
-        columns = {one.name: label(one) for scores in rows.values() for one in scores.metrics}
-        columns = {name: columns[name] for name in METRICS if name in columns}
-        table = [
-            [site, f"{one.examples:,}", *(text(one.metric(name)) for name in columns)] for site, one in rows.items()
-        ]
-        parts.append(
-            Table("sites", _("Results that sites share"), [[_("Site"), _("Examples"), *columns.values()], *table])
-        )
-        main = next(iter(columns), "")
-        rows = rows | ({_("Pooled"): pooled} if pooled else {})
-        lines = [(site, one, text(one)) for site, scores in rows.items() if (one := scores.metric(main))]
-        parts += [Figure("forest", _("{metric} by site", metric=columns[main]), interval_plot(lines))] if lines else []
-        if any("–" in row for row in table):
+
+    if scores_by_site := _scores_by_site_label(evaluation, names):
+        metric_labels = _metric_labels(scores_by_site)
+        table = _sites_table(scores_by_site, metric_labels)
+        parts.append(table)
+        if figure := _sites_figure(scores_by_site, pooled, metric_labels):
+            parts.append(figure)
+        has_empty_cell = any("–" in row for row in table.rows[1:])
+        if has_empty_cell:
             notes.append(_("A site shares an AUC only if it has at least ten people with each outcome."))
-    if of.hidden:
-        notes.append(_("Figures that would show fewer than {n} people, or one site's, are hidden.", n=of.min_people))
-    if of.withheld:
-        warnings.append(_("The results of {sites} are withheld: with the pooled figures, they would reveal those of the silent sites.", sites=listed(of.withheld)))  # noqa: E501 # fmt: skip
-    if silent := [site for site in of.external or () if site not in (*of.by_site, *of.withheld)]:
-        warnings.append(_("No results from {sites}. An external site needs ten people in its test data, and must release its results: see share_results in its policy.", sites=listed(silent)))  # noqa: E501 # fmt: skip
-    return Section(_("Evaluation of {model}", model=of.name), parts, [], notes, warnings)
+
+    if evaluation.hidden:
+        notes.append(
+            _("Figures that would show fewer than {n} people, or one site's, are hidden.", n=evaluation.min_people)
+        )
+
+    title = _("Evaluation of {model}", model=evaluation.name)
+    return Section(title, parts, records=[], notes=notes, warnings=_missing_site_warnings(evaluation, names))
 
 
 def scores_parts(scores: Scores, heading: str, against: str = "") -> Iterator[Table | Figure]:
-    """The tables and figures of one set of test data. heading, against: of the model's column, and the other's."""
-    others, differences = ({label(one): one for one in part} for part in (scores.against, scores.differences))
-    rows = [["", heading, *((against, _("Difference")) if others else ())]]
-    for one in scores.metrics:
-        change = differences.get(label(one))
-        compared = text(others.get(label(one))), f"{text(change)}: {_(VERDICTS[change.verdict])}" if change else "–"
-        rows.append([label(one), text(one), *(compared if others else ())])
-    yield Table("metrics", _("Metrics with 95 % intervals"), rows)
-    if any(n is not None for row in scores.confusion for n in row):
-        table = [
-            [str(true), *("–" if n is None else f"{n:,}" for n in row)] for true, row in enumerate(scores.confusion)
-        ]
-        caption = _("Confusion matrix: true classes in rows, predicted ones in columns")
-        yield Table("confusion", caption, [["", *map(str, range(len(table)))], *table])
+    """Yield the table of metrics for one set of test data, then the confusion matrix and the plots that it has.
+
+    Args:
+        scores: A model's scores, which may include those of another model on the same data.
+        heading: The heading of the model's column.
+        against: The name of the other model.
+    """
+    yield _metrics_table(scores, heading, against)
+    if any(count is not None for row in scores.confusion for count in row):
+        yield _confusion_table(scores.confusion)
+
     if scores.roc:
-        by_class = [_("Class {n}", n=n) for n in range(len(scores.roc))]
-        legend = by_class if scores.metric("auc", 0) else [_("This model"), against] if others else [""]
+        if scores.metric("auc", 0):  # each class has its own AUC, and so its own curve
+            legend = [_("Class {n}", n=n) for n in range(len(scores.roc))]
+        elif scores.against:
+            legend = [_("This model"), against]
+        else:
+            legend = [""]
         yield Figure("roc", _("ROC curve"), roc_plot([*zip(legend, scores.roc, strict=False)]))
+
     if len(scores.calibration) > 1:
         yield Figure("calibration", _("Calibration"), calibration_plot(scores.calibration))
 
 
 def scores_notes(scores: Scores) -> Iterator[str]:
-    """Sentences about the test data, and about what the figures mean."""
+    """Yield sentences about the test data, and about how to read the figures."""
     examples = many(scores.examples, "test example")
     if scores.people < scores.examples:
         yield _("{examples} of {people:,} people; the intervals count people.", examples=examples, people=scores.people)
     else:
         yield _("{examples}; the intervals count each as another person.", examples=examples)
+
     if scores.outcomes:
         yield _("{ill:,} have the outcome, {well:,} don't.", ill=scores.outcomes[1], well=scores.outcomes[0])
     if scores.kind == "binary":
         yield _("A probability above 0.5 counts as a predicted outcome.")
     if scores.outputs > MOST_CLASSES:
         yield _("With more than {n} classes, there are no figures for single classes.", n=MOST_CLASSES)
-    if scores.auc_error > TOLERANCE:
+    if scores.auc_error > AUC_TOLERANCE:
         yield _("Nearly equal predictions count as ties, which may change an AUC by {n}.", n=scores.auc_error)
 
 
-def _class_names(scores: Scores, classes: Sequence[str]) -> Iterator[str]:
-    first = int(scores.kind == "segmentation")
-    if scores.kind == "binary" and (scores.outputs, len(classes)) == (1, 2):
-        yield _("The outcome, or class 1, is {name}.", name=classes[1])
-    elif 1 < scores.outputs == first + len(classes) <= MOST_CLASSES:
-        yield _("The classes are {names}.", names=", ".join(f"{n} {name}" for n, name in enumerate(classes, first)))
-
-
 def versions_table(evaluations: Sequence[Evaluation]) -> Section | None:
-    """Each version's main metric, pooled and by site, from its newest results. evaluations: newest first."""
-    cells: dict[str, dict[str, Scores]] = {}
-    for one in reversed(evaluations):
-        cells.setdefault(one.name, {}).update(({_("Pooled"): one.pooled} if one.pooled else {}) | one.by_site)
-    measured = {one.name for row in cells.values() for scores in row.values() for one in scores.metrics}
-    if not (main := next((name for name in METRICS if name in measured), "")):
+    """Return a table of the main metric, with a column for each evaluated version and a row for each site.
+
+    The pooled figures come first. Each cell has the newest result for its version and site.
+
+    Args:
+        evaluations: The evaluations of a model's versions, the newest first.
+
+    Returns:
+        A section with only this table, or None if there is no metric.
+    """
+    pooled_label = _("Pooled")
+    scores_by_version: dict[str, dict[str, Scores]] = {}
+    for evaluation in reversed(evaluations):  # so that newer results overwrite older ones
+        by_site = scores_by_version.setdefault(evaluation.name, {})
+        if evaluation.pooled:
+            by_site[pooled_label] = evaluation.pooled
+        by_site.update(evaluation.by_site)
+
+    all_scores = [scores for by_site in scores_by_version.values() for scores in by_site.values()]
+    measured = {estimate.name for scores in all_scores for estimate in scores.metrics}
+    main_metric = next((metric for metric in METRICS if metric in measured), "")
+    if not main_metric:
         return None
-    sites = sorted({site for row in cells.values() for site in row}, key=lambda site: (site != _("Pooled"), site))
-    rows = [
-        [site, *(text(row[site].metric(main) if site in row else None) for row in cells.values())] for site in sites
-    ]
-    caption = _("{metric} by site", metric=_(METRICS[main]))
-    return Section(caption, [Table("versions", caption, [["", *cells], *rows])], [], [], [])
+
+    sites = {site for by_site in scores_by_version.values() for site in by_site}
+    rows = [["", *scores_by_version]]
+    for site in sorted(sites, key=lambda site: (site != pooled_label, site)):
+        row = [site]
+        for by_site in scores_by_version.values():
+            estimate = by_site[site].metric(main_metric) if site in by_site else None
+            row.append(text(estimate))
+        rows.append(row)
+
+    caption = _("{metric} by site", metric=_(METRICS[main_metric]))
+    return Section(caption, [Table("versions", caption, rows)], records=[], notes=[], warnings=[])
+
+
+def _metrics_table(scores: Scores, heading: str, against: str) -> Table:
+    """Return a row for each metric. If there is another model, add its value and the difference with its verdict."""
+    other_estimates = {label(estimate): estimate for estimate in scores.against}
+    differences = {label(estimate): estimate for estimate in scores.differences}
+
+    header = ["", heading]
+    if other_estimates:
+        header += [against, _("Difference")]
+
+    rows = [header]
+    for estimate in scores.metrics:
+        metric_label = label(estimate)
+        row = [metric_label, text(estimate)]
+        if other_estimates:
+            difference = differences.get(metric_label)
+            difference_text = f"{text(difference)}: {_(VERDICTS[difference.verdict])}" if difference else "–"
+            row += [text(other_estimates.get(metric_label)), difference_text]
+        rows.append(row)
+    return Table("metrics", _("Metrics with 95 % intervals"), rows)
+
+
+def _confusion_table(confusion: Sequence[Sequence[int | None]]) -> Table:
+    """Return a confusion matrix with the classes' numbers around it, and dashes for suppressed counts."""
+    rows = [["", *map(str, range(len(confusion)))]]
+    for true_class, counts in enumerate(confusion):
+        cells = ["–" if count is None else f"{count:,}" for count in counts]
+        rows.append([str(true_class), *cells])
+    return Table("confusion", _("Confusion matrix: true classes in rows, predicted ones in columns"), rows)
+
+
+def _class_notes(scores: Scores, classes: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence that names the numbered classes, if the recipe's names fit the model's outputs."""
+    first_class = 1 if scores.kind == "segmentation" else 0  # class 0 is the background, which has no name
+    if scores.kind == "binary" and scores.outputs == 1 and len(classes) == 2:
+        yield _("The outcome, or class 1, is {name}.", name=classes[1])
+    elif scores.outputs == first_class + len(classes) and 1 < scores.outputs <= MOST_CLASSES:
+        numbered_names = [f"{index} {name}" for index, name in enumerate(classes, first_class)]
+        yield _("The classes are {names}.", names=", ".join(numbered_names))
+
+
+def _scores_by_site_label(evaluation: Evaluation, names: Mapping[str, str]) -> dict[str, Scores]:
+    """Return the scores that sites share, by what the reader sees of each site: its name, and if it is external."""
+    scores_by_label: dict[str, Scores] = {}
+    for site, scores in evaluation.by_site.items():
+        site_label = names.get(site, site)
+        if site in (evaluation.external or ()):
+            site_label = _("{site} (external)", site=site_label)
+        scores_by_label[site_label] = scores
+    return scores_by_label
+
+
+def _metric_labels(scores_by_site: Mapping[str, Scores]) -> dict[str, str]:
+    """Return the label of each metric that any site has, by the metric's name, with the main metric first."""
+    labels = {estimate.name: label(estimate) for scores in scores_by_site.values() for estimate in scores.metrics}
+    return {metric: labels[metric] for metric in METRICS if metric in labels}
+
+
+def _sites_table(scores_by_site: Mapping[str, Scores], metric_labels: Mapping[str, str]) -> Table:
+    rows = [[_("Site"), _("Examples"), *metric_labels.values()]]
+    for site, scores in scores_by_site.items():
+        cells = [text(scores.metric(metric)) for metric in metric_labels]
+        rows.append([site, f"{scores.examples:,}", *cells])
+    return Table("sites", _("Results that sites share"), rows)
+
+
+def _sites_figure(
+    scores_by_site: Mapping[str, Scores], pooled: Scores | None, metric_labels: Mapping[str, str]
+) -> Figure | None:
+    """Return a forest plot of the main metric at each site and pooled, or None if it would be empty."""
+    main_metric = next(iter(metric_labels), "")
+    scores_by_row = dict(scores_by_site)
+    if pooled:
+        scores_by_row[_("Pooled")] = pooled
+
+    rows: list[tuple[str, Estimate, str]] = []
+    for name, scores in scores_by_row.items():
+        if estimate := scores.metric(main_metric):
+            rows.append((name, estimate, text(estimate)))
+    if not rows:
+        return None
+    return Figure("forest", _("{metric} by site", metric=metric_labels[main_metric]), interval_plot(rows))
+
+
+def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> list[str]:
+    """Return warnings about the sites whose results are withheld, and about external sites that released none."""
+    warnings = list[str]()
+    if evaluation.withheld:
+        warnings.append(
+            _(
+                "The results of {sites} are withheld: with the pooled figures, they would reveal those of the silent "
+                "sites.",
+                sites=_join_sites(evaluation.withheld, names),
+            )
+        )
+
+    accounted_for = (*evaluation.by_site, *evaluation.withheld)
+    silent_sites = [site for site in evaluation.external or () if site not in accounted_for]
+    if silent_sites:
+        warnings.append(
+            _(
+                "No results from {sites}. An external site needs ten people in its test data, and must release its "
+                "results: see share_results in its policy.",
+                sites=_join_sites(silent_sites, names),
+            )
+        )
+    return warnings
+
+
+def _join_sites(sites: Sequence[str], names: Mapping[str, str]) -> str:
+    return ", ".join(names.get(site, site) for site in sites)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
@@ -23,7 +23,10 @@ from .questions import questions_text
 from .sections import INDENT, Figure, Section, Table, section
 
 TEXT_WIDTH = 620  # pixels between the margins of a Word page
-EMU = 9525  # Word's units in a pixel
+EMU_PER_PIXEL = 9525  # Word measures in English Metric Units
+FORBIDDEN_IN_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+
+# Sentences for the methods of a paper: one for every report, the others for what its results contain.
 METHODS = {
     "all": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums from its "
     "own rows, and secure aggregation revealed only their totals over all sites. Counts of fewer than {limit} people "
@@ -42,104 +45,160 @@ METHODS = {
 
 
 def result_html(result: Result) -> Markup:
-    """A result's warnings, tables, figures and notes for a page or a notebook, without heading, scripts or styles."""
+    """Return a result's warnings, tables, figures and notes as HTML, without a heading, scripts or styles."""
     return section_html(section(result))
 
 
-def section_html(of: Section) -> Markup:
-    """The same for any section."""
-    return Markup(_render("result.html", section=of))
+def section_html(content: Section) -> Markup:
+    """Return a section's warnings, tables, figures and notes as HTML, without a heading, scripts or styles."""
+    return Markup(_render("result.html", section=content))
 
 
 def report_files(study: str, results: Sequence[Result]) -> dict[str, bytes]:
-    """The files of a report in English, by name: report.html, report.docx, questions.toml, and CSV and SVG files.
+    """Return the files of a report in English.
 
-    study: its name. results: one or more, in the order to show.
+    Args:
+        study: The study's name.
+        results: One or more results, in the order in which to show them.
+
+    Returns:
+        The contents by file name: report.html, report.docx, and questions.toml, which repeats the analyses. Each result
+        also has a CSV file with all digits, one for each table, and an SVG file for each figure. Their names start
+        with the result's number.
     """
     with speaking(ENGLISH):
-        sections = [*_numbered(map(section, results))]
-    files = dict[str, str]()
-    for at, one in enumerate(sections, 1):
-        files[f"{at}-values.csv"] = records_csv(one)
-        for part in one.parts:
-            name = f"{at}-{part.name}"
-            files |= {f"{name}.svg": part.svg} if isinstance(part, Figure) else {f"{name}.csv": table_csv(part, one)}
-    files["questions.toml"] = questions_text(study, results)
-    values = {"study": study, "sections": sections, "methods": methods(results)}
-    files["report.html"] = _render("report.html", questions=files["questions.toml"], **values)
-    return {name: text.encode() for name, text in files.items()} | {"report.docx": _word(sections, values)}
+        sections = [*_number_captions(map(section, results))]
+
+    texts = dict[str, str]()
+    for number, content in enumerate(sections, 1):
+        texts[f"{number}-values.csv"] = records_csv(content)
+        for part in content.parts:
+            if isinstance(part, Figure):
+                texts[f"{number}-{part.name}.svg"] = part.svg
+            else:
+                texts[f"{number}-{part.name}.csv"] = table_csv(part, content)
+
+    texts["questions.toml"] = questions_text(study, results)
+    template_values = {"study": study, "sections": sections, "methods": methods(results)}
+    texts["report.html"] = _render("report.html", questions=texts["questions.toml"], **template_values)
+
+    files = {name: text.encode() for name, text in texts.items()}
+    files["report.docx"] = _word_file(sections, template_values)
+    return files
 
 
 def report_zip(study: str, results: Sequence[Result]) -> bytes:
-    """`report_files` as one ZIP file."""
-    return _zipped(report_files(study, results))
+    """Return the `report_files` as one ZIP file."""
+    return _zip_files(report_files(study, results))
 
 
 def methods(results: Sequence[Result]) -> str:
-    """A paragraph for a paper's methods section."""
-    sentences = [METHODS["all"]]
+    """Return a paragraph for a paper's methods section that covers these results, with each sentence once.
+
+    It states the largest number of sites and the largest minimum cell size of any result.
+    """
     limit = max(result.min_people for result in results)
+    site_count = max(len(result.site_names) or result.sites for result in results)
+
+    topics = ["all"]
     for result in results:
         if isinstance(result, Summary):
-            sentences += [METHODS["summary"], METHODS["groups"] * bool(result.differences)]
+            topics.append("summary")
+            if result.differences:
+                topics.append("groups")
         elif isinstance(result, SurvivalCurves):
-            sentences += [METHODS["survival"], METHODS["log_rank"] * bool(result.log_rank)]
-    sites = max(len(result.site_names) or result.sites for result in results)
-    sentences = [sentence.format(sites=sites, limit=limit) for sentence in sentences]
-    for fit in (result for result in results if isinstance(result, Fit)):
-        sentences.append(f"We fitted {fit.formula} by {fit.family_title} regression. {fit.method}".rstrip())
-    return " ".join(dict.fromkeys(filter(None, sentences)))
+            topics.append("survival")
+            if result.log_rank:
+                topics.append("log_rank")
+    sentences = [METHODS[topic].format(sites=site_count, limit=limit) for topic in topics]
+
+    for result in results:
+        if isinstance(result, Fit):
+            sentence = f"We fitted {result.formula} by {result.family_title} regression. {result.method}"
+            sentences.append(sentence.rstrip())
+    return " ".join(dict.fromkeys(sentences))
 
 
-def table_csv(table: Table, of: Section) -> str:
-    """A table as it is printed, with its section's notes below. The byte order mark makes Excel read UTF-8."""
-    return "\ufeff" + _csv([*table.rows, [], *([note] for note in (*of.warnings, *of.notes))])
+def table_csv(table: Table, content: Section) -> str:
+    """Return a table as it is printed, with its section's warnings and notes below it, as CSV."""
+    note_rows = [[note] for note in (*content.warnings, *content.notes)]
+    return "\ufeff" + _csv_text([*table.rows, [], *note_rows])  # the byte order mark makes Excel read UTF-8
 
 
-def records_csv(of: Section) -> str:
-    """A section's numbers with all digits."""
-    return _csv([[*record] for record in of.records[:1]] + [[*record.values()] for record in of.records])
+def records_csv(content: Section) -> str:
+    """Return a section's numbers with all digits as CSV, with a header. Without records, the text is empty."""
+    rows = [list(record.values()) for record in content.records]
+    if content.records:
+        header = list(content.records[0])
+        rows.insert(0, header)
+    return _csv_text(rows)
 
 
-def _csv(rows: Iterable[Sequence[Any]]) -> str:
-    write_rows(text := io.StringIO(), rows)
-    return text.getvalue()
+def _csv_text(rows: Iterable[Sequence[Any]]) -> str:
+    buffer = io.StringIO()
+    write_rows(buffer, rows)
+    return buffer.getvalue()
 
 
-def _numbered(sections: Iterable[Section]) -> Iterator[Section]:
-    """With numbers in the captions. Questions about the same rows share one flow chart."""
-    seen = set[Figure]()
-    counts = Counter[str]()
-    for one in sections:
-        parts = [part for part in one.parts if isinstance(part, Table) or part.name != "flow" or part not in seen]
-        seen |= {part for part in parts if isinstance(part, Figure)}
-        for at, part in enumerate(parts):
-            counts[kind := type(part).__name__] += 1
-            parts[at] = replace(part, caption=f"{kind} {counts[kind]}. {part.caption}")
-        yield replace(one, parts=parts)
+def _number_captions(sections: Iterable[Section]) -> Iterator[Section]:
+    """Yield the sections with "Table 1. " or "Figure 1. " and so on before their captions, counted over all of them.
+
+    Questions about the same rows share one flow chart, so a chart that an earlier section has is left out.
+    """
+    earlier_figures = set[Figure]()
+    count_by_kind = Counter[str]()
+    for content in sections:
+        numbered_parts: list[Table | Figure] = []
+        for part in content.parts:
+            is_repeated_flow_chart = isinstance(part, Figure) and part.name == "flow" and part in earlier_figures
+            if is_repeated_flow_chart:
+                continue
+            kind = type(part).__name__
+            count_by_kind[kind] += 1
+            numbered_parts.append(replace(part, caption=f"{kind} {count_by_kind[kind]}. {part.caption}"))
+
+        earlier_figures.update(part for part in content.parts if isinstance(part, Figure))
+        yield replace(content, parts=numbered_parts)
 
 
-def _word(sections: Sequence[Section], values: Mapping[str, Any]) -> bytes:
-    """Office Open XML. Its figures are SVG, which Word 2016 and later can show and edit."""
-    figures = [part for one in sections for part in one.parts if isinstance(part, Figure)]
-    images = dict[Figure, tuple[int, int, int]]()
-    files = dict[str, str]()
+class _WordImage(NamedTuple):
+    """A figure in a Word file: the number in the name of its SVG file, and its size in English Metric Units."""
+
+    number: int
+    width: int
+    height: int
+
+
+def _word_file(sections: Sequence[Section], template_values: Mapping[str, Any]) -> bytes:
+    """Return the report as a Word file, which is a ZIP archive of Office Open XML files and the figures.
+
+    The figures are SVG, which Word 2016 and later can show and edit. Those wider than the page are scaled down.
+    """
+    figures = [part for content in sections for part in content.parts if isinstance(part, Figure)]
+    images = dict[Figure, _WordImage]()
+    texts = dict[str, str]()
     for number, figure in enumerate(figures, 1):
         width, height = map(int, re.findall(r'viewBox="0 0 (\d+) (\d+)"', figure.svg)[0])
-        scale = EMU * min(1, TEXT_WIDTH / width)
-        images[figure], files[f"word/{number}.svg"] = (number, round(width * scale), round(height * scale)), figure.svg
-    for part in _render("word.xml", images=images, **values).split("<?file ")[1:]:
-        name, _, text = part.partition("?>")
-        files[name] = '<?xml version="1.0" encoding="UTF-8" standalone="yes"?>' + text
-    not_xml = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
-    return _zipped({name: not_xml.sub("\ufffd", text).encode() for name, text in files.items()})
+        scale = EMU_PER_PIXEL * min(1, TEXT_WIDTH / width)
+        images[figure] = _WordImage(number, round(width * scale), round(height * scale))
+        texts[f"word/{number}.svg"] = figure.svg
+
+    # One template has all XML files. Each starts with <?file NAME?>.
+    all_xml = _render("word.xml", images=images, **template_values)
+    for named_xml in all_xml.split("<?file ")[1:]:
+        name, _, xml = named_xml.partition("?>")
+        texts[name] = '<?xml version="1.0" encoding="UTF-8" standalone="yes"?>' + xml
+
+    return _zip_files({name: FORBIDDEN_IN_XML.sub("\ufffd", text).encode() for name, text in texts.items()})
 
 
-def _zipped(files: Mapping[str, bytes]) -> bytes:
-    with zipfile.ZipFile(archive := io.BytesIO(), "w") as opened:
+def _zip_files(files: Mapping[str, bytes]) -> bytes:
+    """Return a ZIP archive without the current time in it, so that the same files give the same bytes."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
         for name, content in sorted(files.items()):
-            opened.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)  # without the time of day
-    return archive.getvalue()
+            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
+    return buffer.getvalue()
 
 
 def _render(template: str, **values: Any) -> str:

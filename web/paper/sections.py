@@ -10,7 +10,7 @@ from typing import Any
 from markupsafe import Markup
 
 from murmur.protocol.families import LINEAR
-from murmur.protocol.fit_checks import Performance
+from murmur.protocol.fit_checks import JointTest, Performance
 from murmur.protocol.study_results import (
     NOTES,
     RISK_TITLES,
@@ -34,7 +34,13 @@ Record = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """name: for its file. rows: as a paper prints them; the first is the header."""
+    """A table with its caption.
+
+    Attributes:
+        name: The stem of its file's name.
+        caption: The text above it.
+        rows: Its cells as a paper prints them. The first row is the header.
+    """
 
     name: str
     caption: str
@@ -43,7 +49,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """name: for its file."""
+    """A figure with its caption. `name` is the stem of its file's name."""
 
     name: str
     caption: str
@@ -52,7 +58,15 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """parts: in the order to show. records: the main table's numbers with all digits, a dictionary for each row."""
+    """Everything that is shown of one result.
+
+    Attributes:
+        title: The heading.
+        parts: The tables and figures, in the order in which to show them.
+        records: The main table's numbers with all digits, as a dictionary for each row.
+        notes: Sentences that explain the result.
+        warnings: Sentences that a reader must not miss.
+    """
 
     title: str
     parts: Sequence[Table | Figure]
@@ -62,154 +76,303 @@ class Section:
 
 
 def section(result: Result) -> Section:
-    """What to show of a result, in the reader's language."""
+    """Return what to show of a study's result, in the reader's language. With a filter, a flow chart comes first."""
     if isinstance(result, Summary):
         title = _("Characteristics by {group}", group=result.label(result.by)) if result.by else _("Characteristics")
-        parts = [Table("table", title, [*_characteristics(result)])]
+        parts = [Table("table", title, [*_characteristics_rows(result)])]
         records = [*_summary_records(result)]
     elif isinstance(result, SurvivalCurves):
         title = _("Kaplan-Meier curves: {formula}", formula=result.formula)
-        parts = [*_survival(result)]
-        records = [
-            {"group": curve.label, **point.model_dump(exclude={"bounds"})}
-            | dict(zip(("exact_at_least", "exact_at_most"), point.bounds, strict=True))
-            for curve in result.curves
-            for point in curve.points
-        ]
+        parts = [*_survival_parts(result)]
+        records = [*_survival_records(result)]
     elif isinstance(result, Fit):
         title = result.formula
-        parts = [*_regression(result)]
-        records = [one.model_dump() for one in result.estimates]
+        parts = [*_regression_parts(result)]
+        records = [estimate.model_dump() for estimate in result.estimates]
     else:
         assert isinstance(result, RiskFit)
-        shares = sorted(result.importance.items(), key=lambda one: -one[1])
         title = _(RISK_TITLES[result.kind])
-        records = [{"column": name, "importance": n} for name, n in shares]
-        rows = [[result.label(name), f"{share:.0%}"] for name, share in shares]
-        parts = [Table("importance", result.target, [[_("Column"), _("Importance")], *rows])] if rows else []
-        parts = [*parts, *_prediction({_("Held-out rows"): result.performance})]
-    flow = [Figure("flow", _("Flow chart"), flow_chart(result))] if result.where else []
-    notes = [(key in WARNINGS, _(NOTES[key], **values)) for key, values in result.note_values()]
-    plain, warnings = ([note for warns, note in notes if warns == wanted] for wanted in (False, True))
-    return Section(title, [*flow, *parts], records, plain, warnings)
+        parts = [*_risk_model_parts(result)]
+        records = [{"column": name, "importance": share} for name, share in _by_importance(result)]
+
+    if result.where:
+        parts = [Figure("flow", _("Flow chart"), flow_chart(result)), *parts]
+
+    notes: list[str] = []
+    warnings: list[str] = []
+    for key, values in result.note_values():
+        sentence = _(NOTES[key], **values)
+        if key in WARNINGS:
+            warnings.append(sentence)
+        else:
+            notes.append(sentence)
+    return Section(title, parts, records, notes, warnings)
 
 
-def _characteristics(summary: Summary) -> Iterator[list[str]]:
-    parts = [(_("All"), summary), *((group.label, group) for group in summary.groups)]
-    compared = len(summary.groups) > 1
-    yield [
-        "",
-        *(f"{label} (n\xa0=\xa0{part.rows:,})" for label, part in parts),
-        *[_("Standardized difference")] * compared,
-    ]
-    for name, overall in summary.columns.items():
-        columns = [part.columns[name] for _label, part in parts]
-        difference = summary.differences.get(name)
-        last = ["" if difference is None else f"{difference:.3f}"] * compared
-        codes = summary.dictionary["columns"][name].get("categories", ())
-        yield [summary.heading(name) + ", n (%)" * bool(codes), *[""] * len(parts), *last]
-        lines = [(summary.label(name, code), [_share(one, code) for one in columns]) for code in codes] or [
-            (_("Mean (SD)"), ["" if one.mean is None else "{} ({})".format(*one.moment_texts) for one in columns]),
-            (_("Median (IQR)"), [_quartiles(one.quartiles) for one in columns]),
-        ]
-        if overall.known != summary.rows:
-            known = [(one.known, part.rows) for one, (_label, part) in zip(columns, parts, strict=True)]
-            lines.append((_("Missing"), [f"{rows - n:,}" if n else "" for n, rows in known]))
-        for label, cells in lines:
-            yield [INDENT + label, *(_signed(cell) or _("hidden") for cell in cells), *[""] * compared]
+# Statistics
 
 
-def _share(column: ColumnSummary, code: str) -> str:
-    if (count := column.counts.get(code)) is None:
+def _characteristics_rows(summary: Summary) -> Iterator[list[str]]:
+    """Yield the rows of a paper's "Table 1", which has a column for all rows and one for each group.
+
+    After the header, each of the study's columns has a heading and indented rows with its statistics. With several
+    groups, a last column has the standardized difference between them, in the row of the heading.
+    """
+    labels = [_("All"), *(group.label for group in summary.groups)]
+    groups = [summary, *summary.groups]
+    compares_groups = len(summary.groups) > 1
+
+    header = [""]
+    header += [f"{label} (n\xa0=\xa0{group.rows:,})" for label, group in zip(labels, groups, strict=True)]
+    if compares_groups:
+        header.append(_("Standardized difference"))
+    yield header
+
+    for name in summary.columns:
+        heading = summary.heading(name)
+        if _category_codes(summary, name):
+            heading += ", n (%)"
+        heading_row = [heading, *[""] * len(groups)]
+        if compares_groups:
+            difference = summary.differences.get(name)
+            heading_row.append("" if difference is None else f"{difference:.3f}")
+        yield heading_row
+
+        for label, cells in _column_statistics(summary, name):
+            row = [INDENT + label, *(_with_minus_signs(cell) or _("hidden") for cell in cells)]
+            if compares_groups:
+                row.append("")
+            yield row
+
+
+def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield a label and cells for each of a column's categories, or for its mean and its median.
+
+    The cells are for all rows and then for each group, and are empty if they are suppressed. The missing values come
+    last, unless the column is known to have none.
+    """
+    groups = [summary, *summary.groups]
+    columns = [group.columns[name] for group in groups]
+
+    if codes := _category_codes(summary, name):
+        for code in codes:
+            yield summary.label(name, code), [_count_and_percent(column, code) for column in columns]
+    else:
+        yield _("Mean (SD)"), [_mean_and_sd(column) for column in columns]
+        yield _("Median (IQR)"), [_median_and_iqr(column) for column in columns]
+
+    if summary.columns[name].known != summary.rows:
+        yield _("Missing"), [_missing_count(group.columns[name], group.rows) for group in groups]
+
+
+def _category_codes(summary: Summary, name: str) -> Sequence[str]:
+    return summary.dictionary["columns"][name].get("categories", ())
+
+
+def _count_and_percent(column: ColumnSummary, code: str) -> str:
+    """Return a category's count, with its percentage of the known values if their number is published."""
+    count = column.counts.get(code)
+    if count is None:
         return ""
-    return f"{count:,} ({100 * count / column.known:.1f})" if column.known else f"{count:,}"
+    if not column.known:
+        return f"{count:,}"
+    return f"{count:,} ({100 * count / column.known:.1f})"
 
 
-def _quartiles(values: Sequence[float]) -> str:
-    return _interval(*(f"{values[at]:g}" for at in (1, 0, 2))) if values else ""
+def _mean_and_sd(column: ColumnSummary) -> str:
+    if column.mean is None:
+        return ""
+    mean, deviation = column.moment_texts
+    return f"{mean} ({deviation})"
+
+
+def _median_and_iqr(column: ColumnSummary) -> str:
+    if not column.quartiles:
+        return ""
+    lower, median, upper = column.quartiles
+    return _interval_text(f"{median:g}", f"{lower:g}", f"{upper:g}")
+
+
+def _missing_count(column: ColumnSummary, rows: int) -> str:
+    return f"{rows - column.known:,}" if column.known else ""
 
 
 def _summary_records(summary: Summary) -> Iterator[Record]:
-    for group, part in ((None, summary), *((group.label, group) for group in summary.groups)):
-        for name, column in part.columns.items():
-            for category, count in column.counts.items() or [(None, None)]:
+    """Yield a record for each number and for each category of a column: first for all rows, then for each group.
+
+    All records have the same keys. A value is None if it is suppressed or does not apply.
+    """
+    labelled_groups = [(None, summary), *((group.label, group) for group in summary.groups)]
+    for group_label, group in labelled_groups:
+        for name, column in group.columns.items():
+            counts = column.counts.items() or [(None, None)]  # a number has one record, without a category
+            q1, median, q3 = column.quartiles or (None, None, None)
+            for category, count in counts:
                 yield {
-                    "group": group,
+                    "group": group_label,
                     "column": name,
                     "category": category,
-                    "rows": part.rows,
+                    "rows": group.rows,
                     "known": column.known or None,
                     "count": count,
                     **column.model_dump(include={"mean", "deviation"}),
-                    **dict(zip(("q1", "median", "q3"), column.quartiles or [None] * 3, strict=True)),
+                    "q1": q1,
+                    "median": median,
+                    "q3": q3,
                     "difference": summary.differences.get(name),
                 }
 
 
-def _survival(result: SurvivalCurves) -> Iterator[Table | Figure]:
+# Kaplan-Meier curves
+
+
+def _survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
+    """Yield the plot, and a table with a column for each curve: its events, its median, and its values at some times.
+
+    These are the times that were asked for, or else the plot's ticks. The last column has the largest possible distance
+    of any curve from the exact estimate, because sites only share rounded counts on a grid of times.
+    """
     caption = _("Kaplan-Meier curves for {event}, with 95 % confidence bands", event=result.target)
     yield Figure("curves", caption, survival_plot(result))
+
     curves = result.curves
-    rows = [[result.by and result.label(result.by), *(curve.label for curve in curves)]]
-    rows.append([_("Events / people"), *(f"{curve.events:,} / {curve.rows:,}" for curve in curves)])
-    rows.append([_("Median time"), *(_median(*curve.median, result.unit) for curve in curves)])
-    rows.append([_("Without the event, % (95 % CI)"), *[""] * len(curves)])
-    errors = [_("Largest error"), "", "", ""]
-    for time in result.times or result.ticks[1:]:
-        points = [curve.at(time) for curve in curves]
-        cells = [_interval(*(f"{100 * n:.1f}" for n in (p.survival, p.low, p.high))) if p else "–" for p in points]
-        rows.append([f"{INDENT}{time:g} {result.unit}".rstrip(), *cells])
-        errors.append(next((f"{math.ceil(1000 * n) / 10}" for n in sorted(p.error for p in points if p)[-1:]), "–"))
-    yield Table("survival", result.target, [[*row, error] for row, error in zip(rows, errors, strict=True)])
+    grouping = result.label(result.by) if result.by else ""
+    event_counts = [f"{curve.events:,} / {curve.rows:,}" for curve in curves]
+    medians = [_median_time_text(*curve.median, result.unit) for curve in curves]
+    rows = [
+        [grouping, *(curve.label for curve in curves), _("Largest error")],
+        [_("Events / people"), *event_counts, ""],
+        [_("Median time"), *medians, ""],
+        [_("Without the event, % (95 % CI)"), *[""] * len(curves), ""],
+    ]
+    rows += [_survival_row(result, time) for time in result.times or result.ticks[1:]]
+    yield Table("survival", result.target, rows)
 
 
-def _median(low: float, high: float | None, unit: str) -> str:
+def _survival_row(result: SurvivalCurves, time: float) -> list[str]:
+    """Return each curve's percentage without the event at a time, then the largest error, rounded up."""
+    row = [f"{INDENT}{time:g} {result.unit}".rstrip()]
+    errors: list[float] = []
+    for curve in result.curves:
+        if point := curve.at(time):
+            percentages = [f"{100 * share:.1f}" for share in (point.survival, point.low, point.high)]
+            row.append(_interval_text(*percentages))
+            errors.append(point.error)
+        else:
+            row.append("–")
+
+    row.append(f"{math.ceil(1000 * max(errors)) / 10}" if errors else "–")
+    return row
+
+
+def _median_time_text(low: float, high: float | None, unit: str) -> str:
+    """Return the times between which the median is. If there is no upper one, it is only known to be above `low`."""
     times = f"> {low:g}" if high is None else _("between {low} and {high}", low=f"{low:g}", high=f"{high:g}")
     return f"{times} {unit}".rstrip()
 
 
-def _regression(fit: Fit) -> Iterator[Table | Figure]:
-    shown = [one for one in fit.estimates if one.column or fit.family == LINEAR.name]
-    effect = f"{fit.effect.capitalize()} (95 % CI)"
-    rows = [[one.label, _signed(_interval(*one.effect_texts)), p_text(one.p, named=False)] for one in shown]
-    if rows:
-        yield Table("estimates", fit.target, [[_("Term"), effect, "p"], *rows])
-    if any(one.column for one in shown):
+def _survival_records(result: SurvivalCurves) -> Iterator[Record]:
+    """Yield a record for each point of each curve, with the bounds on the exact estimate."""
+    for curve in result.curves:
+        for point in curve.points:
+            at_least, at_most = point.bounds
+            fields = point.model_dump(exclude={"bounds"})
+            yield {"group": curve.label, **fields, "exact_at_least": at_least, "exact_at_most": at_most}
+
+
+# Regressions and risk models
+
+
+def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
+    """Yield a regression's table of estimates and its forest plot, then a table for each check that it has."""
+    # Only a linear regression shows its intercept, which is the estimate without a column.
+    estimates = [estimate for estimate in fit.estimates if estimate.column or fit.family == LINEAR.name]
+    effect_heading = f"{fit.effect.capitalize()} (95 % CI)"
+    if estimates:
+        rows = [[_("Term"), effect_heading, "p"]]
+        for estimate in estimates:
+            effect = _with_minus_signs(_interval_text(*estimate.effect_texts))
+            rows.append([estimate.label, effect, p_text(estimate.p, named=False)])
+        yield Table("estimates", fit.target, rows)
+    if any(estimate.column for estimate in estimates):
         yield Figure("forest", fit.target, forest(fit, headed=False))
-    labels = {one.term: one.label for one in fit.estimates}
-    for name, caption, tests in (
-        ("tests", _("Joint tests"), fit.tests),
-        ("hazards", _("Tests of proportional hazards"), fit.proportional_hazards),
-    ):
-        if rows := [[labels.get(t.term, t.term), f"{t.chi2:.2f}", f"{t.df}", p_text(t.p, named=False)] for t in tests]:
-            yield Table(name, caption, [[_("Term"), "χ²", "df", "p"], *rows])
-    rows = [[_("Term"), _("Sites"), "I²", "τ²", "p", _("Random effects: {effect}", effect=effect)]]
-    for one in fit.heterogeneity:
-        interval = _signed(_interval(*fit.random_effect_texts(one)))
-        cells = [f"{one.sites}", f"{one.i2:.0%}", f"{one.tau2:.2g}", p_text(one.p, named=False), interval]
-        rows.append([labels.get(one.term, one.term), *cells])
+
+    term_labels = {estimate.term: estimate.label for estimate in fit.estimates}
+    if fit.tests:
+        yield Table("tests", _("Joint tests"), _test_rows(fit.tests, term_labels))
+    if fit.proportional_hazards:
+        yield Table("hazards", _("Tests of proportional hazards"), _test_rows(fit.proportional_hazards, term_labels))
     if fit.heterogeneity:
-        yield Table("sites", _("Differences between sites"), rows)
-    yield from _prediction({_("Fitted rows"): fit.performance, _("Each site left out"): fit.validation})
+        yield Table("sites", _("Differences between sites"), _heterogeneity_rows(fit, term_labels, effect_heading))
+    yield from _prediction_parts({_("Fitted rows"): fit.performance, _("Each site left out"): fit.validation})
 
 
-def _prediction(tests: Mapping[str, Performance | None]) -> Iterator[Table | Figure]:
-    done = [(label, test) for label, test in tests.items() if test]
+def _test_rows(tests: Sequence[JointTest], term_labels: Mapping[str, str]) -> list[list[str]]:
+    rows = [[_("Term"), "χ²", "df", "p"]]
+    for test in tests:
+        label = term_labels.get(test.term, test.term)
+        rows.append([label, f"{test.chi2:.2f}", f"{test.df}", p_text(test.p, named=False)])
+    return rows
+
+
+def _heterogeneity_rows(fit: Fit, term_labels: Mapping[str, str], effect_heading: str) -> list[list[str]]:
+    """Return a header, and for each term how its estimate differs between sites, with the random-effects estimate."""
+    rows = [[_("Term"), _("Sites"), "I²", "τ²", "p", _("Random effects: {effect}", effect=effect_heading)]]
+    for heterogeneity in fit.heterogeneity:
+        row = [
+            term_labels.get(heterogeneity.term, heterogeneity.term),
+            f"{heterogeneity.sites}",
+            f"{heterogeneity.i2:.0%}",
+            f"{heterogeneity.tau2:.2g}",
+            p_text(heterogeneity.p, named=False),
+            _with_minus_signs(_interval_text(*fit.random_effect_texts(heterogeneity))),
+        ]
+        rows.append(row)
+    return rows
+
+
+def _risk_model_parts(result: RiskFit) -> Iterator[Table | Figure]:
+    """Yield the columns' importance, if the model has one, and its performance on the held-out rows."""
+    if result.importance:
+        rows = [[result.label(name), f"{share:.0%}"] for name, share in _by_importance(result)]
+        yield Table("importance", result.target, [[_("Column"), _("Importance")], *rows])
+    yield from _prediction_parts({_("Held-out rows"): result.performance})
+
+
+def _by_importance(result: RiskFit) -> list[tuple[str, float]]:
+    """Return each column's name and its share of the importance, the largest first."""
+    return sorted(result.importance.items(), key=lambda name_and_share: -name_and_share[1])
+
+
+def _prediction_parts(performances: Mapping[str, Performance | None]) -> Iterator[Table | Figure]:
+    """Yield a table of how well a model predicts, and the calibration plot of the last row with three or more groups.
+
+    Args:
+        performances: The performance by the label of its row. Those that were not measured are None and get no row.
+    """
+    measured = {label: performance for label, performance in performances.items() if performance}
+    if not measured:
+        return
+
     rows = [["", "AUC (95 % CI)", _("Brier score"), _("Observed / expected")]]
-    for label, test in done:
-        rows.append(
-            [label, _interval(*test.auc_texts.values()), f"{test.brier:.3f}", f"{test.observed_to_expected:.2f}"]
-        )
-    if done:
-        yield Table("prediction", _("Prediction"), rows)
-    for label, test in [(label, test) for label, test in done if len(test.calibration) > 2][-1:]:
-        yield Figure("calibration", f"{_('Calibration')}: {label}", calibration_plot(test.calibration))
+    for label, performance in measured.items():
+        auc = _interval_text(*performance.auc_texts.values())
+        rows.append([label, auc, f"{performance.brier:.3f}", f"{performance.observed_to_expected:.2f}"])
+    yield Table("prediction", _("Prediction"), rows)
+
+    plottable = [label for label, performance in measured.items() if len(performance.calibration) > 2]
+    if plottable:
+        label = plottable[-1]
+        yield Figure("calibration", f"{_('Calibration')}: {label}", calibration_plot(measured[label].calibration))
 
 
-def _interval(value: str, low: str, high: str) -> str:
+# Numbers as text
+
+
+def _interval_text(value: str, low: str, high: str) -> str:
     return _("{value} ({low} to {high})", value=value, low=low, high=high)
 
 
-def _signed(numbers: str) -> str:
-    """With true minus signs, which spreadsheets don't take for a formula."""
+def _with_minus_signs(numbers: str) -> str:
+    """Replace hyphens by true minus signs, which spreadsheets don't take for the start of a formula."""
     return numbers.replace("-", "−")
