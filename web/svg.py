@@ -11,15 +11,20 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from markupsafe import Markup
 
 from .text.language import _
 
-LEFT, WIDTH = 9.0, 88.0  # percent: left edge of the plot, with space for numbers like 0.825, and its width
-TOP, FOOT = 14.0, 26.0  # pixels above the plot and below it
+PLOT_LEFT = 9.0  # percent of a line chart's width, which leaves space for numbers like 0.825
+PLOT_WIDTH = 88.0  # percent
+TOP_MARGIN = 14.0  # pixels above the plot
+BOTTOM_MARGIN = 26.0  # pixels below it
 MAX_POINTS = 160  # with more points, they would be less than four pixels apart
 MAX_HOVER = 60  # points with tooltips; each adds 400 bytes to every update of the chart
+MAX_NAMED_VOICES = 8  # in `confluence`
+MAX_VOICES = 48
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,7 +63,36 @@ class Cell:
     title: str
 
 
-INKS = {"a": "#0b6b70", "b": "#5b52b5", "c": "#97590b", "d": "#1b7a4b"}
+INKS = {"a": "#0b6b70", "b": "#5b52b5", "c": "#97590b", "d": "#1b7a4b"}  # the colour of each `Series.ink`
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _PlotArea:
+    """The values at the edges of a line chart's plot, and its height in pixels."""
+
+    x_low: float
+    x_high: float
+    y_low: float
+    y_high: float
+    height: float
+
+    def x(self, value: float) -> float:
+        """Return a value's distance from the plot's left edge, in percent of the plot's width."""
+        return 100 * (value - self.x_low) / (self.x_high - self.x_low)
+
+    def y(self, value: float) -> float:
+        """Return a value's distance from the plot's top in pixels, or NaN if the value is not finite."""
+        if not math.isfinite(value):
+            return math.nan
+        return self.height * (self.y_high - value) / (self.y_high - self.y_low)
+
+
+class _PlacedPoint(NamedTuple):
+    """A point with its position in the plot, as `_PlotArea` computes it."""
+
+    x: float
+    y: float
+    point: Point
 
 
 def line(
@@ -72,341 +106,460 @@ def line(
     log: bool = False,
     hover: bool = True,
 ) -> Markup:
-    """A line chart with grid, end dots and tooltips; gaps for values that are not finite.
+    """Draw a line chart with a grid, a dot at the end of each line, and tooltips. Values that are not finite are gaps.
 
-    label: description for screen readers. x_range: the ends of the x axis. x_label: the quantity of the x axis, shown
-    at its first number; x_unit: shown after each number. log: logarithmic y axis, with gaps for values of 0 or less.
-    hover: add tooltips, which are nine tenths of the text.
+    Args:
+        series: The lines.
+        label: A description for screen readers.
+        x_range: The ends of the x axis. Points outside it are not drawn.
+        x_label: The quantity of the x axis, which is shown before its first number.
+        x_unit: What is shown after each number of the x axis.
+        height: The chart's height in pixels.
+        log: Whether the y axis is logarithmic. Values of 0 or less are then gaps.
+        hover: Whether to add tooltips, which are nine tenths of the text.
     """
     if log:
-        series = [replace(s, points=[replace(p, y=_log(p)) for p in s.points]) for s in series]
-    finite = [p.y for s in series for p in s.points if math.isfinite(p.y)]
-    if not finite:
-        return Markup('<svg class="chart" role="img" aria-label="{}" height="{}"></svg>').format(
-            _("{chart}: no values yet", chart=label), height
-        )
-    ticks, decimals = axis(min(finite), max(finite))
-    lo = ticks[0]
-    hi = ticks[-1]
-    depth = height - TOP - FOOT
+        series = [_with_logarithms(line_series) for line_series in series]
+    finite_values = [point.y for line_series in series for point in line_series.points if math.isfinite(point.y)]
+    if not finite_values:
+        empty_chart = Markup('<svg class="chart" role="img" aria-label="{}" height="{}"></svg>')
+        return empty_chart.format(_("{chart}: no values yet", chart=label), height)
+
+    ticks, decimals = axis(min(finite_values), max(finite_values))
+    x_low, x_high = x_range
+    area = _PlotArea(
+        x_low=x_low,
+        x_high=x_high if x_high > x_low else x_low + 1,
+        y_low=ticks[0],
+        y_high=ticks[-1],
+        height=height - TOP_MARGIN - BOTTOM_MARGIN,
+    )
+
+    parts = [Markup('<svg class="chart" role="img" aria-label="{}" width="100%" height="{}">').format(label, height)]
     if log:
-        ticks = log_ticks(lo, hi)
-    x0, x1 = x_range if x_range[1] > x_range[0] else (x_range[0], x_range[0] + 1)
+        parts += [_grid_line(area.y(tick), f"{10**tick:.3g}") for tick in log_ticks(area.y_low, area.y_high)]
+    else:
+        parts += [_grid_line(area.y(tick), f"{tick:.{decimals}f}") for tick in ticks]
+    parts += _x_axis(area, height - 8, x_label, x_unit)
 
-    def at_x(x: float) -> float:
-        return 100 * (x - x0) / (x1 - x0)
-
-    def at_y(y: float) -> float:
-        return depth * (hi - y) / (hi - lo)
-
-    out = [Markup('<svg class="chart" role="img" aria-label="{}" width="100%" height="{}">').format(label, height)]
-    for tick in ticks:
-        y = f"{TOP + at_y(tick):.1f}"
-        out.append(
-            Markup(
-                '<line class="rule" x1="{l}%" x2="{r}%" y1="{y}" y2="{y}" stroke="#dfe6e6"/>'
-                '<text class="tick" x="{t}%" y="{y}" dy="4" text-anchor="end" font-size="11">{v}</text>'
-            ).format(
-                l=_n(LEFT),
-                r=_n(LEFT + WIDTH),
-                t=_n(LEFT - 1.5),
-                y=y,
-                v=f"{10**tick:.3g}" if log else f"{tick:.{decimals}f}",
-            )
-        )
-    for i, tick in enumerate(t for t in axis(x0, x1, want=5, whole=True)[0] if x0 <= t <= x1):
-        out.append(
-            Markup('<text class="tick" x="{}%" y="{}" text-anchor="middle" font-size="11">{}</text>').format(
-                _n(LEFT + WIDTH * at_x(tick) / 100),
-                _n(height - 8),
-                f"{'' if i else x_label} {tick:.0f} {x_unit}".strip(),
-            )
-        )
-    spots: list[Markup] = []
-    alone = len(series) == 1
-    for s in series:
-        points = thin([p for p in s.points if x0 <= p.x <= x1])
-        placed = [(at_x(p.x), at_y(p.y) if math.isfinite(p.y) else math.nan, p) for p in points]
-        out.append(_lines(s, [(x, y) for x, y, _ in placed], depth, alone=alone))
-        top = next((p for p in s.points if p.x == s.best and math.isfinite(p.y)), None)
-        if top is not None:
-            out.append(
-                Markup(
-                    '<circle class="best ink-{}" cx="{}%" cy="{}" r="7" fill="none" stroke="{}" stroke-width="2"/>'
-                ).format(s.ink, _n(LEFT + WIDTH * at_x(top.x) / 100), _n(TOP + at_y(top.y)), INKS[s.ink])
-            )
-        cross = Markup('<text class="tick" x="{}%" y="{}" dy="6" text-anchor="middle" font-size="18">×</text>')
-        out += [
-            cross.format(_n(LEFT + WIDTH * x / 100), _n(TOP + y))
-            for x, y, p in placed
-            if p.x in s.marks and math.isfinite(y)
-        ]
-        shown = {p.x for p in thin(points, MAX_HOVER)} if hover else ()
-        spots += _hover(s, [at for at in placed if at[2].x in shown], depth, alone=alone)
-    return Markup("").join([*out, *spots, Markup("</svg>")])
+    tooltips: list[Markup] = []  # they come last, so that no line covers them
+    is_only_series = len(series) == 1
+    for line_series in series:
+        points = thin([point for point in line_series.points if area.x_low <= point.x <= area.x_high])
+        placed = [_PlacedPoint(area.x(point.x), area.y(point.y), point) for point in points]
+        parts.append(_draw_series(line_series, placed, area.height, with_area=is_only_series))
+        parts += _draw_markers(line_series, placed, area)
+        if hover:
+            tooltip_xs = {point.x for point in thin(points, MAX_HOVER)}
+            with_tooltip = [spot for spot in placed if spot.point.x in tooltip_xs]
+            tooltips += _draw_tooltips(line_series, with_tooltip, area.height, full_height=is_only_series)
+    return Markup("").join([*parts, *tooltips, Markup("</svg>")])
 
 
-def _lines(series: Series, at: list[tuple[float, float]], depth: float, *, alone: bool) -> Markup:
-    """A line with its end dot, and an area if it is the only one, in a nested SVG that is only stretched in x."""
-    runs: list[list[tuple[float, float]]] = [[]]
-    for x, y in at:
-        if math.isfinite(y):
-            runs[-1].append((x, y))
-        elif runs[-1]:
-            runs.append([])
-    runs = [r for r in runs if r]
-    if not runs:
-        return Markup("")
-    paths = [" ".join(f"{'M' if i == 0 else 'L'}{_n(x)} {_n(y)}" for i, (x, y) in enumerate(r)) for r in runs]
-    area = [f"{p} L{_n(r[-1][0])} {_n(depth)} L{_n(r[0][0])} {_n(depth)} Z" for p, r in zip(paths, runs, strict=True)]
-    x, y = runs[-1][-1]
+def _with_logarithms(series: Series) -> Series:
+    """Return the series with the decimal logarithm of each y, or NaN if it has none."""
+    points = [replace(point, y=math.log10(point.y) if point.y > 0 else math.nan) for point in series.points]
+    return replace(series, points=points)
+
+
+def _grid_line(y: float, text: str) -> Markup:
+    """Return a horizontal rule at this distance from the plot's top, with a text to its left."""
     return Markup(
-        '<svg class="ink-{ink}" x="{l}%" y="{t}" width="{w}%" height="{d}" viewBox="0 0 100 {d}" '
+        '<line class="rule" x1="{left}%" x2="{right}%" y1="{y}" y2="{y}" stroke="#dfe6e6"/>'
+        '<text class="tick" x="{text_x}%" y="{y}" dy="4" text-anchor="end" font-size="11">{text}</text>'
+    ).format(
+        left=_coordinate(PLOT_LEFT),
+        right=_coordinate(PLOT_LEFT + PLOT_WIDTH),
+        y=f"{TOP_MARGIN + y:.1f}",
+        text_x=_coordinate(PLOT_LEFT - 1.5),
+        text=text,
+    )
+
+
+def _x_axis(area: _PlotArea, y: float, label: str, unit: str) -> list[Markup]:
+    """Return whole numbers along the x axis, each with the unit, and the first also with the label."""
+    round_numbers, _decimals = axis(area.x_low, area.x_high, target_steps=5, whole=True)
+    ticks = [tick for tick in round_numbers if area.x_low <= tick <= area.x_high]
+
+    element = Markup('<text class="tick" x="{}%" y="{}" text-anchor="middle" font-size="11">{}</text>')
+    parts: list[Markup] = []
+    for index, tick in enumerate(ticks):
+        prefix = label if index == 0 else ""
+        text = f"{prefix} {tick:.0f} {unit}".strip()
+        parts.append(element.format(_coordinate(_chart_x(area.x(tick))), _coordinate(y), text))
+    return parts
+
+
+def _draw_series(series: Series, placed: list[_PlacedPoint], plot_height: float, *, with_area: bool) -> Markup:
+    """Return a series' line with a dot at its end, and if `with_area` is set, the shaded area below it.
+
+    Paths can't have coordinates in percent. So they are in a nested SVG that is 100 units wide and is stretched in x.
+    """
+    segments = _unbroken_segments(placed)
+    if not segments:
+        return Markup("")
+
+    line_paths = [_path_through(segment) for segment in segments]
+    area_paths: list[str] = []
+    if with_area:
+        bottom = _coordinate(plot_height)
+        for path, segment in zip(line_paths, segments, strict=True):
+            first_x, _first_y = segment[0]
+            last_x, _last_y = segment[-1]
+            area_paths.append(f"{path} L{_coordinate(last_x)} {bottom} L{_coordinate(first_x)} {bottom} Z")
+
+    end_x, end_y = segments[-1][-1]
+    return Markup(
+        '<svg class="ink-{ink}" x="{left}%" y="{top}" width="{width}%" height="{height}" viewBox="0 0 100 {height}" '
         'preserveAspectRatio="none" overflow="visible">'
         '<path class="area" d="{area}" fill="{colour}" fill-opacity="0.08"/>'
         '<path class="stroke" d="{path}" fill="none" stroke="{colour}" stroke-width="2" stroke-linejoin="round" '
         'stroke-linecap="round" vector-effect="non-scaling-stroke"/></svg>'
-        '<circle class="end ink-{ink}" cx="{cx}%" cy="{cy}" r="4" fill="{colour}"/>'
+        '<circle class="end ink-{ink}" cx="{end_x}%" cy="{end_y}" r="4" fill="{colour}"/>'
     ).format(
         ink=series.ink,
         colour=INKS[series.ink],
-        l=_n(LEFT),
-        t=_n(TOP),
-        w=_n(WIDTH),
-        d=_n(depth),
-        area=" ".join(area) if alone else "",
-        path=" ".join(paths),
-        cx=_n(LEFT + WIDTH * x / 100),
-        cy=_n(TOP + y),
+        left=_coordinate(PLOT_LEFT),
+        top=_coordinate(TOP_MARGIN),
+        width=_coordinate(PLOT_WIDTH),
+        height=_coordinate(plot_height),
+        area=" ".join(area_paths),
+        path=" ".join(line_paths),
+        end_x=_coordinate(_chart_x(end_x)),
+        end_y=_coordinate(TOP_MARGIN + end_y),
     )
 
 
-def _log(p: Point) -> float:
-    return math.log10(p.y) if p.y > 0 else math.nan
+def _unbroken_segments(placed: list[_PlacedPoint]) -> list[list[tuple[float, float]]]:
+    """Return the positions of a line, split at each point whose y is not finite."""
+    segments: list[list[tuple[float, float]]] = [[]]
+    for x, y, _point in placed:
+        if math.isfinite(y):
+            segments[-1].append((x, y))
+        elif segments[-1]:
+            segments.append([])
+    return [segment for segment in segments if segment]
 
 
-def log_ticks(lo: float, hi: float) -> list[float]:
-    """Numbers of a logarithmic axis: 1, 2 and 5 times the powers of ten, or only these powers.
+def _draw_markers(series: Series, placed: list[_PlacedPoint], area: _PlotArea) -> list[Markup]:
+    """Return a ring around the series' best point, and a cross on each of the placed points that it marks."""
+    parts: list[Markup] = []
+    best = next((point for point in series.points if point.x == series.best and math.isfinite(point.y)), None)
+    if best is not None:
+        ring = Markup('<circle class="best ink-{}" cx="{}%" cy="{}" r="7" fill="none" stroke="{}" stroke-width="2"/>')
+        ring_x = _coordinate(_chart_x(area.x(best.x)))
+        ring_y = _coordinate(TOP_MARGIN + area.y(best.y))
+        parts.append(ring.format(series.ink, ring_x, ring_y, INKS[series.ink]))
 
-    For less than a power of ten, round numbers as on a linear axis. All are logarithms, like lo and hi.
+    cross = Markup('<text class="tick" x="{}%" y="{}" dy="6" text-anchor="middle" font-size="18">×</text>')
+    for x, y, point in placed:
+        if point.x in series.marks and math.isfinite(y):
+            parts.append(cross.format(_coordinate(_chart_x(x)), _coordinate(TOP_MARGIN + y)))
+    return parts
+
+
+def _draw_tooltips(
+    series: Series, placed: list[_PlacedPoint], plot_height: float, *, full_height: bool
+) -> list[Markup]:
+    """Return an invisible hover area and a tooltip for each finite point. pictures.css shows them without a script.
+
+    Args:
+        series: The series that the points belong to.
+        placed: The points that get a tooltip.
+        plot_height: The plot's height in pixels.
+        full_height: Whether a hover area is as high as the plot and reaches halfway to the neighbouring points.
+            Otherwise it is a small circle, so that it does not cover the points of other series.
     """
-    if hi - lo < 1:
-        return [
-            at for t in axis(10**lo, 10**hi, want=6)[0] if t > 0 and lo - 1e-9 <= (at := math.log10(t)) <= hi + 1e-9
-        ]
-    steps = (1.0,) if hi - lo > 3 else (1.0, 2.0, 5.0)
-    powers = range(math.floor(lo), math.ceil(hi) + 1)
-    found = [math.log10(step) + power for power in powers for step in steps]
-    return [tick for tick in found if lo - 1e-9 <= tick <= hi + 1e-9]
+    visible = [spot for spot in placed if math.isfinite(spot.y)]
+    tooltips: list[Markup] = []
+    for index, spot in enumerate(visible):
+        if full_height:
+            is_last = index + 1 == len(visible)
+            left = (visible[index - 1].x + spot.x) / 2 if index else max(spot.x - 2, 0)
+            right = min(spot.x + 2, 100) if is_last else (visible[index + 1].x + spot.x) / 2
+            hover_area = _hover_column(left, right, plot_height)
+        else:
+            hover_area = _hover_circle(spot)
+        tooltips.append(_tooltip(series, spot, hover_area, plot_height))
+    return tooltips
 
 
-def _hover(series: Series, placed: list[tuple[float, float, Point]], depth: float, *, alone: bool) -> list[Markup]:
-    """Tooltips with their hover areas; pictures.css shows them without a script.
+def _hover_column(left: float, right: float, plot_height: float) -> Markup:
+    return Markup('<rect class="hit" x="{x}%" y="{y}" width="{width}%" height="{height}" fill-opacity="0"/>').format(
+        x=_coordinate(_chart_x(left)),
+        y=_coordinate(TOP_MARGIN),
+        width=_coordinate(PLOT_WIDTH * (right - left) / 100),
+        height=_coordinate(plot_height),
+    )
 
-    alone: hover areas are as high as the chart; if there are other lines, only around the points.
-    """
-    out: list[Markup] = []
-    seen = [(x, y, p) for x, y, p in placed if math.isfinite(y)]
-    for i, (x, y, p) in enumerate(seen):
-        left = (seen[i - 1][0] + x) / 2 if i else max(x - 2, 0)
-        right = (seen[i + 1][0] + x) / 2 if i + 1 < len(seen) else min(x + 2, 100)
-        cx = LEFT + WIDTH * x / 100
-        hit = Markup('<circle class="hit" cx="{}%" cy="{}" r="9" fill-opacity="0"/>').format(_n(cx), _n(TOP + y))
-        if alone:
-            hit = Markup('<rect class="hit" x="{}%" y="{}" width="{}%" height="{}" fill-opacity="0"/>').format(
-                _n(LEFT + WIDTH * left / 100), _n(TOP), _n(WIDTH * (right - left) / 100), _n(depth)
-            )
-        anchor, tx = ("start", cx + 1.5) if x < 50 else ("end", cx - 1.5)
-        out.append(
-            Markup(
-                '<g class="point ink-{ink}">'
-                "{hit}"
-                '<line x1="{cx}%" x2="{cx}%" y1="{t}" y2="{b}" opacity="0"/>'
-                '<circle cx="{cx}%" cy="{cy}" r="4" fill="{colour}" opacity="0"/>'
-                '<text x="{tx}%" y="{ty}" text-anchor="{anchor}" font-size="12" opacity="0">{note}</text></g>'
-            ).format(
-                ink=series.ink,
-                colour=INKS[series.ink],
-                hit=hit,
-                cx=_n(cx),
-                tx=_n(tx),
-                t=_n(TOP),
-                b=_n(TOP + depth),
-                cy=_n(TOP + y),
-                ty=_n(TOP + 10),
-                anchor=anchor,
-                note=p.note or f"{series.name} {p.y:.4g}",
-            )
-        )
-    return out
+
+def _hover_circle(spot: _PlacedPoint) -> Markup:
+    circle = Markup('<circle class="hit" cx="{}%" cy="{}" r="9" fill-opacity="0"/>')
+    return circle.format(_coordinate(_chart_x(spot.x)), _coordinate(TOP_MARGIN + spot.y))
+
+
+def _tooltip(series: Series, spot: _PlacedPoint, hover_area: Markup, plot_height: float) -> Markup:
+    """Return a hover area with what it reveals: a vertical line, a dot, and a note on the side with more space."""
+    x = _chart_x(spot.x)
+    anchor, text_x = ("start", x + 1.5) if spot.x < 50 else ("end", x - 1.5)
+    return Markup(
+        '<g class="point ink-{ink}">'
+        "{hover_area}"
+        '<line x1="{x}%" x2="{x}%" y1="{top}" y2="{bottom}" opacity="0"/>'
+        '<circle cx="{x}%" cy="{y}" r="4" fill="{colour}" opacity="0"/>'
+        '<text x="{text_x}%" y="{text_y}" text-anchor="{anchor}" font-size="12" opacity="0">{note}</text></g>'
+    ).format(
+        ink=series.ink,
+        colour=INKS[series.ink],
+        hover_area=hover_area,
+        x=_coordinate(x),
+        y=_coordinate(TOP_MARGIN + spot.y),
+        top=_coordinate(TOP_MARGIN),
+        bottom=_coordinate(TOP_MARGIN + plot_height),
+        text_x=_coordinate(text_x),
+        text_y=_coordinate(TOP_MARGIN + 10),
+        anchor=anchor,
+        note=spot.point.note or f"{series.name} {spot.point.y:.4g}",
+    )
+
+
+def _chart_x(plot_x: float) -> float:
+    """Convert a position from percent of the plot's width to percent of the whole chart's."""
+    return PLOT_LEFT + PLOT_WIDTH * plot_x / 100
 
 
 def sparkline(values: Iterable[float], *, label: str, ink: str = "a", height: int = 36) -> Markup:
-    """A small line without axes; values that are not finite are skipped."""
-    points = [v for v in values if math.isfinite(v)]
-    points = [p.y for p in thin([Point(x=i, y=v) for i, v in enumerate(points)])]
+    """Draw a small line without axes, scaled to fill its height.
+
+    Values that are not finite are skipped. With fewer than two others, the result is empty.
+    """
+    finite_values = [value for value in values if math.isfinite(value)]
+    points = thin([Point(x=index, y=value) for index, value in enumerate(finite_values)])
     if len(points) < 2:
         return Markup("")
-    lo = min(points)
-    hi = max(points)
-    pad = 4.0
-    span = (hi - lo) or 1.0
-    depth = height - 2 * pad
-    at = [(100 * i / (len(points) - 1), pad + depth * (hi - v) / span) for i, v in enumerate(points)]
-    path = " ".join(f"{'M' if i == 0 else 'L'}{_n(x)} {_n(y)}" for i, (x, y) in enumerate(at))
+
+    low = min(point.y for point in points)
+    high = max(point.y for point in points)
+    span = (high - low) or 1.0
+    margin = 4.0
+    plot_height = height - 2 * margin
+    positions: list[tuple[float, float]] = []
+    for index, point in enumerate(points):
+        x = 100 * index / (len(points) - 1)
+        y = margin + plot_height * (high - point.y) / span
+        positions.append((x, y))
+
     return Markup(
         '<svg class="spark ink-{ink}" role="img" aria-label="{label}" width="100%" height="{h}" viewBox="0 0 100 {h}" '
         'preserveAspectRatio="none"><path class="stroke" d="{path}" fill="none" stroke="{colour}" stroke-width="1.75" '
         'stroke-linejoin="round" vector-effect="non-scaling-stroke"/></svg>'
-    ).format(ink=ink, label=label, h=height, path=path, colour=INKS[ink])
+    ).format(ink=ink, label=label, h=height, path=_path_through(positions), colour=INKS[ink])
 
 
 def strip(cells: Sequence[Cell], *, label: str, height: int = 10) -> Markup:
-    """A row of equal cells, one per round, with tooltips."""
-    wide = 100 / max(len(cells), 1)
-    gap = min(wide * 0.22, 0.4) if len(cells) > 1 else 0
-    out = [Markup('<svg class="strip" role="img" aria-label="{}" width="100%" height="{}">').format(label, height)]
-    for i, cell in enumerate(cells):
-        out.append(
-            Markup('<rect class="{}" x="{}%" width="{}%" height="{}" rx="2.5"><title>{}</title></rect>').format(
-                f"cell {cell.tone}", _n(i * wide), _n(wide - gap), height, cell.title
-            )
-        )
-    return Markup("").join([*out, Markup("</svg>")])
+    """Draw a row of equal cells with tooltips, one for each round."""
+    slot_percent = 100 / max(len(cells), 1)
+    gap_percent = min(slot_percent * 0.22, 0.4) if len(cells) > 1 else 0
+    width = _coordinate(slot_percent - gap_percent)
+
+    parts = [Markup('<svg class="strip" role="img" aria-label="{}" width="100%" height="{}">').format(label, height)]
+    rectangle = Markup('<rect class="{}" x="{}%" width="{}%" height="{}" rx="2.5"><title>{}</title></rect>')
+    for index, cell in enumerate(cells):
+        x = _coordinate(index * slot_percent)
+        parts.append(rectangle.format(f"cell {cell.tone}", x, width, height, cell.title))
+    return Markup("").join([*parts, Markup("</svg>")])
 
 
 def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup:
-    """How a masked round is summed: each client's update as a noisy line that joins the sum.
+    """Draw how a masked round is summed: a line from each client on the left to the sum on the right.
 
-    sum_state: "hidden" while the sum is masked, "open" afterwards. Up to 8 clients have names; of more, at most 48 are
-    drawn without names.
+    A client's line is noisy if it has sent its masked update, and breaks off with a cross if it dropped out.
+
+    Args:
+        voices: The clients. Up to 8 are drawn with their names. Of more, the first 48 are drawn without names.
+        label: A description for screen readers.
+        sum_state: "hidden" while the sum is masked, "open" afterwards.
     """
-    named = len(voices) <= 8
-    drawn = voices if named else voices[:48]
-    gap = 34.0 if named else 216.0 / max(len(drawn), 1)
-    height = max(gap * len(drawn), 68.0) + 12
-    first = (height - gap * (len(drawn) - 1)) / 2
-    x0 = 124.0 if named else 8.0
-    x1 = 318.0
-    mid = height / 2
-    out = [
-        Markup('<svg class="confluence" role="img" aria-label="{}" viewBox="0 0 360 {}" width="100%">').format(
-            label, _n(height)
-        )
-    ]
-    for i, voice in enumerate(drawn):
-        y = first + gap * i
-        if named:
-            out.append(
-                Markup(
-                    '<text class="who {state}" x="{tx}" y="{ty}" text-anchor="end" font-size="12">{short}'
-                    '<title>{name}</title></text><circle class="src {state}" cx="{cx}" cy="{y}" r="3.5"/>'
-                ).format(
-                    state=voice.state,
-                    tx=_n(x0 - 16),
-                    ty=_n(y + 4),
-                    short=voice.name if len(voice.name) <= 16 else voice.name[:15] + "…",
-                    name=voice.name,
-                    cx=_n(x0 - 4),
-                    y=_n(y),
-                )
-            )
-        masked = voice.state == "sent"
-        path = wave((x0 + 4, y), (x1 - 20, mid), amplitude=min(gap * 0.22, 5.0) if masked else 0.0, phase=i * 1.7)
-        if voice.state == "lost":  # the line is interrupted where the client dropped out
-            stop = (x0 + 42, y + (mid - y) * 0.06)
-            path = wave((x0 + 4, y), stop, amplitude=0.0, phase=0)
-            out.append(
-                Markup('<path class="cross" d="M{a} {b} l7 7 m0 -7 l-7 7" fill="none" stroke-width="1.75"/>').format(
-                    a=_n(stop[0] + 4), b=_n(stop[1] - 3.5)
-                )
-            )
-        out.append(
-            Markup('<path class="{}" d="{}" fill="none" stroke="#0b6b70" stroke-width="1.75"/>').format(
-                f"voice {voice.state}", path
-            )
-        )
-    out.append(
-        Markup(
-            '<circle class="sum {s}" cx="{x}" cy="{y}" r="19" fill="none" stroke="#0b6b70" stroke-width="2"/>'
-            '<text class="sigma {s}" x="{x}" y="{y}" dy="6" text-anchor="middle" font-size="17">Σ</text></svg>'
-        ).format(s=sum_state, x=_n(x1), y=_n(mid))
+    with_names = len(voices) <= MAX_NAMED_VOICES
+    voices = voices[:MAX_VOICES]
+    row_height = 34.0 if with_names else 216.0 / len(voices)
+    height = max(row_height * len(voices), 68.0) + 12
+    first_y = (height - row_height * (len(voices) - 1)) / 2
+    start_x = 124.0 if with_names else 8.0
+    sum_x = 318.0
+    sum_y = height / 2
+
+    opening = Markup('<svg class="confluence" role="img" aria-label="{}" viewBox="0 0 360 {}" width="100%">')
+    parts = [opening.format(label, _coordinate(height))]
+    cross = Markup('<path class="cross" d="M{} {} l7 7 m0 -7 l-7 7" fill="none" stroke-width="1.75"/>')
+    voice_line = Markup('<path class="{}" d="{}" fill="none" stroke="#0b6b70" stroke-width="1.75"/>')
+    for index, voice in enumerate(voices):
+        y = first_y + row_height * index
+        if with_names:
+            parts.append(_voice_name(voice, start_x, y))
+
+        start = (start_x + 4, y)
+        if voice.state == "lost":
+            break_x = start_x + 42
+            break_y = y + (sum_y - y) * 0.06
+            path = wave(start, (break_x, break_y), amplitude=0.0, phase=0)
+            parts.append(cross.format(_coordinate(break_x + 4), _coordinate(break_y - 3.5)))
+        else:
+            amplitude = min(row_height * 0.22, 5.0) if voice.state == "sent" else 0.0
+            path = wave(start, (sum_x - 20, sum_y), amplitude=amplitude, phase=index * 1.7)
+        parts.append(voice_line.format(f"voice {voice.state}", path))
+
+    sum_and_closing = Markup(
+        '<circle class="sum {state}" cx="{x}" cy="{y}" r="19" fill="none" stroke="#0b6b70" stroke-width="2"/>'
+        '<text class="sigma {state}" x="{x}" y="{y}" dy="6" text-anchor="middle" font-size="17">Σ</text></svg>'
     )
-    return Markup("").join(out)
+    parts.append(sum_and_closing.format(state=sum_state, x=_coordinate(sum_x), y=_coordinate(sum_y)))
+    return Markup("").join(parts)
+
+
+def _voice_name(voice: Voice, start_x: float, y: float) -> Markup:
+    """Return a client's name and a dot to the left of its line. A long name is shortened, and whole in a tooltip."""
+    return Markup(
+        '<text class="who {state}" x="{text_x}" y="{text_y}" text-anchor="end" font-size="12">{short_name}'
+        '<title>{name}</title></text><circle class="src {state}" cx="{dot_x}" cy="{y}" r="3.5"/>'
+    ).format(
+        state=voice.state,
+        text_x=_coordinate(start_x - 16),
+        text_y=_coordinate(y + 4),
+        short_name=voice.name if len(voice.name) <= 16 else voice.name[:15] + "…",
+        name=voice.name,
+        dot_x=_coordinate(start_x - 4),
+        y=_coordinate(y),
+    )
 
 
 @lru_cache(maxsize=4)
 def voices(count: int = 23, width: int = 640, height: int = 760) -> Markup:
-    """The decorative picture of the sign-in page: many uneven lines that become one smooth line."""
-    meet = (width * 0.7, height / 2)
-    mid = height / 2
-    out = [
-        Markup(
-            '<svg class="voices" aria-hidden="true" viewBox="0 0 {} {}" preserveAspectRatio="xMidYMid slice">'
-        ).format(width, height)
-    ]
-    for i in range(count):
-        share = i / max(count - 1, 1)
-        y = 24 + (height - 48) * share
-        path = wave((0, y), meet, amplitude=5 + 9 * abs(math.sin(2.1 * i + 0.6)), phase=1.7 * i, steps=90)
-        out.append(Markup('<path class="voice v{}" d="{}" fill="none" stroke-width="1.25"/>').format(i % 3, path))
-    out.append(
-        Markup(
-            '<path class="one" d="M{x} {y} L{w} {y}" fill="none" stroke-width="3"/>'
-            '<circle class="meet" cx="{x}" cy="{y}" r="6"/>'
-        ).format(x=_n(meet[0]), y=_n(mid), w=width)
+    """Draw the decorative picture of the sign-in page: `count` uneven lines that meet and become one straight line."""
+    meet_x = width * 0.7
+    meet_y = height / 2
+    opening = Markup('<svg class="voices" aria-hidden="true" viewBox="0 0 {} {}" preserveAspectRatio="xMidYMid slice">')
+    parts = [opening.format(width, height)]
+
+    uneven_line = Markup('<path class="voice v{}" d="{}" fill="none" stroke-width="1.25"/>')
+    for index in range(count):
+        share = index / max(count - 1, 1)
+        start_y = 24 + (height - 48) * share
+        amplitude = 5 + 9 * abs(math.sin(2.1 * index + 0.6))  # irregular, but the same every time
+        path = wave((0, start_y), (meet_x, meet_y), amplitude=amplitude, phase=1.7 * index, steps=90)
+        parts.append(uneven_line.format(index % 3, path))
+
+    straight_line = Markup(
+        '<path class="one" d="M{x} {y} L{width} {y}" fill="none" stroke-width="3"/>'
+        '<circle class="meet" cx="{x}" cy="{y}" r="6"/>'
     )
-    return Markup("").join([*out, Markup("</svg>")])
+    parts.append(straight_line.format(x=_coordinate(meet_x), y=_coordinate(meet_y), width=width))
+    return Markup("").join([*parts, Markup("</svg>")])
 
 
 def wave(
     start: tuple[float, float], end: tuple[float, float], *, amplitude: float, phase: float, steps: int = 48
 ) -> str:
-    """Path data for a smooth curve between two heights, with noise that is zero at both ends."""
-    (x0, y0) = start
-    (x1, y1) = end
-    at: list[str] = []
-    for i in range(steps + 1):
-        t = i / steps
-        ease = t * t * (3 - 2 * t)
-        noise = math.sin(math.pi * t) * (math.sin(41 * t + phase) + 0.6 * math.sin(67 * t + 2.3 * phase)) / 1.6
-        at.append(f"{'M' if i == 0 else 'L'}{_n(x0 + (x1 - x0) * t)} {_n(y0 + (y1 - y0) * ease + amplitude * noise)}")
-    return " ".join(at)
+    """Return the path data of an S-shaped curve from `start` to `end`, with noise that is zero at both ends.
+
+    The noise is two sine waves, of at most `amplitude` together. Another `phase` gives other noise. The curve consists
+    of `steps` straight pieces.
+    """
+    start_x, start_y = start
+    end_x, end_y = end
+    positions: list[tuple[float, float]] = []
+    for step in range(steps + 1):
+        progress = step / steps
+        eased = progress * progress * (3 - 2 * progress)  # from 0 to 1, and flat at both ends
+        ripple = math.sin(41 * progress + phase) + 0.6 * math.sin(67 * progress + 2.3 * phase)
+        noise = math.sin(math.pi * progress) * ripple / 1.6
+        x = start_x + (end_x - start_x) * progress
+        y = start_y + (end_y - start_y) * eased + amplitude * noise
+        positions.append((x, y))
+    return _path_through(positions)
 
 
-def axis(lo: float, hi: float, *, want: int = 4, whole: bool = False) -> tuple[list[float], int]:
-    """Round numbers from just below lo to just above hi, about `want` steps apart, and the number of decimals."""
-    if hi <= lo:
-        lo, hi = (lo - abs(lo) * 0.1, hi + abs(hi) * 0.1) if lo else (-0.5, 0.5)
-    rough = (hi - lo) / want
-    power = 10.0 ** math.floor(math.log10(rough))
-    step = next(m for m in (1, 2, 5, 10) if m * power >= rough * 0.999) * power
+def axis(low: float, high: float, *, target_steps: int = 4, whole: bool = False) -> tuple[list[float], int]:
+    """Choose round numbers for an axis that covers `low` to `high`. Their distance is 1, 2 or 5 times a power of ten.
+
+    Args:
+        low: The lowest value.
+        high: The highest value. If it is not above `low`, the range is widened.
+        target_steps: About how many steps the axis should have.
+        whole: Whether the numbers must be at least 1 apart.
+
+    Returns:
+        The numbers, and how many decimals they need.
+    """
+    if high <= low:
+        if low:
+            low -= abs(low) * 0.1
+            high += abs(high) * 0.1
+        else:
+            low, high = -0.5, 0.5
+
+    # The factor 0.999 and the terms 1e-9 keep rounding errors from adding a step or a decimal.
+    rough_step = (high - low) / target_steps
+    power_of_ten = 10.0 ** math.floor(math.log10(rough_step))
+    multiple = next(multiple for multiple in (1, 2, 5, 10) if multiple * power_of_ten >= rough_step * 0.999)
+    step = multiple * power_of_ten
     if whole:
         step = max(step, 1.0)
-    first = math.floor(lo / step + 1e-9)
-    last = math.ceil(hi / step - 1e-9)
-    return [k * step for k in range(first, last + 1)], max(0, -math.floor(math.log10(step) + 1e-9))
+
+    first = math.floor(low / step + 1e-9)
+    last = math.ceil(high / step - 1e-9)
+    decimals = max(0, -math.floor(math.log10(step) + 1e-9))
+    return [index * step for index in range(first, last + 1)], decimals
+
+
+def log_ticks(low: float, high: float) -> list[float]:
+    """Return the ticks of a logarithmic axis between `low` and `high`. All of these are decimal logarithms.
+
+    The ticks are at 1, 2 and 5 times the powers of ten. An axis over more than three powers of ten has only the powers,
+    and one over less than one has round numbers, as a linear axis does.
+    """
+    if high - low < 1:
+        round_numbers, _decimals = axis(10**low, 10**high, target_steps=6)
+        candidates = [math.log10(number) for number in round_numbers if number > 0]
+    else:
+        multiples = (1.0,) if high - low > 3 else (1.0, 2.0, 5.0)
+        powers = range(math.floor(low), math.ceil(high) + 1)
+        candidates = [math.log10(multiple) + power for power in powers for multiple in multiples]
+    return [tick for tick in candidates if low - 1e-9 <= tick <= high + 1e-9]
 
 
 def thin(points: list[Point], most: int = MAX_POINTS) -> list[Point]:
-    """At most `most` points that preserve the line's shape: minimum and maximum of equal parts, and both ends."""
+    """Return at most `most` points that preserve a line's shape.
+
+    These are both ends, and the lowest and the highest point of each of several equal parts between them. A value that
+    is not finite counts as the lowest, so that gaps remain.
+    """
     if len(points) <= most:
         return points
+
     inner = points[1:-1]
-    bins = (most - 2) // 2
-    kept = [points[0]]
-    for b in range(bins):
-        piece = inner[len(inner) * b // bins : len(inner) * (b + 1) // bins]
-        lowest = min(piece, key=_height)
-        highest = max(piece, key=_height)
-        kept += sorted({lowest.x: lowest, highest.x: highest}.values(), key=lambda p: p.x)
-    return [*kept, points[-1]]
+    part_count = (most - 2) // 2
+    thinned = [points[0]]
+    for index in range(part_count):
+        start = len(inner) * index // part_count
+        stop = len(inner) * (index + 1) // part_count
+        part = inner[start:stop]
+        lowest = min(part, key=_comparable_y)
+        highest = max(part, key=_comparable_y)
+        extremes_by_x = {lowest.x: lowest, highest.x: highest}  # they may be the same point
+        thinned += sorted(extremes_by_x.values(), key=lambda point: point.x)
+    return [*thinned, points[-1]]
 
 
-def _height(p: Point) -> float:
-    return p.y if math.isfinite(p.y) else -math.inf
+def _comparable_y(point: Point) -> float:
+    return point.y if math.isfinite(point.y) else -math.inf
 
 
-def _n(value: float) -> str:
-    """A coordinate with a precision of a twentieth of a pixel."""
+def _path_through(positions: Iterable[tuple[float, float]]) -> str:
+    """Return the path data of straight lines through one or more positions."""
+    return "M" + " L".join(f"{_coordinate(x)} {_coordinate(y)}" for x, y in positions)
+
+
+def _coordinate(value: float) -> str:
+    """Format a number with at most two decimals. In percent of a chart's width, that is a twentieth of a pixel."""
     return f"{value:.2f}".rstrip("0").rstrip(".")

@@ -1,1 +1,1 @@
-"""More complex charts."""
+"""Charts for particular purposes, built on the basic ones in `web.svg`."""

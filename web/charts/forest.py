@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from markupsafe import Markup
@@ -13,113 +13,215 @@ from murmur.protocol.study_results import Estimate, Fit
 
 from ..svg import INKS, axis, log_ticks
 
-TOP, FOOT, LINE, CHARACTER = 34, 34, 16, 6.5  # pixels; a line of the notes, and the usual width of a digit
-WIDEST = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
+# In pixels.
+TITLE_HEIGHT = 34
+AXIS_HEIGHT = 34  # below the plot, for the ticks and the axis' label
+NOTE_HEIGHT = 16  # of a line of the notes
+DIGIT_WIDTH = 6.5
+
+LARGEST_RATIO = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
+_NO_EFFECT = 0.0  # the position on the axis of a coefficient of 0, and of a ratio of 1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Shape:
-    """Positions in pixels. A row's name, numbers and interval are at these distances from its top."""
+    """The layout of a forest plot, in pixels.
+
+    Attributes:
+        width: The least width of the picture. It grows if a row's numbers need more.
+        left: The x at which the plot begins.
+        plot_width: The width of the plot.
+        row_height: The height of a term's row.
+        name_y: The distance of a term's name from the top of its row.
+        numbers_x: The x of its numbers.
+        numbers_y: The distance of its numbers from the top of the row.
+        interval_y: The distance of its interval from the top of the row.
+        characters: The length of a name that always fits. Longer names are shortened.
+    """
 
     width: int
-    left: int  # of the plot
-    plot: int
-    row: int
+    left: int
+    plot_width: int
+    row_height: int
     name_y: int
     numbers_x: int
     numbers_y: int
     interval_y: int
-    characters: int  # of a name that always fit
+    characters: int
 
 
 WIDE = Shape(
-    width=780, left=250, plot=290, row=26, name_y=17, numbers_x=554, numbers_y=17, interval_y=13, characters=34
+    width=780,
+    left=250,
+    plot_width=290,
+    row_height=26,
+    name_y=17,
+    numbers_x=554,
+    numbers_y=17,
+    interval_y=13,
+    characters=34,
 )
 NARROW = Shape(
-    width=320, left=20, plot=280, row=62, name_y=16, numbers_x=12, numbers_y=33, interval_y=47, characters=42
+    width=320,
+    left=20,
+    plot_width=280,
+    row_height=62,
+    name_y=16,
+    numbers_x=12,
+    numbers_y=33,
+    interval_y=47,
+    characters=42,
 )
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _EffectAxis:
+    """The horizontal axis. A *position* on it is a coefficient, or the logarithm of a ratio.
+
+    Attributes:
+        shape: The layout, which says where the plot is.
+        has_ratios: Whether the effects are ratios.
+        low: The position of the left end.
+        high: The position of the right end.
+    """
+
+    shape: Shape
+    has_ratios: bool
+    low: float
+    high: float
+
+    def x_of_position(self, position: float) -> float:
+        return self.shape.left + self.shape.plot_width * (position - self.low) / (self.high - self.low)
+
+    def x_of_effect(self, effect: float) -> float:
+        return self.x_of_position(_position(effect, self.has_ratios))
+
+    def ticks(self) -> list[float]:
+        """Return the positions of round numbers, and that of "no effect" unless another tick is too near it."""
+        if self.has_ratios:
+            ticks = log_ticks(self.low, self.high)
+        else:
+            round_numbers, _decimals = axis(self.low, self.high, target_steps=5)
+            ticks = [tick for tick in round_numbers if self.low <= tick <= self.high]
+
+        least_distance = 0.06 * (self.high - self.low)
+        if all(abs(tick - _NO_EFFECT) > least_distance for tick in ticks):
+            ticks.append(_NO_EFFECT)
+        return ticks
 
 
 def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
-    """The plot of all terms but the constant. headed: with the formula above and the result's notes below."""
-    shown = [one for one in fit.estimates if one.column]
-    title = fit.formula
-    ratios = any(one.ratio is not None for one in shown)  # on a logarithmic axis around 1, else around 0
-    neutral = float(ratios)
-    axis_label = f"{fit.effect}, 95 % confidence interval"
+    """Draw a row for each term except the intercept, with its name, its confidence interval and its numbers.
+
+    Ratios are on a logarithmic axis around 1, and coefficients on a linear one around 0.
+
+    Args:
+        fit: The regression.
+        headed: Whether to add the formula above the plot and the result's notes below it.
+        shape: The layout: `WIDE`, or `NARROW` for phones.
+    """
+    estimates = [estimate for estimate in fit.estimates if estimate.column]
     notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
-    ends = [end for one in shown for end in one.effect[1:]] + [neutral]
-    scale = [_scale(end, ratios) for end in ends]
-    low = min(scale)
-    high = max(scale)
-    if high - low < 1e-9:
-        low = low - 1
-        high = high + 1
-    low, high = low - 0.03 * (high - low), high + 0.03 * (high - low)
-    top = TOP if headed else 8
-    width = max(shape.width, *(shape.numbers_x + int(CHARACTER * len(one.text)) for one in shown))
-    bottom = top + shape.row * len(shown)
-    height = bottom + FOOT + LINE * (len(notes) + headed)
+    effect_axis = _fit_axis(estimates, shape)
 
-    def at(value: float) -> float:
-        return shape.left + shape.plot * (_scale(value, ratios) - low) / (high - low)
+    numbers_ends = [shape.numbers_x + int(DIGIT_WIDTH * len(estimate.text)) for estimate in estimates]
+    width = max(shape.width, *numbers_ends)
+    top = TITLE_HEIGHT if headed else 8
+    bottom = top + shape.row_height * len(estimates)
+    height = bottom + AXIS_HEIGHT
+    if headed:
+        height += NOTE_HEIGHT * (len(notes) + 1)
 
-    out = [
-        Markup(
-            '<svg xmlns="http://www.w3.org/2000/svg" class="forest" role="img" aria-label="{title}" '
-            'viewBox="0 0 {w} {h}" width="{w}" height="{h}" font-family="Helvetica, Arial, sans-serif" font-size="13">'
-            '<rect class="paper" width="{w}" height="{h}" fill="#ffffff"/>'
-            '<text class="said" x="12" y="20" font-weight="bold" fill="#14282a">{head}</text>'
-        ).format(title=title, head=title if headed else "", w=width, h=height)
-    ]
-    ticks = log_ticks(low, high) if ratios else [t for t in axis(low, high, want=5)[0] if low <= t <= high]
-    if all(abs(tick - _scale(neutral, ratios)) > 0.06 * (high - low) for tick in ticks):
-        ticks = [*ticks, _scale(neutral, ratios)]
-    for tick in ticks:
-        x = f"{shape.left + shape.plot * (tick - low) / (high - low):.1f}"
-        out.append(
-            Markup(
-                '<line class="rule" x1="{x}" x2="{x}" y1="{t}" y2="{b}" stroke="#dfe6e6"/>'
-                '<text class="tick" x="{x}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{v}</text>'
-            ).format(x=x, t=top, b=bottom, y=bottom + 14, v=f"{10**tick if ratios else tick:g}")
-        )
-    out.append(
-        Markup(
-            '<line class="neutral" x1="{x:.1f}" x2="{x:.1f}" y1="{t}" y2="{b}" stroke="#51676a" '
-            'stroke-dasharray="4 3"/>'
-            '<text class="tick" x="{m}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{label}</text>'
-        ).format(x=at(neutral), t=top, b=bottom, m=shape.left + shape.plot // 2, y=bottom + 28, label=axis_label)
+    opening = Markup(
+        '<svg xmlns="http://www.w3.org/2000/svg" class="forest" role="img" aria-label="{title}" '
+        'viewBox="0 0 {w} {h}" width="{w}" height="{h}" font-family="Helvetica, Arial, sans-serif" font-size="13">'
+        '<rect class="paper" width="{w}" height="{h}" fill="#ffffff"/>'
+        '<text class="said" x="12" y="20" font-weight="bold" fill="#14282a">{heading}</text>'
     )
-    for n, row in enumerate(shown):
-        out.append(_row(row, top + shape.row * n, at, shape))
-    for n, line in enumerate(notes, 1):
-        note = Markup('<text class="tick" x="12" y="{y}" font-size="12" fill="#51676a">{line}</text>')
-        out.append(note.format(y=bottom + FOOT + LINE * n, line=line))
-    return Markup("").join([*out, Markup("</svg>")])
+    parts = [opening.format(title=fit.formula, heading=fit.formula if headed else "", w=width, h=height)]
+    parts += _draw_axis(effect_axis, top, bottom, label=f"{fit.effect}, 95 % confidence interval")
+    for index, estimate in enumerate(estimates):
+        parts.append(_draw_row(estimate, top + shape.row_height * index, effect_axis))
+
+    note = Markup('<text class="tick" x="12" y="{y}" font-size="12" fill="#51676a">{line}</text>')
+    for number, line in enumerate(notes, 1):
+        parts.append(note.format(y=bottom + AXIS_HEIGHT + NOTE_HEIGHT * number, line=line))
+    return Markup("").join([*parts, Markup("</svg>")])
 
 
-def _row(row: Estimate, top: int, at: Callable[[float], float], shape: Shape) -> Markup:
-    value, low, high = row.effect
-    name = row.label if len(row.label) <= shape.characters else row.label[: shape.characters - 1] + "…"
+def _fit_axis(estimates: Sequence[Estimate], shape: Shape) -> _EffectAxis:
+    """Return an axis that covers all confidence intervals and "no effect", with a small margin."""
+    has_ratios = any(estimate.ratio is not None for estimate in estimates)
+    positions: list[float] = []
+    for estimate in estimates:
+        _effect, *interval = estimate.effect
+        positions += [_position(end, has_ratios) for end in interval]
+    positions.append(_NO_EFFECT)
+
+    low = min(positions)
+    high = max(positions)
+    if high - low < 1e-9:
+        low -= 1
+        high += 1
+    margin = 0.03 * (high - low)
+    return _EffectAxis(shape=shape, has_ratios=has_ratios, low=low - margin, high=high + margin)
+
+
+def _draw_axis(effect_axis: _EffectAxis, top: int, bottom: int, label: str) -> list[Markup]:
+    """Return a vertical rule with its number for each tick, a dashed line at "no effect", and the axis' label."""
+    rule = Markup(
+        '<line class="rule" x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{bottom}" stroke="#dfe6e6"/>'
+        '<text class="tick" x="{x:.1f}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{effect:g}</text>'
+    )
+    parts: list[Markup] = []
+    for tick in effect_axis.ticks():
+        effect = 10**tick if effect_axis.has_ratios else tick
+        parts.append(
+            rule.format(x=effect_axis.x_of_position(tick), top=top, bottom=bottom, y=bottom + 14, effect=effect)
+        )
+
+    line_and_label = Markup(
+        '<line class="neutral" x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{bottom}" stroke="#51676a" '
+        'stroke-dasharray="4 3"/>'
+        '<text class="tick" x="{middle}" y="{y}" text-anchor="middle" font-size="11" fill="#51676a">{label}</text>'
+    )
+    x = effect_axis.x_of_position(_NO_EFFECT)
+    middle = effect_axis.shape.left + effect_axis.shape.plot_width // 2
+    parts.append(line_and_label.format(x=x, top=top, bottom=bottom, middle=middle, y=bottom + 28, label=label))
+    return parts
+
+
+def _draw_row(estimate: Estimate, top: int, effect_axis: _EffectAxis) -> Markup:
+    """Return a term's name with the full name as a tooltip, its interval, a square at its effect, and its numbers."""
+    shape = effect_axis.shape
+    effect, low, high = estimate.effect
+    name = estimate.label
+    if len(name) > shape.characters:
+        name = name[: shape.characters - 1] + "…"
+
     return Markup(
-        '<text class="said" x="12" y="{name_y}" fill="#14282a">{name}<title>{row.label}</title></text>'
-        '<line class="interval" x1="{l:.1f}" x2="{r:.1f}" y1="{y}" y2="{y}" stroke="{ink}" stroke-width="2"/>'
-        '<rect class="estimate" x="{sx:.1f}" y="{sy}" width="9" height="9" fill="{ink}"/>'
-        '<text class="said" x="{shape.numbers_x}" y="{numbers_y}" fill="#14282a">{row.text}</text>'
+        '<text class="said" x="12" y="{name_y}" fill="#14282a">{name}<title>{full_name}</title></text>'
+        '<line class="interval" x1="{left:.1f}" x2="{right:.1f}" y1="{y}" y2="{y}" stroke="{ink}" stroke-width="2"/>'
+        '<rect class="estimate" x="{square_x:.1f}" y="{square_y}" width="9" height="9" fill="{ink}"/>'
+        '<text class="said" x="{numbers_x}" y="{numbers_y}" fill="#14282a">{numbers}</text>'
     ).format(
-        row=row,
-        shape=shape,
         name=name,
+        full_name=estimate.label,
         name_y=top + shape.name_y,
-        numbers_y=top + shape.numbers_y,
+        left=effect_axis.x_of_effect(low),
+        right=effect_axis.x_of_effect(high),
         y=top + shape.interval_y,
-        l=at(low),
-        r=at(high),
-        sx=at(value) - 4.5,
-        sy=top + shape.interval_y - 4.5,
+        square_x=effect_axis.x_of_effect(effect) - 4.5,
+        square_y=top + shape.interval_y - 4.5,
+        numbers=estimate.text,
+        numbers_x=shape.numbers_x,
+        numbers_y=top + shape.numbers_y,
         ink=INKS["a"],
     )
 
 
-def _scale(value: float, ratios: bool) -> float:
-    return math.log10(min(max(value, 1 / WIDEST), WIDEST)) if ratios else value
+def _position(effect: float, is_ratio: bool) -> float:
+    """Return an effect's position on the axis: a coefficient as it is, or the logarithm of a clipped ratio."""
+    if not is_ratio:
+        return effect
+    return math.log10(min(max(effect, 1 / LARGEST_RATIO), LARGEST_RATIO))

@@ -17,74 +17,92 @@ from .. import svg
 from ..text import labels
 
 STATIC = Path(__file__).parents[1] / "static"
-INKS = "abcd"
+INKS = "abcd"  # the colour classes of pictures.css, which charts take in turn
 
 
-def shown(title: str, said: str, metrics: Mapping[str, Sequence[tuple[float, float]]]) -> str:
-    """A run as HTML: its name, a sentence, and a chart for each metric.
+def shown(title: str, sentence: str, metrics: Mapping[str, Sequence[tuple[float, float]]]) -> str:
+    """Return a run as HTML, with a chart for each metric.
 
-    metrics: (version, value) pairs by name, in the order of versions.
+    Args:
+        title: The run's name.
+        sentence: What to say about the run next to its name.
+        metrics: Pairs of a version and a value, by the metric's name, in the order of versions.
     """
-    charts = Markup("").join(_chart(name, metrics[name], INKS[n % len(INKS)]) for n, name in enumerate(metrics))
-    head = Markup("<b>{}</b> <span>{}</span>").format(title, said)
-    found = Markup('{}<div class="murmur"><p>{}</p><div class="charts">{}</div></div>').format(_style(), head, charts)
-    return str(found)
+    charts = [_chart(name, points, INKS[index % len(INKS)]) for index, (name, points) in enumerate(metrics.items())]
+    heading = Markup("<b>{}</b> <span>{}</span>").format(title, sentence)
+    page = Markup('{}<div class="murmur"><p>{}</p><div class="charts">{}</div></div>')
+    return str(page.format(_style(), heading, Markup("").join(charts)))
 
 
 def frame(metrics: Mapping[str, Sequence[tuple[float, float]]]) -> Any:
-    """The same pairs as a pandas.DataFrame, with a row for each version. Raises OperatorError without pandas."""
+    """Return pairs of a version and a value as a pandas.DataFrame: a row for each version, a column for each metric.
+
+    Raises:
+        OperatorError: pandas is not installed.
+    """
     columns = {name: dict(pairs) for name, pairs in metrics.items()}
     return data_frame(columns, "values()").sort_index().rename_axis("version")
 
 
-def data_frame(data: object, instead: str) -> Any:
-    """A pandas.DataFrame. Without pandas, raises an OperatorError that names the method to use `instead`."""
+def data_frame(data: object, alternative: str) -> Any:
+    """Return a pandas.DataFrame. Without pandas, raise an OperatorError that names the method `alternative`."""
     try:
         return import_module("pandas").DataFrame(data)
     except ImportError:
-        raise OperatorError(f"frame() needs pandas: pip install pandas; {instead} does not") from None
+        raise OperatorError(f"frame() needs pandas: pip install pandas; {alternative} does not") from None
 
 
 def titled(title: str, content: Markup) -> str:
-    """A part of a page with a title and the pages' styles."""
+    """Return a part of a page as HTML for a notebook, with a title and the pages' styles."""
     return str(Markup('{}<div class="murmur"><p><b>{}</b></p>{}</div>').format(_style(), title, content))
 
 
 def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """A table as HTML; everything in it is escaped."""
-    cells = [Markup("").join(Markup("<td>{}</td>").format(_cell(v)) for v in row) for row in rows]
-    body = Markup("").join(Markup("<tr>{}</tr>").format(row) for row in cells)
-    head = Markup("").join(Markup("<th>{}</th>").format(c) for c in columns)
-    found = Markup(
+    """Return a table as HTML with the pages' styles. Everything in it is escaped."""
+    header = Markup("").join(Markup("<th>{}</th>").format(column) for column in columns)
+    body = Markup("").join(_table_row(row) for row in rows)
+    page = Markup(
         '{}<div class="murmur"><table><caption>{}</caption><thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>'
-    ).format(_style(), title, head, body)
-    return str(found)
+    )
+    return str(page.format(_style(), title, header, body))
 
 
-def _cell(value: object) -> str:
-    return labels.number(value) if isinstance(value, float) else "–" if value is None else str(value)
+def _table_row(values: Sequence[object]) -> Markup:
+    cells = Markup("").join(Markup("<td>{}</td>").format(_cell_text(value)) for value in values)
+    return Markup("<tr>{}</tr>").format(cells)
 
 
-def _chart(name: str, points: Sequence[tuple[float, float]], ink: str) -> Markup:
-    placed = [svg.Point(x=x, y=y, note=f"version {x:.0f}: {labels.number(y)}") for x, y in points]
-    newest = labels.number(points[-1][1])
+def _cell_text(value: object) -> str:
+    if isinstance(value, float):
+        return labels.number(value)
+    return "–" if value is None else str(value)
+
+
+def _chart(name: str, pairs: Sequence[tuple[float, float]], ink: str) -> Markup:
+    """Return a metric's line chart from pairs of a version and a value, with the newest value in its caption."""
+    points = [
+        svg.Point(x=version, y=value, note=f"version {version:.0f}: {labels.number(value)}") for version, value in pairs
+    ]
+    first = points[0]
+    last = points[-1]
+    newest_value = labels.number(last.y)
     picture = svg.line(
-        [svg.Series(name=name, points=placed, ink=ink)],
-        label=f"{name} by version, {newest} at the last",
-        x_range=(points[0][0], max(points[-1][0], points[0][0] + 1)),
+        [svg.Series(name=name, points=points, ink=ink)],
+        label=f"{name} by version, {newest_value} at the last",
+        x_range=(first.x, max(last.x, first.x + 1)),
         x_label="version",
         height=180,
     )
-    return Markup('<figure><figcaption>{} <b class="ink-{}">{}</b></figcaption>{}</figure>').format(
-        escape(name), ink, newest, picture
-    )
+    figure = Markup('<figure><figcaption>{} <b class="ink-{}">{}</b></figcaption>{}</figure>')
+    return figure.format(escape(name), ink, newest_value, picture)
 
 
 @cache
 def _style() -> Markup:
-    """The pages' colours and styles, limited to elements inside `.murmur`."""
+    """Return a style element with the pages' colours, for elements inside `.murmur`, and the styles of charts."""
+    # The first two `:root` rules of app.css have the colours of the light and the dark theme.
     light, dark = re.findall(r":root \{(.*?)\}", (STATIC / "app.css").read_text(), re.DOTALL)[:2]
-    own = (
+    notebook_css = (
         f".murmur{{{light} background:var(--surface);color:var(--ink);font-family:system-ui,sans-serif;"
         "max-width:900px;padding:.2em 1em 1em}"
         f"@media(prefers-color-scheme:dark){{.murmur{{{dark}}}}}"
@@ -93,4 +111,4 @@ def _style() -> Markup:
         ".murmur td,.murmur th{text-align:left;padding:.2em 1em .2em 0}.murmur caption{text-align:left}"
         ".murmur .result{margin:1em 0}.murmur .num{text-align:right}.murmur .warn{color:var(--warn)}"
     )
-    return Markup("<style>{}</style>").format(Markup(own + (STATIC / "pictures.css").read_text()))
+    return Markup("<style>{}</style>").format(Markup(notebook_css + (STATIC / "pictures.css").read_text()))

@@ -22,14 +22,24 @@ def plot(
     height: int = 230,
     log: bool = False,
 ) -> Markup:
-    """A chart with a crosshair, zoom and keyboard access; arguments as for `svg.line`."""
+    """Draw a line chart, and attach its numbers so that plot.js can add a crosshair, zoom and keyboard access.
+
+    The arguments are those of `svg.line`. A chart without any point to draw is returned without numbers.
+    """
     picture = svg.line(series, label=label, x_range=x_range, x_label=x_label, x_unit=x_unit, height=height, log=log)
-    lines: list[dict[str, Any]] = []
-    for s in series:
-        points = [(p.x, p.y) for p in svg.thin(list(s.points)) if math.isfinite(p.y) and (p.y > 0 or not log)]
-        lines.append({"name": s.name, "ink": s.ink, "best": s.best, "marks": s.marks, "points": points})
+    lines = [_line_data(line, log) for line in series]
     if not any(line["points"] for line in lines):
         return picture
-    told = {"label": label, "x": x_label or x_unit, "range": x_range, "height": height, "log": log, "lines": lines}
-    numbers = json.dumps(told, ensure_ascii=False, separators=(",", ":"))
-    return Markup('<div class="plot" data-plot="{}">{}</div>').format(numbers, picture)
+
+    chart = {"label": label, "x": x_label or x_unit, "range": x_range, "height": height, "log": log, "lines": lines}
+    script_data = json.dumps(chart, ensure_ascii=False, separators=(",", ":"))
+    return Markup('<div class="plot" data-plot="{}">{}</div>').format(script_data, picture)
+
+
+def _line_data(series: svg.Series, log: bool) -> dict[str, Any]:
+    """Return a series as plot.js reads it: thinned, and without the points that its axis can't show."""
+    points: list[tuple[float, float]] = []
+    for point in svg.thin(list(series.points)):
+        if math.isfinite(point.y) and (point.y > 0 or not log):
+            points.append((point.x, point.y))
+    return {"name": series.name, "ink": series.ink, "best": series.best, "marks": series.marks, "points": points}

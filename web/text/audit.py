@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .language import _
 
-# Actions, and names of other fields in the audit log.
+# The log's actions. This table and the next list texts for the catalogues of translations.
 AUDITED = (
     "user added",
     "user changed",
@@ -51,6 +51,8 @@ AUDITED = (
     "study released",
     "analysis restarted",
 )
+
+# The names of other fields in the log, and some of their values.
 AUDIT_DETAILS = (
     "account",
     "accounts",
@@ -78,6 +80,6 @@ AUDIT_DETAILS = (
 )
 
 
-def audited(said: str) -> str:
-    """Convert a translated action in a search to its stored name."""
-    return next((action for action in AUDITED if _(action) == said), said)
+def audited(search_text: str) -> str:
+    """Return the stored name of the action whose translation a user searches for. Other texts stay as they are."""
+    return next((action for action in AUDITED if _(action) == search_text), search_text)

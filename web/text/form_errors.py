@@ -8,7 +8,8 @@ from .language import _
 from .reasons import told
 
 NAME_RULE = "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."
-# pydantic's message, and its replacement
+
+# A pattern for each of pydantic's messages, and its replacement. {n} is what the pattern's group has matched.
 SAID = {
     r"Input should be greater than or equal to (\S+)": "Enter {n} or more.",
     r"Input should be greater than (\S+)": "Enter a number above {n}.",
@@ -22,7 +23,8 @@ SAID = {
     r"String should have at most (\d+) characters?": "Use up to {n} characters.",
     r"Field required": "Required.",
 }
-# What the refusals of `murmur study` name, and its label on a study's page
+
+# The flags and commands that a study's refusals name, and their labels on a study's page.
 STUDY_LABELS = {
     "--columns": "Columns",
     "--event": "Event",
@@ -36,18 +38,32 @@ STUDY_LABELS = {
 
 
 def with_study_labels(refusal: str) -> str:
-    """A study's refusal with the page's labels instead of flags and commands: “Model: linear” for --family linear."""
-    value = r"(?<=--family) ([a-z-]+)|(?<=--where) '([^']*)'|(?<=release) \S+|(?<=status) \S+"
-    return re.sub(
-        rf"(?<!\S)({'|'.join(STUDY_LABELS)})\b(?:{value})?",
-        lambda named: "“{}”".format(": ".join(filter(None, (_(STUDY_LABELS[named[1]]), named[2], named[3])))),
-        refusal,
+    """Return a study's refusal with the page's labels instead of flags and commands.
+
+    For example, --family linear becomes “Model: linear”. The study's name after a command is dropped.
+    """
+    flag_or_command = "|".join(STUDY_LABELS)
+    argument = (
+        r"(?<=--family) (?P<family>[a-z-]+)"
+        r"|(?<=--where) '(?P<filter>[^']*)'"
+        r"|(?<=release) \S+"
+        r"|(?<=status) \S+"
     )
 
+    def to_label(match: re.Match[str]) -> str:
+        label = STUDY_LABELS[match["name"]]
+        parts = filter(None, (_(label), match["family"], match["filter"]))
+        return f"“{': '.join(parts)}”"
 
-def corrected(said: str) -> str:
-    """An error in the viewer's language; a recipe's own errors name settings and are not translated."""
-    for shape, sentence in SAID.items():
-        if found := re.fullmatch(shape, said, re.DOTALL):
-            return _(sentence, n=found[1]) if found.groups() else _(sentence)
-    return told(said)
+    return re.sub(rf"(?<!\S)(?P<name>{flag_or_command})\b(?:{argument})?", to_label, refusal)
+
+
+def corrected(message: str) -> str:
+    """Return a form's error in plain words and in the viewer's language.
+
+    A recipe's own errors name settings and are not translated.
+    """
+    for pattern, sentence in SAID.items():
+        if match := re.fullmatch(pattern, message, re.DOTALL):
+            return _(sentence, n=match[1]) if match.groups() else _(sentence)
+    return told(message)

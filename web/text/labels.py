@@ -49,6 +49,7 @@ SECURE = (
     ("revealing", "Unmasking the sum", "Sum unmasked"),
     ("aggregating", "Creating the new version", "New model version"),
 )
+# The labels that differ in a round that only evaluates: while the phase is current, and afterwards.
 EVALUATE = {
     "collecting": ("Measuring and sending", "Measurements received"),
     "aggregating": ("Computing metrics", "Metrics known"),
@@ -71,24 +72,15 @@ CLIENT_PHASE = {
 }
 
 UNITS = ("d", "h", "min", "s")
-SCRIPT = ("just now", "{} ago", *UNITS, "Live", "Reconnecting", "Copy", "Copied", "Press Ctrl+C")
-USUAL_METRICS = (
-    "Accuracy",
-    "Loss",
-    "Train loss",
-    "Auc",
-    "F1",
-    "Recall",
-    "Sensitivity",
-    "Specificity",
-    "Examples",
-)  # others keep the task's names
+SCRIPT = ("just now", "{} ago", *UNITS, "Live", "Reconnecting", "Copy", "Copied", "Press Ctrl+C")  # texts of app.js
+# The headings of metrics that have a translation. Other metrics keep the task's names.
+USUAL_METRICS = ("Accuracy", "Loss", "Train loss", "Auc", "F1", "Recall", "Sensitivity", "Specificity", "Examples")
 LEVEL = {"client": "client-level", "example": "example-level"}  # whose contribution an epsilon protects
 COORDINATOR = "coordinator"  # shown in the log if the coordinator paused a run itself
 
-# Event kinds in the log: what happened according to the data, with a tone and a sentence. `where` is the round at the
-# start of a sentence, with the attempt if it is not the first; `round` is the round inside a sentence. Unknown events
-# are shown unchanged.
+# The tone and the sentence of an event in the log, by its kind and its `_event_variant`. The placeholders are the
+# event's data. `where` is the round at the start of a sentence, with the attempt if it is not the first; `round` is the
+# round inside a sentence. Unknown events are shown unchanged.
 EVENTS = {
     ("run", "running"): ("live", "Run {name} started by {by}"),
     ("run", "paused"): ("warn", "Run paused by {by}"),
@@ -175,148 +167,228 @@ EVENTS = {
     ("audit", "account removed"): ("mute", "User {account} removed"),
     ("audit", "API token made"): ("mute", "API token made for {account}"),
 }
-OF_ROUND_0 = {"collecting": "creating", "aggregating": "checking", "working": "creating", "uploaded": "created"}
+# Round 0 creates the first model instead of training, so its states have other variants in `EVENTS`.
+ROUND_0_VARIANTS = {"collecting": "creating", "aggregating": "checking", "working": "creating", "uploaded": "created"}
 
 
 def phase(state: str, *, secure: bool, evaluate: bool) -> tuple[str, str] | None:
-    """Labels for a round's state: while it is current, and afterwards. None if the state is no phase."""
-    found = next(((now, done) for key, now, done in (SECURE if secure else PLAIN) if key == state), None)
-    if found and evaluate:
-        found = EVALUATE.get(state, found)
-    return (_(found[0]), _(found[1])) if found else None
+    """Return two labels for a round's state: while it is current, and afterwards. Return None if it is no phase.
+
+    Args:
+        state: The round's state.
+        secure: Whether the run uses secure aggregation.
+        evaluate: Whether the round only evaluates.
+    """
+    phases = SECURE if secure else PLAIN
+    for phase_state, current_label, done_label in phases:
+        if phase_state == state:
+            if evaluate and state in EVALUATE:
+                current_label, done_label = EVALUATE[state]
+            return _(current_label), _(done_label)
+    return None
 
 
 def round_state(state: str, *, secure: bool, evaluate: bool) -> tuple[str, str]:
-    """Label and tone of a round, finished or not."""
+    """Return the label and the tone of a round, finished or not. The arguments are those of `phase`."""
     if state == "committed":
         return _("Committed"), "ok"
     if state == "failed":
         return _("Failed"), "bad"
-    words = phase(state, secure=secure, evaluate=evaluate)
-    return (words[0] if words else state.capitalize()), "live"
+
+    phase_labels = phase(state, secure=secure, evaluate=evaluate)
+    label = phase_labels[0] if phase_labels else state.capitalize()
+    return label, "live"
 
 
-def assignment(a: AssignmentView, *, secure: bool, evaluate: bool = False) -> tuple[str, str]:
-    """Label and tone of one client's part in a round; evaluate: the round does not train."""
-    word, tone = ASSIGNMENT[a.state]
-    if a.state == "working":
-        word = _(CLIENT_PHASE[a.phase]) if a.phase in CLIENT_PHASE else a.phase.capitalize() or word
-        if a.phase == "uploading":
-            word = _("Sending its masked update") if secure else _("Sending its update")
-        elif a.phase == "training" and evaluate:
-            word = _("Measuring")
-        elif a.phase == "training" and a.steps:
-            word = _("Training, {step:,} of {steps:,}", step=a.step, steps=a.steps)
-    elif a.state == "uploaded" and secure:
-        word = _("Masked update sent")
-    elif a.late:
-        word = _("Too late")
-        tone = "warn"
-    elif a.excused:
-        word = _("Not available")
-        tone = "warn"
-    return word, tone
+def assignment(view: AssignmentView, *, secure: bool, evaluate: bool = False) -> tuple[str, str]:
+    """Return the label and the tone of one client's part in a round.
 
-
-def event(e: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, str]:
-    """Sentence and tone of an event; both are plain text and must be escaped.
-
-    planned: number of training rounds by run id; the next one is its final evaluation.
+    Args:
+        view: The client's assignment.
+        secure: Whether its update is masked.
+        evaluate: Whether the round only evaluates, and does not train.
     """
-    data = e.data
-    rounds = (planned or {}).get(e.run or "")
-    final = "final" in data or (rounds is not None and data.get("round", 0) > rounds)
-    tone, sentence = EVENTS.get((e.kind, _happened(e, final=final)), ("mute", ""))
-    words = {name: _short(value) for name, value in data.items()}
-    if e.kind == "client" and "reason" in data:
-        words["reason"] = _short(in_words(e.why, brief=True))
-    if e.kind in ("run", "phase") and "reason" in data:
-        words["reason"] = _short(first_sentence(e.why) if e.kind == "run" else told(e.why))
-    if e.kind == "run" and data.get("by") == COORDINATOR:
-        words["by"] = _("the coordinator")
-    if isinstance(data.get("cohort"), list):
-        words["cohort"] = f"{len(data['cohort']):,}"
-    if e.kind == "model" and "clipped" in data:
-        words |= {"clipped": f"{data['clipped']:.2%}", "tensor": clipped_tensors(data)}
-    if "accountant" in data:
-        words["accountant"] = words["accountant"].upper()
-    if level := LEVEL.get(str(data.get("unit"))):
-        words["level"] = _(level)
-    if "round" in data:
-        n = words["round"]
-        attempt = data.get("attempt", 1)
-        words["where"] = _("Final evaluation") if final else _("Round {n}", n=n) if data["round"] else _("First model")
-        if attempt != 1:
-            words["where"] = _("{where}, attempt {attempt}", where=words["where"], attempt=attempt)
-        words["round"] = in_round(n, final=final)
+    label, tone = ASSIGNMENT[view.state]
+    if view.state == "working":
+        return _activity(view, secure=secure, evaluate=evaluate) or label, tone
+    if view.state == "uploaded" and secure:
+        return _("Masked update sent"), tone
+    if view.late:
+        return _("Too late"), "warn"
+    if view.excused:
+        return _("Not available"), "warn"
+    return label, tone
+
+
+def _activity(view: AssignmentView, *, secure: bool, evaluate: bool) -> str:
+    """Return what a working client has last reported doing, or an empty text if it has reported nothing."""
+    if view.phase == "uploading":
+        return _("Sending its masked update") if secure else _("Sending its update")
+    if view.phase == "training" and evaluate:
+        return _("Measuring")
+    if view.phase == "training" and view.steps:
+        return _("Training, {step:,} of {steps:,}", step=view.step, steps=view.steps)
+    if view.phase in CLIENT_PHASE:
+        return _(CLIENT_PHASE[view.phase])
+    return view.phase.capitalize()
+
+
+def event(view: EventView, planned: Mapping[str, int] | None = None) -> tuple[str, str]:
+    """Return the sentence and the tone of an event in the log. Both are plain text and must be escaped.
+
+    An event that has no sentence in `EVENTS`, or lacks a value for it, is shown as its kind and its data.
+
+    Args:
+        view: The event.
+        planned: The number of training rounds by run id. The round after them is the run's final evaluation.
+    """
+    data = view.data
+    training_rounds = (planned or {}).get(view.run or "")
+    is_final = "final" in data or (training_rounds is not None and data.get("round", 0) > training_rounds)
+
+    variant = _event_variant(view, final=is_final)
+    tone, template = EVENTS.get((view.kind, variant), ("mute", ""))
+    values = _event_values(view, final=is_final)
     try:
-        said = _(sentence).format_map(words) if sentence else ""
+        sentence = _(template).format_map(values) if template else ""
     except KeyError:
-        said = ""
-    if said:
-        return said, tone
-    facts = ", ".join(f"{k} {_short(v)}" for k, v in data.items() if k != "reason_data")
-    return (f"{e.kind}: {facts}" if facts else e.kind), tone
+        sentence = ""
+    if sentence:
+        return sentence, tone
+
+    facts = ", ".join(f"{name} {_short_text(value)}" for name, value in data.items() if name != "reason_data")
+    return (f"{view.kind}: {facts}" if facts else view.kind), tone
 
 
-def is_step(e: EventView) -> bool:
-    """Whether an event is a routine step within a round, rather than a milestone or a problem."""
-    return e.kind in ("phase", "client", "secure") and "round" in e.data and event(e)[1] not in ("warn", "bad")
+def is_step(view: EventView) -> bool:
+    """Return whether an event is a routine step within a round, rather than a milestone or a problem."""
+    if view.kind not in ("phase", "client", "secure") or "round" not in view.data:
+        return False
+    _sentence, tone = event(view)
+    return tone not in ("warn", "bad")
 
 
 def in_round(n: int | str, *, final: bool) -> str:
-    """A round's name inside a sentence; round N + 1 is the final evaluation."""
+    """Return the name of round `n` for use inside a sentence. `final` says that it is the run's final evaluation."""
     if str(n) == "0":
         return _("the creation of the first model")
     return _("the final evaluation") if final else _("round {n}", n=n)
 
 
-def _happened(e: EventView, *, final: bool) -> str:
-    """What happened according to an event's data, which distinguish the meanings of some states."""
-    data = e.data
+def _event_values(view: EventView, *, final: bool) -> dict[str, str]:
+    """Return the texts for the placeholders of an event's sentence: its data, shortened, formatted and translated.
+
+    `final` says that the event's round is the run's final evaluation.
+    """
+    data = view.data
+    values = {name: _short_text(value) for name, value in data.items()}
+
+    if "reason" in data:
+        if view.kind == "client":
+            values["reason"] = _short_text(in_words(view.why, brief=True))
+        elif view.kind == "run":
+            values["reason"] = _short_text(first_sentence(view.why))
+        elif view.kind == "phase":
+            values["reason"] = _short_text(told(view.why))
+
+    if view.kind == "run" and data.get("by") == COORDINATOR:
+        values["by"] = _("the coordinator")
+    if isinstance(data.get("cohort"), list):
+        values["cohort"] = f"{len(data['cohort']):,}"
+    if view.kind == "model" and "clipped" in data:
+        values["clipped"] = f"{data['clipped']:.2%}"
+        values["tensor"] = clipped_tensors(data)
+    if "accountant" in data:
+        values["accountant"] = values["accountant"].upper()
+    if privacy_level := LEVEL.get(str(data.get("unit"))):
+        values["level"] = _(privacy_level)
+
+    if "round" in data:
+        values["where"] = _round_heading(data, final=final)
+        values["round"] = in_round(values["round"], final=final)
+    return values
+
+
+def _round_heading(data: Mapping[str, Any], *, final: bool) -> str:
+    """Return the name of an event's round for the start of a sentence, with the attempt if it is not the first."""
+    round_number = data["round"]
+    if final:
+        name = _("Final evaluation")
+    elif round_number:
+        name = _("Round {n}", n=_short_text(round_number))
+    else:
+        name = _("First model")
+
+    attempt = data.get("attempt", 1)
+    if attempt == 1:
+        return name
+    return _("{where}, attempt {attempt}", where=name, attempt=attempt)
+
+
+def _event_variant(view: EventView, *, final: bool) -> str:
+    """Return the second part of an event's key in `EVENTS`, which says what happened.
+
+    Usually this is the state or the action in the event's data. But some states have several meanings, which other
+    data distinguish: a run is "running" both after its start and after a pause. The first rule that matches decides.
+    `final` says that the event's round is the run's final evaluation.
+    """
+    data = view.data
+    kind = view.kind
     state = data.get("state")
-    if (e.kind, state) == ("run", "running") and "name" not in data:
-        return "resumed"
-    if (e.kind, state) == ("run", "paused") and data.get("by") == COORDINATOR:
-        return "held"
-    if (e.kind, state) == ("run", "paused") and e.why.code is Why.INTERRUPTED:
-        return "interrupted"
-    if (e.kind, state) == ("client", "dropped") and e.why.code in EXCUSES:
+
+    if kind == "run" and state == "running" and "name" not in data:
+        return "resumed"  # only the start has the run's name
+    if kind == "run" and state == "paused":
+        if data.get("by") == COORDINATOR:
+            return "held"
+        if view.why.code is Why.INTERRUPTED:
+            return "interrupted"
+
+    if kind == "client" and state == "dropped" and view.why.code in EXCUSES:
         return "excused"
-    if (e.kind, state) == ("phase", "selecting") and data.get("reason"):
-        return "waiting"
-    if e.kind == "phase" and "withheld" in data:
-        return "withheld"
-    if (e.kind, state) == ("phase", "collecting") and final:
-        return "measuring"
-    if data.get("round") == 0 and state in OF_ROUND_0:
-        return OF_ROUND_0[state]
-    if e.kind == "model" and "client" in data:
-        return "first"
-    if e.kind == "model" and "unmoved" in data:
-        return "unmoved"
-    if e.kind == "model" and data.get("clipped", 0.0) > CLIPPED:
-        return "tensor_clipped" if clipped_tensors(data) else "clipped"
-    if e.kind == "model" and "capped" in data:
-        return "capped"
-    return str(state or data.get("said") or data.get("action") or ("online" if data.get("online") else ""))
+
+    if kind == "phase":
+        if state == "selecting" and data.get("reason"):
+            return "waiting"
+        if "withheld" in data:
+            return "withheld"
+        if state == "collecting" and final:
+            return "measuring"
+
+    if data.get("round") == 0 and state in ROUND_0_VARIANTS:
+        return ROUND_0_VARIANTS[state]
+
+    if kind == "model":
+        if "client" in data:
+            return "first"
+        if "unmoved" in data:
+            return "unmoved"
+        if data.get("clipped", 0.0) > CLIPPED:
+            return "tensor_clipped" if clipped_tensors(data) else "clipped"
+        if "capped" in data:
+            return "capped"
+
+    if variant := state or data.get("said") or data.get("action"):
+        return str(variant)
+    return "online" if data.get("online") else ""
 
 
 def reason_of(run: RunView) -> str:
-    """Why a run is in its state, with consequences, for a note on its page; empty if there is nothing to explain."""
+    """Return why a run is in its state, and what follows, for a note on its page. It is empty without a reason."""
     why = told(run.why)
-    if run.paused_by is None:
+    if run.paused_by is None:  # the run is not paused
         return with_study_labels(why) if run.recipe.run_kind is RunKind.ANALYSIS else why
-    if run.paused_by:
-        said = why[:1].upper() + why[1:]
-        if run.simulation:
-            return _("{said}.", said=said)
-        return _("{why}. Clients may finish their current work; nothing new starts.", why=said)
-    return _("Paused by the coordinator, resumes automatically: {why}.", why=why)
+    if not run.paused_by:  # no person paused it
+        return _("Paused by the coordinator, resumes automatically: {why}.", why=why)
+
+    why = _upper_first(why)
+    if run.simulation:
+        return _("{said}.", said=why)
+    return _("{why}. Clients may finish their current work; nothing new starts.", why=why)
 
 
 def headline(run: RunView) -> str:
-    """Why a run is in its state, in one line: of a failed run the first client that was lost, and why."""
+    """Return in one line why a run is in its state. For a failed run, name the first client that was lost, and why."""
     if run.state == "failed" and run.cause:
         why = in_words(run.cause.why, brief=True)
         return _("{client}: {why}", client=run.cause.client, why=why)
@@ -324,60 +396,68 @@ def headline(run: RunView) -> str:
 
 
 def privacy(spent: PrivacyView | None) -> str:
-    """The privacy that a run has spent, with unit, delta and accountant."""
+    """Return a sentence about the privacy that a run has spent, with its unit, delta and accountant."""
     if not spent:
         return _("Nothing spent yet.")
-    text = privacy_text(spent)
-    return _("{said}.", said=text[:1].upper() + text[1:])
+    return _("{said}.", said=_upper_first(privacy_text(spent)))
 
 
 def privacy_text(spent: PrivacyView) -> str:
-    """`PrivacyView.text` in the viewer's language."""
-    found = _(
+    """Return `PrivacyView.text` in the viewer's language: epsilon, delta, unit, accountant and any budget."""
+    text = _(
         "epsilon {value} at delta {delta:g}, {level}, by {accountant}",
         value=_("infinite") if spent.value is None else f"{spent.value:.3g}",
         delta=spent.delta,
         level=_(LEVEL[spent.unit]),
         accountant=spent.accountant.upper(),
     )
-    return found + (_(", budget {budget:g}", budget=spent.budget) if spent.budget else "")
+    if spent.budget:
+        text += _(", budget {budget:g}", budget=spent.budget)
+    return text
 
 
 def privacy_mode(dp: Dp) -> str:
-    """Who adds how much noise."""
+    """Return sentences that say who adds how much noise, in a run that uses differential privacy."""
     if dp.mode == "local":
         return _("Each client adds noise while it trains.")
-    clipped = (
-        _("Each update is clipped to a norm that adapts to the updates.")
-        if dp.adaptive
-        else _("Each update is clipped to norm {norm:g}.", norm=dp.clip_norm)
-    )
+
+    if dp.adaptive:
+        clipping = _("Each update is clipped to a norm that adapts to the updates.")
+    else:
+        clipping = _("Each update is clipped to norm {norm:g}.", norm=dp.clip_norm)
+
     if dp.mode == "central":
         noise = _("The coordinator adds noise of {times:g} times this norm to the sum.", times=dp.noise_multiplier)
     else:
         noise = _(
             "Under the masks, the clients add noise of {times:g} times this norm to the sum.", times=dp.noise_multiplier
         )
-    return f"{clipped} {noise}"
+    return f"{clipping} {noise}"
 
 
 def script() -> str:
-    """Texts for app.js, as JSON."""
-    return json.dumps({word: _(word) for word in SCRIPT}, ensure_ascii=False)
+    """Return the translations of the texts that app.js shows, as JSON."""
+    return json.dumps({text: _(text) for text in SCRIPT}, ensure_ascii=False)
 
 
 def first_sentence(text: str) -> str:
-    """The first sentence of a reason, for rows and the log; the run's page has all of it."""
+    """Return the first sentence of a reason, translated, for rows and the log. The run's page has all of it."""
     return told(text).partition(". ")[0].partition("。")[0]
 
 
-def _short(value: Any) -> str:
-    shown = f"{value:.4g}" if isinstance(value, float) else str(value)
-    return shown if len(shown) <= 160 else shown[:159] + "…"
+def _short_text(value: Any) -> str:
+    """Return a value as a text of at most 160 characters. A float has four significant digits."""
+    text = f"{value:.4g}" if isinstance(value, float) else str(value)
+    return text if len(text) <= 160 else text[:159] + "…"
+
+
+def _upper_first(text: str) -> str:
+    """Capitalize the first letter, and unlike `str.capitalize`, leave the others as they are."""
+    return text[:1].upper() + text[1:]
 
 
 def ago(then: datetime | None, now: datetime) -> str:
-    """A rounded relative time. app.js updates it in the same format."""
+    """Return a rounded relative time, as in "7 min ago". app.js updates it in the same format."""
     if then is None:
         return _("never")
     seconds = (now - then).total_seconds()
@@ -385,48 +465,52 @@ def ago(then: datetime | None, now: datetime) -> str:
 
 
 def span(seconds: float) -> str:
-    """A duration in its largest unit: 42 s, 7 min, 3 h, 12 d."""
+    """Return a duration in its largest unit, rounded down: 42 s, 7 min, 3 h, 12 d."""
     seconds = max(0, int(seconds))
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{seconds // size} {_(unit)}"
+    for unit_s, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
+        if seconds >= unit_s:
+            return f"{seconds // unit_s} {_(unit)}"
     return f"{seconds} {_('s')}"
 
 
 def took(seconds: float) -> str:
-    """A duration with two units, for tables: 8.4 s, 2 min 5 s, 3 h 20 min."""
-    _d, h, m, s = (_(unit) for unit in UNITS)
+    """Return a duration with up to two units, for tables: 8.4 s, 2 min 5 s, 3 h 20 min, 3 h."""
+    _day_unit, hour_unit, minute_unit, second_unit = (_(unit) for unit in UNITS)
     if seconds < 60:
-        return f"{seconds:.1f} {s}"
-    minutes, rest = divmod(int(seconds), 60)
-    first, second = (
-        (f"{minutes} {m}", f"{rest} {s}") if minutes < 60 else (f"{minutes // 60} {h}", f"{minutes % 60} {m}")
-    )
-    return first if second.startswith("0 ") else f"{first} {second}"
+        return f"{seconds:.1f} {second_unit}"
+
+    minutes, seconds = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours} {hour_unit} {minutes} {minute_unit}" if minutes else f"{hours} {hour_unit}"
+    return f"{minutes} {minute_unit} {seconds} {second_unit}" if seconds else f"{minutes} {minute_unit}"
 
 
-def clock(at: datetime) -> str:
-    return at.astimezone(UTC).strftime("%H:%M:%S")
+def clock(moment: datetime) -> str:
+    """Return the time of day in UTC."""
+    return moment.astimezone(UTC).strftime("%H:%M:%S")
 
 
-def date(at: datetime) -> str:
-    return at.astimezone(UTC).strftime(_("%d %b %Y, %H:%M"))
+def date(moment: datetime) -> str:
+    """Return the date and the time in UTC, in the format of the viewer's language."""
+    return moment.astimezone(UTC).strftime(_("%d %b %Y, %H:%M"))
 
 
 def size(count: int) -> str:
-    """Bytes in decimal units, as file managers show them: 512 B, 14.2 kB, 3.1 MB."""
+    """Return a number of bytes in decimal units, as file managers show them: 512 B, 14.2 kB, 3.1 MB."""
     if count < 1000:
         return f"{count} B"
+
     value = float(count)
     for unit in ("kB", "MB", "GB"):
         value /= 1000
-        if value < 999.95:
+        if value < 999.95:  # anything larger would be rounded to 1000.0
             return f"{value:.1f} {unit}"
     return f"{value / 1000:.1f} TB"
 
 
 def number(value: float | None) -> str:
-    """A metric with four digits; a dash if missing, and text if it is not finite."""
+    """Format a metric: with three decimals from 0.01 to 10, otherwise with four significant digits. None is a dash."""
     if value is None:
         return "–"
     if math.isnan(value):
@@ -435,21 +519,25 @@ def number(value: float | None) -> str:
 
 
 def metric(name: str) -> str:
-    """The name of a metric or setting as a heading."""
+    """Return the name of a metric or a setting as a heading in the viewer's language."""
     return _(heading(name))
 
 
 def heading(name: str) -> str:
+    """Return the name of a metric or a setting as an English heading: "Train loss" for train_loss."""
     return name.replace("_", " ").replace("validation.", "validation ").capitalize()
 
 
 def change(value: float) -> str:
-    """A difference with its sign, with up to three decimals."""
+    """Format a difference with its sign: with three decimals below 10, otherwise with four significant digits."""
     if not math.isfinite(value):
         return number(math.nan)
-    return ("−" if value < 0 else "+") + (f"{abs(value):.3f}" if abs(value) < 10 else f"{abs(value):.4g}")
+
+    sign = "−" if value < 0 else "+"
+    magnitude = abs(value)
+    return f"{sign}{magnitude:.3f}" if magnitude < 10 else f"{sign}{magnitude:.4g}"
 
 
 def simulated(simulation: SimulationView) -> str:
-    """The clients of a simulated run."""
+    """Return the number of a simulated run's clients, as in "20 virtual clients"."""
     return many(simulation.clients, "virtual client")

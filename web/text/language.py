@@ -20,8 +20,8 @@ from markupsafe import Markup
 LOCALE = Path(__file__).parents[1] / "locale"
 ENGLISH = "en"
 LANGUAGES: Mapping[str, str] = {ENGLISH: "English", "zh-Hans": "中文"}  # by BCP 47 tag, each with its own name
-COUNT = "{n:,} "
-OTHER_SCRIPT = ("hant", "tw", "hk", "mo")  # Chinese, but not Simplified
+COUNT = "{n:,} "  # what comes before the noun in a catalogue's singular and plural texts
+TRADITIONAL_CHINESE = ("hant", "tw", "hk", "mo")  # the subtags of Chinese that is not Simplified
 
 _language: ContextVar[str] = ContextVar("language", default=ENGLISH)
 
@@ -37,60 +37,78 @@ def speaking(language: str) -> Generator[None]:
 
 
 def spoken() -> str:
-    """The tag of the current language."""
+    """Return the tag of the current language."""
     return _language.get()
 
 
 def preferred(cookie: str | None, accepted: str) -> str:
-    """The viewer's chosen language, or else the first supported one in an Accept-Language header."""
+    """Return the tag of the language for a viewer: the chosen one, else the browser's best supported one, else English.
+
+    Args:
+        cookie: The language that the viewer has chosen, if any.
+        accepted: The Accept-Language header, as in "de, en;q=0.8". A weight of 0 refuses a language.
+    """
     if cookie is not None and cookie in LANGUAGES:
         return cookie
-    asked: list[tuple[float, str]] = []
-    for part in accepted[:1000].split(","):
-        tag, weight = [*part.strip().lower().split(";q=", 1), ""][:2]
-        try:
-            asked.append((-float(weight or 1), tag))
-        except ValueError:
+
+    for tag, weight in _weighted_tags(accepted):
+        if weight == 0:
             continue
-    for refused, tag in sorted(asked, key=lambda a: a[0]):  # equal weights keep their order
-        primary, *rest = tag.split("-")
-        if refused and primary == "zh" and not set(rest) & set(OTHER_SCRIPT):
+        primary, *subtags = tag.split("-")
+        if primary == "zh" and set(subtags).isdisjoint(TRADITIONAL_CHINESE):
             return "zh-Hans"
-        if refused and primary == ENGLISH:
+        if primary == ENGLISH:
             return ENGLISH
     return ENGLISH
 
 
+def _weighted_tags(header: str) -> list[tuple[str, float]]:
+    """Return the lowercase tags of an Accept-Language header with their weights, the highest first.
+
+    Equal weights keep their order. An entry whose weight is not a number is skipped.
+    """
+    tags: list[tuple[str, float]] = []
+    for entry in header[:1000].split(","):
+        tag, _separator, weight = entry.strip().lower().partition(";q=")
+        try:
+            tags.append((tag, float(weight or 1)))
+        except ValueError:
+            continue
+    return sorted(tags, key=lambda tag_and_weight: -tag_and_weight[1])
+
+
 def _(text: str, **values: Any) -> str:
-    """The translation of an English text. values: for its {names}; without values, braces are literal."""
+    """Translate an English text, and fill its {names} with the values. Without values, braces are literal."""
     # gettext returns the catalogue's header for an empty text
-    found = _catalogue(spoken()).gettext(text) if text else ""
-    return found.format(**values) if values else found
+    translation = _catalogue(spoken()).gettext(text) if text else ""
+    return translation.format(**values) if values else translation
 
 
 def marked(text: str, **values: Any) -> Markup:
-    """`_` for templates: markup in the text is kept, values are escaped."""
-    found = Markup(_catalogue(spoken()).gettext(text))
-    return found.format(**values) if values else found
+    """Translate a text for a template, where this is called `_`. Markup in the text is kept, and values are escaped."""
+    translation = Markup(_catalogue(spoken()).gettext(text))
+    return translation.format(**values) if values else translation
 
 
-def many(count: int, one: str, more: str = "") -> str:
-    """Singular or plural: 1 client, 2 clients."""
-    plural = more or f"{one}s"
-    return _catalogue(spoken()).ngettext(COUNT + one, COUNT + plural, count).format(n=count)
+def many(count: int, singular: str, plural: str = "") -> str:
+    """Return a count with its translated noun, as in "1 client" or "2 clients". By default, the plural adds an s."""
+    plural = plural or f"{singular}s"
+    return _catalogue(spoken()).ngettext(COUNT + singular, COUNT + plural, count).format(n=count)
 
 
 @cache
 def _catalogue(language: str) -> NullTranslations:
-    """The catalogue of a language, loaded on first use; missing texts stay English."""
+    """Return a language's translations, compiled from its .po file on first use. Missing texts stay English."""
     if language == ENGLISH:
         return NullTranslations()
+
     from babel.messages.mofile import write_mo
     from babel.messages.pofile import read_po
 
+    locale = language.replace("-", "_")
     compiled = BytesIO()
-    with (LOCALE / language.replace("-", "_") / "LC_MESSAGES" / "messages.po").open("rb") as file:
-        write_mo(compiled, read_po(file, locale=language.replace("-", "_")))
+    with (LOCALE / locale / "LC_MESSAGES" / "messages.po").open("rb") as file:
+        write_mo(compiled, read_po(file, locale=locale))
     compiled.seek(0)
     return GNUTranslations(compiled)
 
@@ -102,8 +120,8 @@ class Spoken(Mapping[str, tuple[str, str]]):
         self.table = table
 
     def __getitem__(self, key: str) -> tuple[str, str]:
-        word, tone = self.table[key]
-        return _(word), tone
+        label, tone = self.table[key]
+        return _(label), tone
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.table)

@@ -17,19 +17,30 @@ COOKIE_S = 365 * 24 * 3600
 
 
 def language_of(request: Request) -> str:
-    """The language for the response."""
+    """Return the tag of the language in which to answer a request, from its cookie or else its browser's settings."""
     return preferred(request.cookies.get(COOKIE), request.headers.get("accept-language", ""))
 
 
 def choose(language: str, back: str, *, secure: bool) -> Response:
-    """Redirect back in the chosen language, which is stored in this browser for all users."""
+    """Return a redirect to the page `back` that also stores the chosen language in this browser, for all its users.
+
+    Args:
+        language: The language's tag.
+        back: The address to return to. Only a path on this host is followed.
+        secure: Whether the browser may send the cookie only over HTTPS.
+
+    Raises:
+        BadRequest: Murmur does not have this language.
+    """
     if language not in LANGUAGES:
         raise BadRequest(_("Murmur does not speak {language}.", language=language))
+
     response = RedirectResponse(local_path(back), 303)
     response.set_cookie(COOKIE, language, max_age=COOKIE_S, path="/", secure=secure, httponly=True, samesite="lax")
     return response
 
 
 def address(request: Request) -> str:
-    """This page's path and query, for returning to it."""
-    return local_path(quote(request.url.path) + (f"?{request.url.query}" if request.url.query else ""))
+    """Return the requested page's path and query, for returning to it."""
+    query = f"?{request.url.query}" if request.url.query else ""
+    return local_path(quote(request.url.path) + query)

@@ -1,4 +1,4 @@
-"""Reasons from a coordinator or a site in the viewer's language. Texts that are not in `protocol.reasons` stay."""
+"""Reasons from a coordinator or a site in the viewer's language. Texts that `protocol.reasons` lacks are unchanged."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from murmur.protocol.reasons import Reason, Why, fill, read
 
 from .language import ENGLISH, _, spoken
 
+# How a reason names the state of a round.
 STATES = {
     "selecting": "choosing clients",
     "keys": "exchanging keys",
@@ -19,11 +20,13 @@ UNTRANSLATED = (Why.SITE_FAILED, Why.SITE_REFUSED)  # their templates have no wo
 
 
 def told(text: str) -> str:
-    """A reason for display, in today's wording."""
+    """Return a stored reason in the current wording and in the viewer's language. An unknown text stays as it is."""
     reason = read(text)
     if reason.code is None:
         return text
+
     template = reason.code.template(reason.values)
+    # A value can be a reason too.
     values = {name: told(value) if isinstance(value, Reason) else value for name, value in reason.values.items()}
     if "state" in values:
         values["state"] = _(STATES.get(str(values["state"]), str(values["state"])))

@@ -12,41 +12,56 @@ from murmur.protocol.refusals import REASONS
 from .language import _
 from .reasons import told
 
-SHOWN = 3  # names listed for one reason; others are counted
+MOST_NAMES = 3  # that are listed for one reason; the others are counted
 
 
 def in_words(text: str, *, brief: bool = False) -> str:
-    """A client's reason for display, without its code; other texts are unchanged.
+    """Return why a client failed, refused or was dropped, for display: translated, and without internal codes.
 
-    brief: without the detail, which has the numbers and names of the round.
+    Args:
+        text: The stored reason. An unknown text is not translated.
+        brief: Whether to leave out a refusal's detail, which has the numbers and names of the round.
     """
     reason = read(text)
     if reason.code not in (Why.SITE_FAILED, Why.SITE_REFUSED):
         return without_markers(told(reason))
+
     detail = cast("str", reason.values["why"])
     if reason.code is Why.SITE_FAILED:
         return without_markers(told(detail))
-    name = str(reason.values["refusal"])
-    words = REASONS.get(name)
-    if words is None:  # from a newer agent
-        return _("refused: {why}", why=detail or name)
-    return _("refused: {why}", why=_(words)) + (f" ({told(detail)})" if detail and not brief else "")
+
+    refusal_code = str(reason.values["refusal"])
+    explanation = REASONS.get(refusal_code)
+    if explanation is None:  # the code is from a newer agent
+        return _("refused: {why}", why=detail or refusal_code)
+
+    sentence = _("refused: {why}", why=_(explanation))
+    if detail and not brief:
+        sentence += f" ({told(detail)})"
+    return sentence
 
 
 def absent(clients: Iterable[tuple[str, str]]) -> list[str]:
-    """The missing clients, grouped by reason: "va, st-mary: no contact for 60 s"."""
-    by_reason: dict[str, list[str]] = {}
+    """Return a line for each reason why clients are missing, as in "va, st-mary: no contact for 60 s".
+
+    Args:
+        clients: Each missing client's name and stored reason. The most common reason gets the first line.
+    """
+    clients_by_reason: dict[str, list[str]] = {}
     for client, reason in clients:
-        by_reason.setdefault(in_words(reason, brief=True), []).append(client)
+        clients_by_reason.setdefault(in_words(reason, brief=True), []).append(client)
+
     lines: list[str] = []
-    for reason, clients_of in sorted(by_reason.items(), key=lambda item: -len(item[1])):
-        listed = names(clients_of)
-        lines.append(_("{names}: {reason}", names=listed, reason=reason) if reason else listed)
+    for reason in sorted(clients_by_reason, key=lambda reason: -len(clients_by_reason[reason])):
+        client_names = names(clients_by_reason[reason])
+        lines.append(_("{names}: {reason}", names=client_names, reason=reason) if reason else client_names)
     return lines
 
 
 def names(clients: Sequence[str]) -> str:
-    """Some of these names, and the number of others."""
-    listed = ", ".join(clients[:SHOWN])
-    more = len(clients) - SHOWN
-    return _("{names} and {n:,} more", names=listed, n=more) if more > 0 else listed
+    """Return the first few of these names and the number of the others, as in "a, b, c and 4 more"."""
+    first_names = ", ".join(clients[:MOST_NAMES])
+    other_count = len(clients) - MOST_NAMES
+    if other_count > 0:
+        return _("{names} and {n:,} more", names=first_names, n=other_count)
+    return first_names

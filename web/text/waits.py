@@ -9,16 +9,22 @@ from murmur.protocol.views import SiteWait
 from .language import _
 from .reasons import told
 
-SHOWN = 20  # lines; further sites are counted
+MOST_LINES = 20  # further sites are counted
 
 
 def wait_lines(waits: Sequence[SiteWait]) -> list[str]:
-    """One line for each wait, as in "lyon: stopped by its staff. Contact: Dr. Roux"."""
-    lines = [_("{names}: {reason}", names=wait.client, reason=wait_text(wait)) for wait in waits[:SHOWN]]
-    return lines + ([_("and {n} more", n=len(waits) - SHOWN)] if len(waits) > SHOWN else [])
+    """Return a line for each site that is not working, as in "lyon: stopped by its staff. Contact: Dr. Roux"."""
+    lines = [_("{names}: {reason}", names=wait.client, reason=wait_text(wait)) for wait in waits[:MOST_LINES]]
+    if len(waits) > MOST_LINES:
+        lines.append(_("and {n} more", n=len(waits) - MOST_LINES))
+    return lines
 
 
 def wait_text(wait: SiteWait) -> str:
-    """The same without the site's name."""
-    text = f"{told(wait.why)} ({wait.run})" if wait.run else told(wait.why)
-    return _("{reason}. Contact: {contact}", reason=text.rstrip("."), contact=wait.contact) if wait.contact else text
+    """Return why a site is not working, with the run and the contact if they are known, but without its name."""
+    text = told(wait.why)
+    if wait.run:
+        text = f"{text} ({wait.run})"
+    if wait.contact:
+        return _("{reason}. Contact: {contact}", reason=text.rstrip("."), contact=wait.contact)
+    return text
