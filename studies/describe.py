@@ -29,7 +29,7 @@ def described(
     """
     summaries: dict[str, ColumnSummary] = {}
     for index, (name, column) in enumerate(study.columns.items()):
-        statistics = {key: tensor[index].tolist() for key, tensor in published.items()}
+        statistics: dict[str, Any] = {key: tensor[index].tolist() for key, tensor in published.items()}
         if not statistics["known"]:
             reason = "lacking" if name in lacking else "few"
             summaries[name] = ColumnSummary(hidden=HIDDEN_COLUMNS[reason])
