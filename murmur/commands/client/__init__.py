@@ -1,1 +1,1 @@
-"""`murmur client …`"""
+"""`murmur client …`: the commands of an organization that takes part in runs."""

@@ -36,15 +36,18 @@ def check(
 
     with exit_on_error():
         settings = load_settings(directory) if (directory / FILE).exists() else None
-        if settings and settings.studies and (task in settings.studies or (not task and not recipe)):
+        # A site with studies checks its tables, unless --task or --recipe asks about a training task.
+        studies = settings.studies if settings else {}
+        if studies and (task in studies or not (task or recipe)):
             from murmur.commands.client.study import check_studies
 
             if not check_studies(directory, task, as_json=json_):
                 raise typer.Exit(FAILED)
             return
+
         site = find_site(directory, task, recipe, parse_values(option), limit=limit, show=show)
-        code = check_command(replace(site, picture=picture), as_json=json_)
-    raise typer.Exit(code)
+        exit_code = check_command(replace(site, picture=picture), as_json=json_)
+    raise typer.Exit(exit_code)
 
 
 def plan(
@@ -59,5 +62,5 @@ def plan(
 
     with exit_on_error():
         site = find_site(directory, task, recipe, parse_values(option), limit=64, show=False)
-        code = plan_command(site, as_json=json_)
-    raise typer.Exit(code)
+        exit_code = plan_command(site, as_json=json_)
+    raise typer.Exit(exit_code)

@@ -9,21 +9,36 @@ from typing import Any
 
 from murmur.clients.checks.check_result import CheckResult, Report
 from murmur.clients.checks.site_check import SiteUnderCheck, check, inspect, size_text, world
-from murmur.clients.settings import FILE, TaskEntry, absolute_reference, load_settings
+from murmur.clients.settings import FILE, Settings, TaskEntry, absolute_reference, load_settings
 from murmur.clients.task import BUILT_IN
 from murmur.output import FAILED, out, plain, print_beside, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe, parse_recipe
 
-MARKS = {"green": "[green]ok[/]     ", "yellow": "[yellow]warning[/]", "red": "[bold red]error[/]  "}
+LEVEL_LABELS = {"green": "[green]ok[/]     ", "yellow": "[yellow]warning[/]", "red": "[bold red]error[/]  "}
+SUBJECT_WIDTH = 20  # characters
 
 
 def find_site(
     directory: Path, task: str, recipe: Path | None, options: dict[str, Any], *, limit: int, show: bool
 ) -> SiteUnderCheck:
-    """What to check: a task of an enrolled client, or one given as file.py:Class with its options."""
-    given = load_recipe(recipe) if recipe else None
+    """Return what to check: a task of an enrolled client, or one that is given by its code.
+
+    Args:
+        directory: The client's folder, which need not exist.
+        task: A name in client.toml, file.py:Class or module:Class. Without a client, also a built-in task. If it is
+            empty, the recipe's task is checked, or else the client's only one.
+        recipe: The recipe's file; None for the default settings.
+        options: Task options, which override those in client.toml.
+        limit: The maximum number of examples to load.
+        show: Whether to show all labels.
+
+    Raises:
+        OperatorError: The task is unknown, or none is named.
+    """
+    run_recipe = load_recipe(recipe) if recipe else None
     settings = load_settings(directory) if (directory / FILE).exists() else None
+
     if ":" in task or (settings is None and task in BUILT_IN):
         entry = TaskEntry(reference=absolute_reference(task, Path.cwd()), options=options)
     elif settings is None:
@@ -32,104 +47,138 @@ def find_site(
             "file.py:Class and --option key=value"
         )
     else:
-        known = ", ".join(sorted(settings.tasks)) or "none"
-        named = task or (given.task if given else "") or (known if len(settings.tasks) == 1 else "")
-        if named not in settings.tasks:
-            what = f"there is no task {named!r}" if named else "name the task with --task NAME"
-            raise OperatorError(f"{directory / FILE}: {what} (installed: {known})")
-        entry = settings.tasks[named]
+        if not task and run_recipe:
+            task = run_recipe.task
+        task = _choose_installed_task(directory, settings, task)
+        entry = settings.tasks[task]
         entry = entry.model_copy(update={"options": entry.options | options})
-        task = named
-    # Without a recipe, no metric is required: the check shows those that the task has.
-    default = {"name": "check", "task": task if ":" not in task else "check", "metrics": ()}
-    return SiteUnderCheck(entry=entry, recipe=given or parse_recipe(default), settings=settings, limit=limit, show=show)
+
+    if run_recipe is None:
+        # Without a recipe, no metric is required: the check shows those that the task has.
+        run_recipe = parse_recipe({"name": "check", "task": "check" if ":" in task else task, "metrics": ()})
+    return SiteUnderCheck(entry=entry, recipe=run_recipe, settings=settings, limit=limit, show=show)
+
+
+def _choose_installed_task(directory: Path, settings: Settings, name: str) -> str:
+    """Return `name` if client.toml has this task, or the name of its only task if `name` is empty."""
+    installed = ", ".join(sorted(settings.tasks)) or "none"
+    if not name and len(settings.tasks) == 1:
+        name = installed
+    if name not in settings.tasks:
+        problem = f"there is no task {name!r}" if name else "name the task with --task NAME"
+        raise OperatorError(f"{directory / FILE}: {problem} (installed: {installed})")
+    return name
 
 
 def show_finding(finding: CheckResult) -> None:
-    """Print one result, followed by advice."""
-    width = 20
-    print_beside(f"{MARKS[finding.level]}  [bold]{plain(f'{finding.subject:<{width}}')}[/] ", plain(finding.said))
+    """Print one result, followed by its advice."""
+    subject = f"{finding.subject:<{SUBJECT_WIDTH}}"
+    print_beside(f"{LEVEL_LABELS[finding.level]}  [bold]{plain(subject)}[/] ", plain(finding.said))
     if finding.todo:
-        print_beside(f"{'':{width + 10}}[dim]→[/] ", f"[dim]{plain(finding.todo)}[/]")
+        indent = " " * (SUBJECT_WIDTH + 10)  # the level's label and the spaces take 10 characters
+        print_beside(f"{indent}[dim]→[/] ", f"[dim]{plain(finding.todo)}[/]")
 
 
 def check_command(site: SiteUnderCheck, *, as_json: bool) -> int:
-    """Check a site and print each result immediately; returns 1 if one is red."""
+    """Check a site, and print each result immediately or all as JSON. Return the exit code: 1 if a result is red."""
     report = Report((lambda finding: None) if as_json else show_finding)
-    with out.status("checking") if not as_json and out.is_terminal else nullcontext():
+    shows_spinner = not as_json and out.is_terminal
+    with out.status("checking") if shows_spinner else nullcontext():
         check(site, report)
+
     if as_json:
         print_json(report.to_json())
     elif report.ok:
-        doubts = sum(f.level == "yellow" for f in report.findings)
-        out.print("[bold green]ready[/] for a round" + (f", warnings: {doubts}" if doubts else ""))
+        warning_count = sum(finding.level == "yellow" for finding in report.findings)
+        warnings = f", warnings: {warning_count}" if warning_count else ""
+        out.print(f"[bold green]ready[/] for a round{warnings}")
     else:
-        out.print(f"[bold red]not ready[/], errors: {sum(f.level == 'red' for f in report.findings)}")
+        error_count = sum(finding.level == "red" for finding in report.findings)
+        out.print(f"[bold red]not ready[/], errors: {error_count}")
     return 0 if report.ok else FAILED
 
 
 def plan_command(site: SiteUnderCheck, *, as_json: bool) -> int:
-    """Print how this site would run the recipe: processes, steps, precision, memory; returns 1 if it can't."""
+    """Print how this site would run the recipe: processes, steps, precision and memory.
+
+    Returns:
+        The exit code: 1 if the site can't run it.
+    """
     report = Report()
-    with TemporaryDirectory(prefix="murmur-plan-") as name:
-        if world(site, report):
-            inspect(site, report, Path(name))
-    found = resolved(site, report)
-    bad = [f for f in report.findings if f.level == "red"]
+    with TemporaryDirectory(prefix="murmur-plan-") as folder:
+        process_count = world(site, report)  # 0 if the parallel plan is impossible here
+        if process_count:
+            inspect(site, report, Path(folder))
+    plan = resolve_plan(site, report)
+    errors = [finding for finding in report.findings if finding.level == "red"]
+
     if as_json:
-        print_json({"ok": not bad, "plan": found, "findings": [f.to_json() for f in bad]})
-        return FAILED if bad else 0
-    print_table(f"{site.recipe.task} on this machine", ("what", "is"), _rows(found))
-    for finding in bad:
-        out.print(f"{MARKS['red']}  [bold]{plain(finding.subject)}[/] {plain(finding.said)}", soft_wrap=True)
-        out.print(f"      [dim]→ {plain(finding.todo)}[/]", soft_wrap=True)
-    return FAILED if bad else 0
+        print_json({"ok": not errors, "plan": plan, "findings": [finding.to_json() for finding in errors]})
+    else:
+        print_table(f"{site.recipe.task} on this machine", ("what", "is"), _plan_rows(plan))
+        for finding in errors:
+            out.print(f"{LEVEL_LABELS['red']}  [bold]{plain(finding.subject)}[/] {plain(finding.said)}", soft_wrap=True)
+            out.print(f"      [dim]→ {plain(finding.todo)}[/]", soft_wrap=True)
+    return FAILED if errors else 0
 
 
-def resolved(site: SiteUnderCheck, report: Report) -> dict[str, Any]:
-    """The plan with values for all "auto" and 0 settings; memory in bytes, for the whole model in one process."""
+def resolve_plan(site: SiteUnderCheck, report: Report) -> dict[str, Any]:
+    """Return the plan with actual values for the "auto" and 0 settings, from the facts that the report has measured.
+
+    A count is 0 if the check failed before it was known. Memory is in bytes, for the whole model in one process.
+    """
     facts = report.facts
     train = site.recipe.train
     processes = facts.get("processes", 0)
-    replicas = processes // _model_parallel(site) if processes else 0
-    mine = -(-train.batch_size // replicas) if replicas else 0
-    micro = min(train.piece, mine)
-    examples = facts.get("train_examples", 0)
-    found: dict[str, Any] = {
+
+    # The replicas of the model divide a batch among them, and each works through its share in micro-batches.
+    replicas = processes // _processes_per_replica(site) if processes else 0
+    examples_per_replica = _divide_rounding_up(train.batch_size, replicas)
+    micro_batch_size = min(train.piece, examples_per_replica)
+
+    plan: dict[str, Any] = {
         "processes": processes,
         "of the site": site.processes,
         "plan from": "client.toml" if site.settings and site.settings.parallel else "the recipe",
         "parallel": {name: getattr(site.parallel, name) for name in type(site.parallel).model_fields},
         "batch_size": train.batch_size,
-        "examples of a process in a step": mine,
-        "micro_batches of a step": -(-mine // micro) if micro else 0,
-        "examples of a micro_batch": micro,
-        "steps of a round": train.steps_over(examples),
+        "examples of a process in a step": examples_per_replica,
+        "micro_batches of a step": _divide_rounding_up(examples_per_replica, micro_batch_size),
+        "examples of a micro_batch": micro_batch_size,
+        "steps of a round": train.steps_over(facts.get("train_examples", 0)),
         "optimizer": train.optimizer,
         "precision": train.precision,
     }
+
+    # Besides the bytes of each part, the measurement has the precision and the device that it is for.
     if memory := dict(facts.get("memory", {})):
-        found |= {"precision": memory.pop("precision"), "device": memory.pop("device")}
-        found["memory"] = memory | {"sum": sum(memory.values())}
-    return found
+        plan["precision"] = memory.pop("precision")
+        plan["device"] = memory.pop("device")
+        plan["memory"] = memory | {"sum": sum(memory.values())}
+    return plan
 
 
-def _model_parallel(site: SiteUnderCheck) -> int:
-    """Number of processes that share one replica."""
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    """Return the quotient, rounded up, or 0 if the divisor is 0."""
+    return -(-dividend // divisor) if divisor else 0
+
+
+def _processes_per_replica(site: SiteUnderCheck) -> int:
     return int(getattr(site.parallel, "model", 1))
 
 
-def _rows(found: dict[str, Any]) -> list[tuple[str, Any]]:
+def _plan_rows(plan: dict[str, Any]) -> list[tuple[str, Any]]:
+    """Flatten a plan into table rows of a name and a value."""
     rows: list[tuple[str, Any]] = []
-    for name, value in found.items():
+    for name, value in plan.items():
         if name == "memory":
-            rows += [(f"memory: {part}", size_text(count)) for part, count in value.items()]
+            rows += [(f"memory: {part}", size_text(part_bytes)) for part, part_bytes in value.items()]
         elif isinstance(value, dict):
-            rows += [(f"{name}.{key}", _auto(key, inner)) for key, inner in value.items()]
+            rows += [(f"{name}.{key}", _explain_parallel_setting(key, setting)) for key, setting in value.items()]
         else:
             rows.append((name, value))
     return rows
 
 
-def _auto(key: str, value: Any) -> Any:
+def _explain_parallel_setting(key: str, value: Any) -> Any:
     return "0 (all of the site)" if key == "data" and value == 0 else value

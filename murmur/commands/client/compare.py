@@ -31,18 +31,30 @@ def compare(
 
     with exit_on_error(), TemporaryDirectory(prefix="murmur-") as folder:
         settings = load_settings(directory)
-        given = load_recipe(recipe) if recipe else None
+        run_recipe = load_recipe(recipe) if recipe else None
+
+        # A model that is not a file here is downloaded, unless its name looks like a path.
         file = Path(model)
         if not file.is_file():
             if file.suffix == ".safetensors" or file.name != model:
                 fail(f"there is no file {model}", USAGE)
+            file = Path(folder, "model.safetensors")
             with recorded_link(settings) as link:
-                link.pull(model, file := Path(folder, "model.safetensors"))
+                link.pull(model, file)
+
         from murmur.comparison import compare_at_site  # imports torch
 
         comparison = compare_at_site(
-            settings, file, Path(model).name, recipe=given, init=init, fine_tune=fine_tune, save=save, on_step=err.print
+            settings,
+            file,
+            Path(model).name,
+            recipe=run_recipe,
+            init=init,
+            fine_tune=fine_tune,
+            save=save,
+            on_step=err.print,
         )
+
     if json_:
         return print_json(comparison.model_dump(mode="json") | {"verdict": comparison.verdict})
     print_section(site_section(comparison))

@@ -16,7 +16,7 @@ from murmur.output import exit_on_error, out, plain, print_json, shell_command
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]
 Run = Annotated[str, typer.Argument(help="the run's id, as murmur client status shows it")]
 HERE = Path("murmur-client")
-REQUEST_S = 6.0  # a running agent asks for new requests three times in this span
+REQUEST_WAIT_S = 6.0  # a running agent asks for new requests three times in this span
 
 
 def site(directory: Site = HERE) -> None:
@@ -35,8 +35,8 @@ def stop(directory: Site = HERE) -> None:
     with exit_on_error():
         name = load_settings(directory).name
         Switch(directory).stop("murmur client stop")
-    again = shell_command("murmur", "client", "resume", "--dir", directory)
-    out.print(f"{plain(name)} is stopped. To continue: {again}", soft_wrap=True)
+    resume_command = shell_command("murmur", "client", "resume", "--dir", directory)
+    out.print(f"{plain(name)} is stopped. To continue: {resume_command}", soft_wrap=True)
 
 
 def resume(directory: Site = HERE) -> None:
@@ -61,6 +61,11 @@ def deny(run: Run, directory: Site = HERE) -> None:
 
 
 def _decide(directory: Path, run: str, *, approved: bool) -> None:
+    """Store this site's approval or denial of a run in its record, and print the outcome.
+
+    An approval covers only the request that has arrived. So approving a run again without a new request changes
+    nothing, and says so.
+    """
     from murmur.clients.settings import load_settings
     from murmur.clients.site.record import FILE, Record
 
@@ -68,16 +73,20 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
 
     with exit_on_error(), closing(Record(directory / FILE)) as record:
         # The request of a run that has just started, or got more rounds, may still be on its way.
-        asks = load_settings(directory).policy.ask and running(directory)
-        deadline = time.monotonic() + (REQUEST_S if approved and asks else 0)
-        while (state := {c.run: c.state for c in record.consents()}.get(run)) != "waiting":
-            if time.monotonic() >= deadline:
+        receives_requests = load_settings(directory).policy.ask and running(directory)
+        wait_s = REQUEST_WAIT_S if approved and receives_requests else 0
+        deadline = time.monotonic() + wait_s
+        while True:
+            states_by_run = {consent.run: consent.state for consent in record.consents()}
+            state = states_by_run.get(run)
+            if state == "waiting" or time.monotonic() >= deadline:
                 break
             time.sleep(0.1)
+
         if approved and state == "approved":
-            status = shell_command("murmur", "client", "status", "--dir", directory)
+            status_command = shell_command("murmur", "client", "status", "--dir", directory)
             out.print(f"{plain(run)} was approved before, and no new request has arrived.", soft_wrap=True)
-            return out.print(f"More rounds need a new approval. To see requests: {status}", soft_wrap=True)
+            return out.print(f"More rounds need a new approval. To see requests: {status_command}", soft_wrap=True)
         record.decide(run, "approved" if approved else "denied")
     out.print(f"{plain(run)} is {'approved' if approved else 'denied'} at this site.")
 
@@ -92,7 +101,8 @@ def receipt(
 ) -> None:
     """Write a signed list of everything this site received and sent, or check one on any machine."""
     if verify is not None:
-        return _verify(verify, key, as_json=json_)
+        return _verify_receipt_file(verify, key, as_json=json_)
+
     from murmur.clients.identity import load_identity
     from murmur.clients.settings import load_settings
     from murmur.clients.site.privacy_ledger import FILE as LEDGER
@@ -102,50 +112,58 @@ def receipt(
 
     with exit_on_error():
         settings = load_settings(directory)
-        record = Record(directory / FILE)
-        try:
-            data = make_receipt(
-                settings, load_identity(settings.key_file), record, SiteLedger(directory / LEDGER), month
-            )
-        finally:
-            record.close()
+        with closing(Record(directory / FILE)) as record:
+            identity = load_identity(settings.key_file)
+            signed_receipt = make_receipt(settings, identity, record, SiteLedger(directory / LEDGER), month)
+
     if output is None:
-        typer.echo(data, nl=False)  # as bytes, because the signature covers UTF-8, whatever the terminal's encoding
-    else:
-        with exit_on_error():
-            output.write_bytes(data)
-        if json_:
-            return print_json({"file": str(output.absolute()), "bytes": len(data)})
-        check = shell_command("murmur", "client", "receipt", "--verify", output)
-        out.print(f"{plain(output)}: {len(data):,} bytes. Check it with: {check}", soft_wrap=True)
+        # It is printed as bytes, because the signature covers UTF-8, whatever the terminal's encoding.
+        return typer.echo(signed_receipt, nl=False)
+
+    with exit_on_error():
+        output.write_bytes(signed_receipt)
+    if json_:
+        return print_json({"file": str(output.absolute()), "bytes": len(signed_receipt)})
+    verify_command = shell_command("murmur", "client", "receipt", "--verify", output)
+    out.print(f"{plain(output)}: {len(signed_receipt):,} bytes. Check it with: {verify_command}", soft_wrap=True)
 
 
-def _verify(path: Path, key: str, *, as_json: bool) -> None:
+def _verify_receipt_file(path: Path, key: str, *, as_json: bool) -> None:
+    """Check a receipt's signature and print a summary. Exit with an error if it is invalid.
+
+    A valid signature alone does not say who signed. `key` is the fingerprint of the expected key; if it is empty, the
+    user is asked to compare the fingerprint.
+    """
     from murmur.clients.site.receipt import verify_receipt
     from murmur.protocol.errors import OperatorError
 
     with exit_on_error():
         try:
-            data = path.read_bytes()
+            signed_receipt = path.read_bytes()
         except OSError as error:
             raise OperatorError(f"cannot read {path}: {error.strerror}") from None
-        found = verify_receipt(data)
-        if key and key != found["fingerprint"]:
-            raise OperatorError(f"it is signed with the key {found['fingerprint']}, not with {key}")
-    sent = found["sent"]
-    runs = sorted({asked["about"]["run"] for asked in found["asked"]})
-    facts = {
-        "client": found["client"],
-        "fingerprint": found["fingerprint"],
-        "month": found["month"],
-        "made_at": found["made_at"],
-        "messages": len(sent),
-        "bytes": sum(message["bytes"] for message in [*sent, *found["counted"]]),
+        contents = verify_receipt(signed_receipt)
+        if key and key != contents["fingerprint"]:
+            raise OperatorError(f"it is signed with the key {contents['fingerprint']}, not with {key}")
+
+    messages = contents["sent"]
+    runs = sorted({assignment["about"]["run"] for assignment in contents["asked"]})
+    summary = {
+        "client": contents["client"],
+        "fingerprint": contents["fingerprint"],
+        "month": contents["month"],
+        "made_at": contents["made_at"],
+        "messages": len(messages),
+        # Routine messages are not listed one by one: "counted" has their hourly totals.
+        "bytes": sum(entry["bytes"] for entry in [*messages, *contents["counted"]]),
         "runs": runs,
     }
     if as_json:
-        return print_json(facts)
-    of = plain(f"{facts['client']}, {facts['month'] or 'all'}, made at {facts['made_at']}")
-    out.print(f"[bold]The signature is valid.[/] {of}: {len(sent):,} messages, {len(runs)} runs.", soft_wrap=True)
-    compared = "." if key else "; compare it with the organization's, or use --key FINGERPRINT."
-    out.print(f"Signed with the key {plain(facts['fingerprint'])}{compared}", soft_wrap=True)
+        return print_json(summary)
+
+    title = plain(f"{summary['client']}, {summary['month'] or 'all'}, made at {summary['made_at']}")
+    out.print(
+        f"[bold]The signature is valid.[/] {title}: {len(messages):,} messages, {len(runs)} runs.", soft_wrap=True
+    )
+    ending = "." if key else "; compare it with the organization's, or use --key FINGERPRINT."
+    out.print(f"Signed with the key {plain(summary['fingerprint'])}{ending}", soft_wrap=True)

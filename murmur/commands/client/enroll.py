@@ -28,75 +28,123 @@ def enroll_here(
     new_key: bool = False,
     proxy: str = "",
 ) -> dict[str, str]:
-    """Enroll and write client.toml. Returns client, state and fingerprint.
+    """Enroll with an invitation, and write client.toml.
 
-    new_key: only replace the key of an enrolled client; client.toml is unchanged.
+    Args:
+        join: The invitation, murmur://….
+        name: The client's name, as in the invitation.
+        directory: The client's folder.
+        tasks: The tasks to install, by name.
+        processes: The number of training processes.
+        new_key: Only replace the key of an enrolled client, and leave client.toml unchanged.
+        proxy: The URL of an HTTP proxy, if any.
+
+    Returns:
+        The client's name, its state and its key's fingerprint, under the keys client, state and fingerprint.
     """
-    done = enrol(join, directory, name=name, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
-    return done.model_dump(mode="json")
+    enrolled = enrol(join, directory, name=name, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
+    return enrolled.model_dump(mode="json")
 
 
 def ask(question: str) -> str:
-    """The answer of the person at the terminal; empty if there is none."""
-    return typer.prompt(question, default="", show_default=False, err=True).strip() if sys.stdin.isatty() else ""
+    """Ask a question at the terminal and return the answer. Without a terminal, return ""."""
+    if not sys.stdin.isatty():
+        return ""
+    return typer.prompt(question, default="", show_default=False, err=True).strip()
 
 
 def task_entries(tasks: list[str], options: dict[str, Any]) -> dict[str, TaskEntry]:
-    """Tasks from name=reference, with their options, which are named `task.key`. Asks about a name alone."""
-    references = {name: reference for name, _, reference in (task.partition("=") for task in tasks)}
-    if stray := [key for key in options if not key.startswith(tuple(f"{name}." for name in references))]:
+    """Return the entries for client.toml of the tasks on a command line, by name.
+
+    Args:
+        tasks: Each as name=reference, or as a name alone. Unless that is a built-in task's name, the user is asked
+            for the task's code and further options.
+        options: The options of all tasks, each named `task.key`.
+
+    Raises:
+        OperatorError: An option belongs to no task, or a task lacks its name or its code.
+    """
+    references: dict[str, str] = {}
+    for task in tasks:
+        name, _, reference = task.partition("=")
+        references[name] = reference
+
+    prefixes = tuple(f"{name}." for name in references)
+    if stray := [key for key in options if not key.startswith(prefixes)]:
         raise OperatorError(f"the option {stray[0]!r} does not name a task: write --option task.key=value")
+
     entries: dict[str, TaskEntry] = {}
-    for name, given in references.items():
-        own = {k.removeprefix(f"{name}."): v for k, v in options.items() if k.startswith(f"{name}.")}
+    for name, reference in references.items():
+        prefix = f"{name}."
+        task_options = {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
         if ":" in name:
             raise OperatorError(f"the task {name} has no name: write NAME={name}")
-        given = given or (name if name in BUILT_IN else "")
-        if not (reference := given or ask(f"Code of the task {name}, as file.py:Class")):
-            raise OperatorError(f"name the code of the task {name}: write {name}=file.py:Class")
-        entries[name] = task_entry(reference, own)
-        while not given and (answer := ask("Option of the task, such as data=patients.csv (empty: done)")):
-            entries[name].options.update(parse_values([answer]))
+
+        if reference:
+            entries[name] = task_entry(reference, task_options)
+        elif name in BUILT_IN:
+            entries[name] = task_entry(name, task_options)
+        else:
+            entries[name] = _ask_for_task(name, task_options)
     return entries
 
 
+def _ask_for_task(name: str, options: dict[str, Any]) -> TaskEntry:
+    """Ask at the terminal for a task's code, and for options in addition to the given ones."""
+    reference = ask(f"Code of the task {name}, as file.py:Class")
+    if not reference:
+        raise OperatorError(f"name the code of the task {name}: write {name}=file.py:Class")
+
+    entry = task_entry(reference, options)
+    while answer := ask("Option of the task, such as data=patients.csv (empty: done)"):
+        entry.options.update(parse_values([answer]))
+    return entry
+
+
 def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
-    """Add name=reference to an enrolled client; returns the name. Options are named `key` or `task.key`."""
+    """Add the task name=reference to an enrolled client, and return its name. Options are named `key` or `task.key`."""
     name = task.partition("=")[0]
     settings = load_settings(directory)
-    entries = task_entries([task], {f"{name}.{key.removeprefix(f'{name}.')}": v for key, v in options.items()})
+
+    prefix = f"{name}."
+    prefixed_options = {prefix + key.removeprefix(prefix): value for key, value in options.items()}
+    entries = task_entries([task], prefixed_options)
     entry = with_tasks(settings, entries).tasks[name]
     change_settings(directory, ("tasks", name), entry.model_dump(exclude_defaults=True))
     return name
 
 
 def study_from_variables(directory: Path) -> None:
-    """Take part in MURMUR_CLIENT_STUDY with MURMUR_CLIENT_TABLE, if set. A later start only updates the table's path.
+    """Take part in the study MURMUR_CLIENT_STUDY with the table MURMUR_CLIENT_TABLE, if the first variable is set.
 
+    The first start enrolls the client if necessary, and adds the study. A later one only updates the table's path.
     The columns are not mapped here: a person at the site has to look at the proposal.
     """
     study = environment.variable("MURMUR_CLIENT_STUDY")
     table = environment.variable("MURMUR_CLIENT_TABLE")
     if not study:
         return
+
     from murmur.commands.client.study import add_study
     from murmur.tables.study import load_mapping, mapping_text
 
-    if "://" not in table:
+    if "://" not in table:  # a file, not a database
         if not Path(table).is_file():  # before the invitation is used up
             raise OperatorError(f"there is no table {table!r}: put it there, or set MURMUR_CLIENT_TABLE to its path")
         table = str(Path(table).absolute())
+
     require_writable(directory)
     enrol_once(directory)
-    path = load_settings(directory).studies.get(study) or add_study(directory, study, table)
-    mapping = load_mapping(path)
+    map_file = load_settings(directory).studies.get(study) or add_study(directory, study, table)
+
+    mapping = load_mapping(map_file)
     if mapping.table != table:
-        changed = mapping.model_copy(update={"table": table})
-        path.write_text(mapping_text(changed, {}), encoding="utf-8")
+        updated_mapping = mapping.model_copy(update={"table": table})
+        map_file.write_text(mapping_text(updated_mapping, {}), encoding="utf-8")
 
 
 def task_entry(reference: str, options: dict[str, Any]) -> TaskEntry:
-    """A task for client.toml; raises OperatorError if its file does not exist, before anything is created."""
+    """Return a task's entry for client.toml. Raise OperatorError if its file is missing, before anything is created."""
     source = Path(reference.rpartition(":")[0]).expanduser()
     if source.suffix == ".py" and not source.is_file() and not reference.startswith(FLOWER):
         raise OperatorError(f"there is no file {source} (looked in {Path.cwd()})")
@@ -104,15 +152,25 @@ def task_entry(reference: str, options: dict[str, Any]) -> TaskEntry:
 
 
 def flower_tasks(apps: list[str], node_config: dict[str, Any], run_config: dict[str, Any]) -> dict[str, TaskEntry]:
-    """Flower apps as tasks, each given as name=app, or app with the name "flower"; all have the same configuration."""
+    """Return Flower apps as tasks by name. All of them get the same configuration.
+
+    Each app is given as name=app, or as the app alone, which gets the name "flower".
+    """
     if (node_config or run_config) and not apps:
         raise OperatorError("--node-config and --run-config need --flower")
-    options = {name: given for name, given in (("node_config", node_config), ("run_config", run_config)) if given}
-    found: dict[str, TaskEntry] = {}
-    for given in apps:
-        name, equals, app = given.partition("=")
-        name, app = (name, app) if equals else ("flower", given)
-        if name in found:
+
+    options: dict[str, Any] = {}
+    if node_config:
+        options["node_config"] = node_config
+    if run_config:
+        options["run_config"] = run_config
+
+    entries: dict[str, TaskEntry] = {}
+    for argument in apps:
+        name, equals, app = argument.partition("=")
+        if not equals:
+            name, app = "flower", argument
+        if name in entries:
             raise OperatorError(f"two Flower apps have the name {name!r}: write --flower name=module:app")
-        found[name] = TaskEntry(reference=FLOWER + app, options=options)
-    return found
+        entries[name] = TaskEntry(reference=FLOWER + app, options=options)
+    return entries

@@ -19,7 +19,7 @@ client = typer.Typer(help="Take part in runs as an organization.", no_args_is_he
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]
 Table = Annotated[str, typer.Option(metavar="FILE", help="your table: CSV, .xlsx, .xls or .ods")]
 HERE = Path("murmur-client")
-TASK = "name=file.py:Class or name=module:Class; with only a name, the command asks for the rest"
+TASK_HELP = "name=file.py:Class or name=module:Class; with only a name, the command asks for the rest"
 
 
 @client.command()
@@ -27,7 +27,7 @@ def enroll(
     join: Annotated[str, typer.Argument(help="invitation, murmur://…")],
     name: Annotated[str, typer.Option(help="the client's name, as in the invitation")],
     directory: Site = HERE,
-    task: Annotated[list[str] | None, typer.Option(help=f"{TASK}; repeatable")] = None,
+    task: Annotated[list[str] | None, typer.Option(help=f"{TASK_HELP}; repeatable")] = None,
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
     ] = None,
@@ -53,22 +53,29 @@ def enroll(
             check_table(table)  # before the invitation is used up
         elif not task and not new_key:
             task = ask("Name of the task to install (empty: add one later)").split()
+
         tasks = task_entries(task or [], parse_values(option))
-        view = enroll_here(join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
+        enrolled = enroll_here(join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
         if study:
             from murmur.commands.client.study import add_study
 
             add_study(directory, study, table)
+
     if json_:
-        return print_json(view)
-    out.print(f"[bold]{plain(view['client'])}[/] is {view['state']}; the fingerprint of its key is")
-    out.print(f"  [bold]{view['fingerprint']}[/]")
+        return print_json(enrolled)
+    out.print(f"[bold]{plain(enrolled['client'])}[/] is {enrolled['state']}; the fingerprint of its key is")
+    out.print(f"  [bold]{enrolled['fingerprint']}[/]")
     if not (study or tasks or new_key):
-        add = shell_command("murmur", "client", "task", "add", "NAME=file.py:Class", "--dir", directory)
-        out.print(f"No task is installed yet. Add one before you start the agent: {add}", soft_wrap=True)
-    then, what = ("map", "Prepare your table") if study else ("join", "Start the agent")
-    command = shell_command("murmur", "client", then, "--dir", directory)
-    out.print(f"Tell it to the coordinator's admin. {what}: {command}", soft_wrap=True)
+        add_command = shell_command("murmur", "client", "task", "add", "NAME=file.py:Class", "--dir", directory)
+        out.print(f"No task is installed yet. Add one before you start the agent: {add_command}", soft_wrap=True)
+
+    if study:
+        next_step = "Prepare your table"
+        next_command = shell_command("murmur", "client", "map", "--dir", directory)
+    else:
+        next_step = "Start the agent"
+        next_command = shell_command("murmur", "client", "join", "--dir", directory)
+    out.print(f"Tell it to the coordinator's admin. {next_step}: {next_command}", soft_wrap=True)
 
 
 task_commands = typer.Typer(help="Tasks that are installed at this site.", no_args_is_help=True, suggest_commands=False)
@@ -76,16 +83,18 @@ client.add_typer(task_commands, name="task")
 
 
 @task_commands.command("add")
-def add_task(task: Annotated[str, typer.Argument(help=TASK)], option: Option = None, directory: Site = HERE) -> None:
+def add_task(
+    task: Annotated[str, typer.Argument(help=TASK_HELP)], option: Option = None, directory: Site = HERE
+) -> None:
     """Add a task to client.toml. Paths are relative to the current folder."""
     from murmur.commands.client.enroll import install_task
     from murmur.commands.client.site import running
 
     with exit_on_error():
         name = install_task(directory, task, parse_values(option))
-    check = shell_command("murmur", "client", "check", "--task", name, "--dir", directory)
-    restart = " Restart the agent, so that it offers the task." if running(directory) else ""
-    out.print(f"Added {name}.{restart} Test it: {check}", soft_wrap=True)
+    check_command = shell_command("murmur", "client", "check", "--task", name, "--dir", directory)
+    restart_hint = " Restart the agent, so that it offers the task." if running(directory) else ""
+    out.print(f"Added {name}.{restart_hint} Test it: {check_command}", soft_wrap=True)
 
 
 @client.command("map")
@@ -160,8 +169,8 @@ def show_status(directory: Site = HERE, json_: Json = False) -> None:
     from murmur.commands.client.site import show_status
 
     with exit_on_error():
-        code = show_status(directory, as_json=json_)
-    raise typer.Exit(code)
+        exit_code = show_status(directory, as_json=json_)
+    raise typer.Exit(exit_code)
 
 
 @client.command("service")
@@ -173,7 +182,8 @@ def systemd_service(
     ] = None,
 ) -> None:
     """Print a systemd unit for this agent, for /etc/systemd/system/murmur-agent.service."""
-    from murmur.commands.client.site import unit
+    from murmur.commands.client.site import systemd_unit
 
     with exit_on_error():
-        sys.stdout.write(unit(directory.absolute(), user, tuple(path.absolute() for path in data or ())))
+        data_folders = tuple(path.absolute() for path in data or ())
+        sys.stdout.write(systemd_unit(directory.absolute(), user, data_folders))

@@ -5,47 +5,59 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from murmur.clients.settings import load_settings
+from murmur.clients.settings import SitePolicy, load_settings
 from murmur.clients.site.privacy_ledger import FILE, Charge, SiteLedger, spent
 from murmur.output import out, plain, print_json, print_table
 
 
 def show_ledger(directory: Path, *, as_json: bool) -> None:
-    """Print each data set's epsilon with its assumptions; raises OperatorError if the folder is not a client's."""
+    """Print the epsilon that each data set has spent, with its assumptions.
+
+    Raises:
+        OperatorError: The folder is not a client's.
+    """
     policy = load_settings(directory).policy
-    charges = SiteLedger(directory / FILE).charges()
-    datasets: dict[str, list[Charge]] = {}
-    for charge in charges:
-        datasets.setdefault(charge.dataset, []).append(charge)
-    found: list[dict[str, Any]] = []
-    for name, mine in sorted(datasets.items()):
-        counted = [c for c in mine if c.state != "void"]
-        found.append(
-            {
-                "dataset": name,
-                "epsilon": spent(mine, policy.delta).to_json(),
-                "budget": policy.epsilon or None,
-                "trainings": len(counted),
-                "reserved": sum(c.state == "reserved" for c in counted),
-                "runs": sorted({c.run for c in counted}),
-                "steps": sum(c.event.count for c in counted),
-            }
-        )
+    charges_by_dataset: dict[str, list[Charge]] = {}
+    for charge in SiteLedger(directory / FILE).charges():
+        charges_by_dataset.setdefault(charge.dataset, []).append(charge)
+    summaries = [_summarize(name, charges, policy) for name, charges in sorted(charges_by_dataset.items())]
+
     if as_json:
-        return print_json(found)
-    if not found:
+        return print_json(summaries)
+    if not summaries:
         out.print("Nothing spent: no training with local differential privacy yet.")
         return
-    rows = (
-        (row["dataset"], _number(row["epsilon"]["value"]), row["budget"], row["trainings"], row["reserved"],
-         row["steps"], len(row["runs"]))
-        for row in found
-    )  # fmt: skip
+
     columns = ("data set", "epsilon", "budget", "trainings", "reserved", "steps", "runs")
-    print_table(f"Spent at delta {policy.delta:g}, per training example", columns, rows)
-    said = found[0]["epsilon"]
-    out.print(plain(f"Accountant: {said['accountant'].upper()}. {'; '.join(said['assumptions'])}."), soft_wrap=True)
+    print_table(f"Spent at delta {policy.delta:g}, per training example", columns, map(_table_row, summaries))
+    epsilon = summaries[0]["epsilon"]
+    accountant = epsilon["accountant"].upper()
+    assumptions = "; ".join(epsilon["assumptions"])
+    out.print(plain(f"Accountant: {accountant}. {assumptions}."), soft_wrap=True)
 
 
-def _number(value: float | None) -> float | str:
-    return "unbounded" if value is None else value
+def _summarize(dataset: str, charges: list[Charge], policy: SitePolicy) -> dict[str, Any]:
+    """Return a data set's totals as --json prints them. A void charge, whose update was never sent, is not counted."""
+    counted = [charge for charge in charges if charge.state != "void"]
+    return {
+        "dataset": dataset,
+        "epsilon": spent(charges, policy.delta).to_json(),
+        "budget": policy.epsilon or None,
+        "trainings": len(counted),
+        "reserved": sum(charge.state == "reserved" for charge in counted),
+        "runs": sorted({charge.run for charge in counted}),
+        "steps": sum(charge.event.count for charge in counted),
+    }
+
+
+def _table_row(summary: dict[str, Any]) -> tuple[Any, ...]:
+    epsilon = summary["epsilon"]["value"]
+    return (
+        summary["dataset"],
+        "unbounded" if epsilon is None else epsilon,
+        summary["budget"],
+        summary["trainings"],
+        summary["reserved"],
+        summary["steps"],
+        len(summary["runs"]),
+    )

@@ -29,16 +29,19 @@ def ranks(
     from murmur.clients.trainer.launchers import place
 
     with exit_on_error():
-        found = place(os.environ, rendezvous)
-        logs.to_stderr(logging.INFO if found.rank == 0 else logging.WARNING)
-        path = _socket(directory, task) if found.rank == 0 else None
+        launched = place(os.environ, rendezvous)  # this process's rank, from the launcher's variables
+        is_rank_0 = launched.rank == 0
+        logs.to_stderr(logging.INFO if is_rank_0 else logging.WARNING)
+        agent_socket = _agent_socket(directory, task) if is_rank_0 else None  # only rank 0 talks to the agent
+
         from murmur.clients.engine.parallel.multi_node import serve
 
-        code = serve(found, path, wait_s=wait_s)
-    raise typer.Exit(code)
+        exit_code = serve(launched, agent_socket, wait_s=wait_s)
+    raise typer.Exit(exit_code)
 
 
-def _socket(directory: Path, task: str) -> Path:
+def _agent_socket(directory: Path, task: str) -> Path:
+    """Return the socket that connects the agent and a task's trainer. An empty `task` means the client's only one."""
     from murmur.clients.settings import load_settings
     from murmur.clients.trainer.multi_node import socket_path
     from murmur.protocol.errors import OperatorError

@@ -28,16 +28,22 @@ def results(
     from murmur.commands.client.study import recorded_link
 
     with exit_on_error(), closing(Record(directory / FILE)) as record:
-        with recorded_link(settings := load_settings(directory)) as link:
-            shown = own_results(record, link, run)
+        settings = load_settings(directory)
+        with recorded_link(settings) as link:
+            runs = own_results(record, link, run)
         if release:
-            if not (run and shown[0].model and settings.policy.share_results == "ask"):
+            # Only the results of an evaluation name a model.
+            if not (run and runs[0].model and settings.policy.share_results == "ask"):
                 fail('--release needs the run of an evaluation, and share_results = "ask" in the policy', USAGE)
-            record.release(shown[0].model)
+            record.release(runs[0].model)
         if json_:
-            return print_json({one.run: record.measurements(one.run) for one in shown})
-    for one in shown:
-        print_section(one.section)
-        out.print(f"Run: {plain(one.run)}\n\n" * bool(one.model), end="")
-    if release or not shown:
-        out.print("The model's next evaluation may name this site's main metrics." if shown else "No results yet.")
+            return print_json({measured.run: record.measurements(measured.run) for measured in runs})
+
+    for measured in runs:
+        print_section(measured.section)
+        if measured.model:
+            out.print(f"Run: {plain(measured.run)}\n\n", end="")
+    if not runs:
+        out.print("No results yet.")
+    elif release:
+        out.print("The model's next evaluation may name this site's main metrics.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import sys
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -56,118 +57,160 @@ WantedBy=multi-user.target
 
 
 def show_policy(directory: Path, *, as_json: bool) -> None:
-    """Each setting of the policy with its meaning and whether it was set here, then what its studies disclose."""
-    policy = (settings := load_settings(directory)).policy
+    """Print each setting of the policy with its meaning and whether it is a default, then what the studies disclose."""
+    settings = load_settings(directory)
+    policy = settings.policy
     if as_json:
         return print_json(policy.model_dump(mode="json"))
-    rows = [
-        (name, _value(getattr(policy, name)), "" if name in policy.model_fields_set else "default", field.description)
-        for name, field in SitePolicy.model_fields.items()
-    ]
+
+    rows: list[tuple[str, str, str, str | None]] = []
+    for name, field in SitePolicy.model_fields.items():
+        origin = "" if name in policy.model_fields_set else "default"
+        rows.append((name, _format_setting(getattr(policy, name)), origin, field.description))
     print_table(f"Policy of {directory / FILE}", ("setting", "value", "", "meaning"), rows)
+
     for heading, text in assessment(settings):
         out.print(f"\n[bold]{plain(heading)}[/]\n{plain(text)}", soft_wrap=True)
 
 
-def _value(value: Any) -> str:
+def _format_setting(value: Any) -> str:
     if isinstance(value, dict):
         return ", ".join(sorted(value)) or "none"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def show_status(directory: Path, *, as_json: bool) -> int:
-    """Print this client's status line by line; returns 1 if it can't take part."""
+    """Print this client's status line by line, and return the exit code: 1 if it can't take part."""
     settings = load_settings(directory)
     report = Report((lambda finding: None) if as_json else show_finding)
-    report.add(*local(settings))
+    report.add(*_local_status(settings))
     reach(settings, report, bandwidth=False)  # a transfer would slow down a current upload
     if as_json:
-        print_json(report.to_json() | {"client": settings.name, "findings": [asdict(f) for f in report.findings]})
-    idle = any(f.subject in ("agent", "coordinator", "stopped") and f.level != "green" for f in report.findings)
-    return FAILED if idle or not report.ok else 0
+        findings = [asdict(finding) for finding in report.findings]
+        print_json(report.to_json() | {"client": settings.name, "findings": findings})
+
+    # Even a warning about one of these subjects means that the client does no work.
+    is_idle = any(
+        finding.subject in ("agent", "coordinator", "stopped") and finding.level != "green"
+        for finding in report.findings
+    )
+    return FAILED if is_idle or not report.ok else 0
 
 
-def _progress(now: dict[str, Any]) -> str:
-    """A line such as "run heart-1a2b, round 3: uploading, 10.0 MB"."""
-    steps = f", step {now['step']} of {now['steps']}" if now["steps"] else ""
-    sent = f", {now['bytes'] / 1e6:,.1f} MB" if now["bytes"] else ""
-    return f"run {now['run']}, round {now['round']}: {now['phase']}{steps}{sent}"
+def _format_progress(work: dict[str, Any]) -> str:
+    """Return a line such as "run heart-1a2b, round 3: uploading, 10.0 MB"."""
+    steps = f", step {work['step']} of {work['steps']}" if work["steps"] else ""
+    transferred = f", {work['bytes'] / 1e6:,.1f} MB" if work["bytes"] else ""
+    return f"run {work['run']}, round {work['round']}: {work['phase']}{steps}{transferred}"
 
 
-def local(settings: Settings) -> list[CheckResult]:
-    """The client's status as far as it is known without the coordinator."""
+def _local_status(settings: Settings) -> list[CheckResult]:
+    """Return the client's status as far as it is known without the coordinator.
+
+    It covers the key, the agent and its current work, the stop switch, runs that wait for approval, and the tasks.
+    Each warning and error comes with the command that resolves it.
+    """
+
+    def command(*words: str) -> str:
+        return shlex.join(("murmur", "client", *words, "--dir", str(settings.directory)))
+
     identity = load_identity(settings.key_file)
-    here = ("--dir", str(settings.directory))
-    found = [green("client", f"{settings.name}, key {identity.fingerprint}")]
+    findings = [green("client", f"{settings.name}, key {identity.fingerprint}")]
+
     if pid := running(settings.directory):
-        found.append(green("agent", f"running, process {pid}"))
-        found += [green("work", _progress(now)) for now in current_work(settings.workdir)]
+        findings.append(green("agent", f"running, process {pid}"))
+        findings += [green("work", _format_progress(work)) for work in current_work(settings.workdir)]
     else:
-        found.append(yellow("agent", "not running", shlex.join(("murmur", "client", "join", *here))))
+        findings.append(yellow("agent", "not running", command("join")))
+
     if stopped := Switch(settings.directory).stopped():
-        said = f"since {stopped.at}, by {stopped.by}" if stopped.at else f"stopped by the file {STOPPED}"
-        found.append(yellow("stopped", said, shlex.join(("murmur", "client", "resume", *here))))
-    for run, request in waiting(settings).items():
-        text = "\n".join((f"run {run} waits for approval", *(f"{label}: {answer}" for label, answer in request)))
-        found.append(yellow("consent", text, shlex.join(("murmur", "client", "approve", run, *here))))
-    if not settings.tasks:
-        todo = shlex.join(("murmur", "client", "task", "add", "NAME=file.py:Class", *here))
-        return [*found, red("tasks", "none installed, so no run can use this site", todo)]
-    return [*found, green("tasks", ", ".join(f"{name} ({e.reference})" for name, e in sorted(settings.tasks.items())))]
+        cause = f"since {stopped.at}, by {stopped.by}" if stopped.at else f"stopped by the file {STOPPED}"
+        findings.append(yellow("stopped", cause, command("resume")))
+
+    for run, request in _waiting_requests(settings).items():
+        lines = [f"run {run} waits for approval"]
+        lines += [f"{label}: {answer}" for label, answer in request]
+        findings.append(yellow("consent", "\n".join(lines), command("approve", run)))
+
+    if settings.tasks:
+        tasks = ", ".join(f"{name} ({entry.reference})" for name, entry in sorted(settings.tasks.items()))
+        findings.append(green("tasks", tasks))
+    else:
+        remedy = command("task", "add", "NAME=file.py:Class")
+        findings.append(red("tasks", "none installed, so no run can use this site", remedy))
+    return findings
 
 
-def waiting(settings: Settings) -> dict[str, list[tuple[str, str]]]:
-    """Runs that wait for this site's approval, with their requests in words."""
-    record = Record(settings.directory / RECORD)
-    try:
-        asked = {c.run: record.assignments(c.run)[-1:] for c in record.consents() if c.state == "waiting"}
-        return {
-            run: [row for a in last for row in request_in_words(a.about, settings.directory, record)]
-            for run, last in asked.items()
-        }
-    finally:
-        record.close()
+def _waiting_requests(settings: Settings) -> dict[str, list[tuple[str, str]]]:
+    """Return the runs that wait for this site's approval, each with its newest request as labels and answers."""
+    with closing(Record(settings.directory / RECORD)) as record:
+        waiting_runs = [consent.run for consent in record.consents() if consent.state == "waiting"]
+        assignments_by_run = {run: record.assignments(run) for run in waiting_runs}
+
+        requests: dict[str, list[tuple[str, str]]] = {}
+        for run, assignments in assignments_by_run.items():
+            requests[run] = []
+            if assignments:
+                requests[run] += request_in_words(assignments[-1].about, settings.directory, record)
+        return requests
 
 
 def running(directory: Path, locks: Path = Path("/proc/locks")) -> int | None:
-    """The process id of the agent that has locked a client's folder.
+    """Return the process id of the agent that has locked a client's folder, or None if there is none.
 
-    Reads the lock table, because trying the lock could disturb the agent.
+    It reads the kernel's lock table, because trying the lock could disturb the agent.
     """
     try:
         inode = (directory / "agent.lock").stat().st_ino
         lines = locks.read_text().splitlines()
     except OSError:
         return None
-    for fields in map(str.split, lines):  # "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF"
-        if len(fields) > 5 and fields[1] == "FLOCK" and fields[5].rpartition(":")[2] == str(inode):
-            return int(fields[4])
+
+    for line in lines:
+        fields = line.split()  # "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF"
+        if len(fields) < 6:
+            continue
+        _, lock_type, _, _, pid, device_and_inode = fields[:6]
+        if lock_type == "FLOCK" and device_and_inode.rpartition(":")[2] == str(inode):
+            return int(pid)
     return None
 
 
-def unit(directory: Path, user: str, data: tuple[Path, ...]) -> str:
-    """A systemd unit for the agent of a folder. data: folders that it may read but not write."""
-    load_settings(directory)
-    installed = shutil.which("murmur")
-    words = [installed] if installed else [sys.executable, "-m", "murmur"]
-    for path in (directory, *data, words[0]):
-        if any(c in "\"'\\" or not c.isprintable() for c in str(path)):
+def systemd_unit(directory: Path, user: str, data: tuple[Path, ...]) -> str:
+    """Return the text of a systemd unit that runs an agent in a sandbox.
+
+    Args:
+        directory: The client's folder, as an absolute path. The agent may write there.
+        user: The account that runs the agent.
+        data: Folders that the agent may read but not write, as absolute paths.
+
+    Raises:
+        OperatorError: The folder is not a client's, or a path has a quote, a backslash or an unprintable character.
+    """
+    load_settings(directory)  # only to check the folder
+
+    executable = shutil.which("murmur")
+    command = [executable] if executable else [sys.executable, "-m", "murmur"]
+    for path in (directory, *data, command[0]):
+        if any(character in "\"'\\" or not character.isprintable() for character in str(path)):
             raise OperatorError(f"{path} has a character with a special meaning for systemd: use another folder")
-    homes = [path for path in (directory, *data) if path.is_relative_to("/home") or path.is_relative_to("/root")]
-    home = "read-only" if homes else "yes"
-    readable = "".join(f"\nReadOnlyPaths={_quoted(f'-{path}')}" for path in data)
+
+    # ProtectHome=yes hides the home folders, so it can't be used if the agent needs something in one.
+    needs_home = any(path.is_relative_to("/home") or path.is_relative_to("/root") for path in (directory, *data))
+    # With a leading "-", systemd ignores a path that does not exist.
+    read_only_lines = "".join(f"\nReadOnlyPaths={_quote(f'-{path}')}" for path in data)
     return UNIT.format(
-        command=" ".join(map(_quoted, words)),
-        argument=_quoted(str(directory).replace("$", "$$")),  # arguments can contain variables
-        directory=_quoted(str(directory)),
+        command=" ".join(map(_quote, command)),
+        argument=_quote(str(directory).replace("$", "$$")),  # arguments can contain variables
+        directory=_quote(str(directory)),
         folder=str(directory).replace("%", "%%"),  # used literally, without quotes
         user=user,
-        data=readable,
-        home=home,
+        data=read_only_lines,
+        home="read-only" if needs_home else "yes",
     )
 
 
-def _quoted(word: str) -> str:
+def _quote(word: str) -> str:
     """Quote a word for a systemd unit, where % starts a specifier."""
     word = word.replace("%", "%%")
     return f'"{word}"' if " " in word else word

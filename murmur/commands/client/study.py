@@ -20,14 +20,23 @@ if TYPE_CHECKING:
     from murmur.tables.study import Mapping, Study
     from murmur.tables.suggest import Suggestion
 
-MAP = "map.toml"
-DICTIONARY = "study.toml"
+MAP_FILE = "map.toml"
+DICTIONARY_FILE = "study.toml"
 
 
 def add_study(directory: Path, name: str, table: str) -> Path:
-    """Let an enrolled client take part in a study; returns the path of its map.toml, which only names the table so far.
+    """Let an enrolled client take part in a study: download its dictionary, and add it to client.toml.
 
-    table: path, or URL of a database. Raises OperatorError if the client has a task of this name.
+    Args:
+        directory: The client's folder. The study gets a subfolder.
+        name: The study's name.
+        table: The path of the site's table, or the URL of a database.
+
+    Returns:
+        The path of the study's map.toml, which names the table but maps no columns yet.
+
+    Raises:
+        OperatorError: The client has a task of this name, or the table is missing.
     """
     from murmur.tables.study import Mapping, mapping_text
 
@@ -35,19 +44,28 @@ def add_study(directory: Path, name: str, table: str) -> Path:
     if name in settings.tasks:
         raise OperatorError(f"{directory / FILE} has a task {name!r} already")
     check_table(table)
-    study = _download(settings, name)
+
+    study = _download_dictionary(settings, name)
     folder = directory / name
     folder.mkdir(exist_ok=True)
     _write_dictionary(folder, study)
-    mapping = Mapping(study=DICTIONARY, table=_absolute(table))
-    (folder / MAP).write_text(mapping_text(mapping, {}), encoding="utf-8")
+    mapping = Mapping(study=DICTIONARY_FILE, table=_absolute_table(table))
+    (folder / MAP_FILE).write_text(mapping_text(mapping, {}), encoding="utf-8")
+
     with (directory / FILE).open("a", encoding="utf-8") as file:
-        file.write(f'\n[tasks.{toml.key(name)}]\nstudy = "{name}/{MAP}"\n')
-    return folder / MAP
+        file.write(f'\n[tasks.{toml.key(name)}]\nstudy = "{name}/{MAP_FILE}"\n')
+    return folder / MAP_FILE
 
 
 def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
-    """Accept the newest dictionary, and propose mappings for columns that map.toml lacks."""
+    """Accept a study's newest dictionary, propose mappings for the columns that map.toml lacks, and rewrite that file.
+
+    Args:
+        directory: The client's folder.
+        name: The study, which is added if it is new to this client; empty for the client's only study.
+        table: The path or URL of the site's table; empty to keep the one in map.toml.
+        ask: Whether to ask about guesses and units, if there is a terminal.
+    """
     from murmur.commands.table import show_how_to_confirm
     from murmur.tables.study import load_mapping, mapping_text
     from murmur.tables.suggest import propose
@@ -56,31 +74,39 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     if name and name not in settings.studies:
         add_study(directory, name, table)
         settings = load_settings(directory)
-    name, path = _chosen(settings, name)
-    study = _download(settings, name)
-    for said in _write_dictionary(path.parent, study):
-        out.print(said, soft_wrap=True)
-    before = load_mapping(path)
+    name, path = _choose_study(settings, name)
+
+    study = _download_dictionary(settings, name)
+    for change in _write_dictionary(path.parent, study):
+        out.print(change, soft_wrap=True)
+
+    mapping = load_mapping(path)
     if table:
         check_table(table)
-        before = before.model_copy(update={"table": _absolute(table)})
-    before, _, found = propose(study, before)
-    kept = {column: source for column, source in before.columns.items() if column in study.columns}
-    found.columns.update({column: source for column, source in kept.items() if source.guess})
+        mapping = mapping.model_copy(update={"table": _absolute_table(table)})
+    mapping, _, suggestion = propose(study, mapping)
+
+    # Earlier mappings stay if the study still has their column. Unconfirmed guesses among them are suggested again.
+    earlier_sources = {column: source for column, source in mapping.columns.items() if column in study.columns}
+    suggestion.columns.update({column: source for column, source in earlier_sources.items() if source.guess})
     if ask and sys.stdin.isatty():
-        _ask(study, found)
-    columns = {
-        column: {**kept, **found.columns}[column] for column in study.columns if column in {**kept, **found.columns}
-    }
-    mapping = before.model_copy(update={"study": DICTIONARY, "columns": columns})
-    path.write_text(mapping_text(mapping, found.doubts), encoding="utf-8")
-    _show(path, study, mapping, found)
+        _ask_about_suggestion(study, suggestion)
+
+    sources = earlier_sources | suggestion.columns
+    sources_in_study_order = {column: sources[column] for column in study.columns if column in sources}
+    mapping = mapping.model_copy(update={"study": DICTIONARY_FILE, "columns": sources_in_study_order})
+    path.write_text(mapping_text(mapping, suggestion.doubts), encoding="utf-8")
+
+    _show_mapping(path, study, mapping, suggestion)
     show_how_to_confirm(path, mapping)
-    out.print(f"Correct {plain(path)} if needed. Next: {_command('check', directory)}", soft_wrap=True)
+    out.print(f"Correct {plain(path)} if needed. Next: {_client_command('check', directory)}", soft_wrap=True)
 
 
 def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
-    """Check the site's tables, and whether their dictionaries are current. False if a table doesn't match."""
+    """Check the site's table for one study, or for all if `name` is empty, and return whether no column is red.
+
+    Unless the output is JSON, also say whether a dictionary is outdated, and what to do next.
+    """
     from murmur.commands.table import show_check
 
     settings = load_settings(directory)
@@ -89,7 +115,7 @@ def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
         if name in ("", study):
             fits = show_check(path, as_json=as_json) and fits
             if not as_json:
-                _tell_new_dictionary(settings, study, path)
+                _note_new_dictionary(settings, study, path)
     if not as_json:
         out.print(_next_step(directory, fits=fits), soft_wrap=True)
     return fits
@@ -101,37 +127,39 @@ def _next_step(directory: Path, *, fits: bool) -> str:
     if not fits:
         return (
             "The site can't take part in analyses that need a red column, but may join for the others. Correct the "
-            f"table or map.toml, then: {_command('check', directory)}"
+            f"table or map.toml, then: {_client_command('check', directory)}"
         )
-    return "The agent is already running." if running(directory) else f"Next: {_command('join', directory)}"
+    return "The agent is already running." if running(directory) else f"Next: {_client_command('join', directory)}"
 
 
-def _tell_new_dictionary(settings: Settings, name: str, path: Path) -> None:
+def _note_new_dictionary(settings: Settings, name: str, path: Path) -> None:
+    """Print a note if the coordinator has another dictionary than the one next to the map.toml at `path`."""
     from murmur.tables.study import load_study
 
     try:
-        newest = _download(settings, name, tries=1)
+        newest = _download_dictionary(settings, name, tries=1)
     except Unavailable:
         return out.print("the coordinator can't be reached: whether this dictionary is in force is not known")
     except MurmurError as error:
         return out.print(plain(error.detail), soft_wrap=True)
-    if newest.sha256 != load_study(path.parent / DICTIONARY).sha256:
-        out.print(f"the study has a new dictionary: {_command('map', settings.directory)}", soft_wrap=True)
+    if newest.sha256 != load_study(path.parent / DICTIONARY_FILE).sha256:
+        out.print(f"the study has a new dictionary: {_client_command('map', settings.directory)}", soft_wrap=True)
 
 
-def _chosen(settings: Settings, name: str) -> tuple[str, Path]:
+def _choose_study(settings: Settings, name: str) -> tuple[str, Path]:
+    """Return a study's name and the path of its map.toml. An empty `name` means the client's only study."""
     studies = settings.studies
     if not name and len(studies) == 1:
         return next(iter(studies.items()))
     if name not in studies:
-        there = ", ".join(studies) or "none: add one with --study NAME --table FILE"
-        raise OperatorError(f"name the study with --study; {settings.directory / FILE} has {there}")
+        study_names = ", ".join(studies) or "none: add one with --study NAME --table FILE"
+        raise OperatorError(f"name the study with --study; {settings.directory / FILE} has {study_names}")
     return name, studies[name]
 
 
 @contextmanager
 def recorded_link(settings: Settings) -> Generator[Link]:
-    """A connection to the coordinator whose requests appear in the site's record."""
+    """Open a connection to the coordinator whose requests appear in the site's record."""
     from murmur.clients.agent.coordinator_api import Link
     from murmur.clients.identity import load_identity
     from murmur.clients.site.record import FILE as RECORD
@@ -142,6 +170,7 @@ def recorded_link(settings: Settings) -> Generator[Link]:
     link = Link(settings.coordinator, name=settings.name, identity=identity, ca=ca, proxy=settings.proxy)
     record = Record(settings.directory / RECORD)
     link.before_sending = record.leaves
+
     try:
         yield link
     finally:
@@ -149,8 +178,8 @@ def recorded_link(settings: Settings) -> Generator[Link]:
         record.close()
 
 
-def _download(settings: Settings, name: str, *, tries: int = 5) -> Study:
-    """The current dictionary, validated like a file."""
+def _download_dictionary(settings: Settings, name: str, *, tries: int = 5) -> Study:
+    """Download a study's current dictionary, and validate it like a file."""
     from murmur.tables.study import read_study
 
     with recorded_link(settings) as link:
@@ -158,25 +187,27 @@ def _download(settings: Settings, name: str, *, tries: int = 5) -> Study:
 
 
 def _write_dictionary(folder: Path, study: Study) -> list[str]:
-    """Write study.toml. Returns the differences from the previously accepted one."""
+    """Write study.toml unless it is current, and return lines that say how it differs from the one it replaces."""
     from murmur.tables.study import load_study, study_text
 
-    path = folder / DICTIONARY
-    said = list[str]()
+    path = folder / DICTIONARY_FILE
+    notes: list[str] = []
     if path.exists():
-        before = load_study(path)
-        if before.sha256 == study.sha256:
+        previous = load_study(path)
+        if previous.sha256 == study.sha256:
             return []
-        changed = [name for name, column in study.columns.items() if before.columns.get(name) != column]
-        gone = [name for name in before.columns if name not in study.columns]
-        said = [f"accepted a new dictionary; new or changed: {plain(', '.join(changed) or 'none')}"]
-        said += [f"no longer needed: {plain(', '.join(gone))}"] if gone else []
+        changed = [name for name, column in study.columns.items() if previous.columns.get(name) != column]
+        removed = [name for name in previous.columns if name not in study.columns]
+        notes.append(f"accepted a new dictionary; new or changed: {plain(', '.join(changed) or 'none')}")
+        if removed:
+            notes.append(f"no longer needed: {plain(', '.join(removed))}")
+
     path.write_text(study_text(study), encoding="utf-8")
-    return said
+    return notes
 
 
-def _ask(study: Study, suggestion: Suggestion) -> None:
-    """Ask whether each guess is right, and for units that the table does not determine."""
+def _ask_about_suggestion(study: Study, suggestion: Suggestion) -> None:
+    """Ask whether each guess is right, and for units that the table does not determine. Update `suggestion`."""
     from murmur.tables.study import confirmed
 
     for name, source in suggestion.columns.items():
@@ -191,29 +222,29 @@ def _ask(study: Study, suggestion: Suggestion) -> None:
         suggestion.columns[name] = source
 
 
-def _show(path: Path, study: Study, mapping: Mapping, found: Suggestion) -> None:
+def _show_mapping(path: Path, study: Study, mapping: Mapping, suggestion: Suggestion) -> None:
     rows: list[list[str]] = []
     for name in study.columns:
-        there = name in mapping.columns
         source = mapping.source(name)
-        codes = ", ".join(f"{theirs} = {ours}" for theirs, ours in source.values.items())
-        rows.append([name, (source.from_ or name) if there else "", source.unit, codes, found.question(name)])
+        name_in_table = (source.from_ or name) if name in mapping.columns else ""
+        codes = ", ".join(f"{site_code} = {study_code}" for site_code, study_code in source.values.items())
+        rows.append([name, name_in_table, source.unit, codes, suggestion.question(name)])
     print_table(plain(path), ["column", "in your table", "unit", "codes", "to decide"], rows)
 
 
 def check_table(table: str) -> None:
+    """Raise OperatorError unless `table` is an existing file or the URL of a database."""
     if not table:
         raise OperatorError("name your table with --table")
     if "://" not in table and not Path(table).expanduser().is_file():
         raise OperatorError(f"there is no file {table} (looked in {Path.cwd()})")
 
 
-def _absolute(table: str) -> str:
+def _absolute_table(table: str) -> str:
     return table if "://" in table else str(Path(table).expanduser().absolute())
 
 
-def _command(name: str, directory: Path) -> str:
-    """A client command for this folder, for messages."""
-    return shell_command(
-        "murmur", "client", name, *([] if directory == Path("murmur-client") else ["--dir", directory])
-    )
+def _client_command(name: str, directory: Path) -> str:
+    """Return a `murmur client` command for messages, with --dir unless the folder is the default one."""
+    dir_option = [] if directory == Path("murmur-client") else ["--dir", directory]
+    return shell_command("murmur", "client", name, *dir_option)

@@ -1,1 +1,1 @@
-"""`murmur coordinator …`"""
+"""`murmur coordinator …`: the commands of a coordinator's operator."""

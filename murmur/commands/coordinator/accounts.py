@@ -1,4 +1,4 @@
-"""Changes accounts directly in the database of a coordinator on this machine, for its operator."""
+"""The operator's direct access to the database of a coordinator on this machine: its accounts and its schema."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ from murmur.protocol.errors import OperatorError
 
 @contextmanager
 def second_factors_of(data: Path | None) -> Generator[SecondFactors]:
-    with closing(Store(_there(data).database_url, clock=time.time)) as store:
+    """Open the second factors and the sign-in policy of a data folder's coordinator."""
+    with closing(Store(_prepare_to_open(data).database_url, clock=time.time)) as store:
         yield store.second_factors
 
 
 @contextmanager
 def people_of(data: Path | None) -> Generator[People]:
-    """The accounts in a data folder; raises OperatorError if there is no coordinator's database."""
-    settings = _there(data)
+    """Open the accounts of a data folder's coordinator. Raise OperatorError if it has no database."""
+    settings = _prepare_to_open(data)
     store = Store(settings.database_url, clock=time.time)
     try:
         yield People(store, session_s=settings.session_s, passwords=settings.passwords)
@@ -37,18 +38,25 @@ def people_of(data: Path | None) -> Generator[People]:
 
 
 def sign_in_link(data: Path | None, name: str | None = None, *, to: str = "", lifetime_s: float = LINK_S) -> str:
-    """An address for a single sign-in to the dashboard.
+    """Return a URL that signs in to the dashboard once.
 
-    name: of the account, None for the operator; to: the page to open.
+    Args:
+        data: The coordinator's data folder; None for the default.
+        name: The account; None for the operator.
+        to: The page to open afterwards.
+        lifetime_s: How long the link stays valid.
     """
     with people_of(data) as people:
         link = people.link(name, lifetime_s=lifetime_s)
-    return f"{find_access(data).url}/login?link={link}" + (f"&next={quote(to)}" if to else "")
+    url = f"{find_access(data).url}/login?link={link}"
+    if to:
+        url += f"&next={quote(to)}"
+    return url
 
 
 def migrated(data: Path | None) -> tuple[str, str]:
-    """Upgrade the database of a coordinator; returns its schema before and after."""
-    settings = _there(data)
+    """Upgrade a coordinator's database, and return its schema revision before and after."""
+    settings = _prepare_to_open(data)
     database = Database(settings.database_url, clock=time.time)
     try:
         before = current(database.engine)
@@ -58,7 +66,8 @@ def migrated(data: Path | None) -> tuple[str, str]:
         database.close()
 
 
-def _there(data: Path | None) -> Settings:
+def _prepare_to_open(data: Path | None) -> Settings:
+    """Return an existing coordinator's settings, after backing up its database if a migration is due."""
     settings = Settings.read(data=data)
     if not settings.database and not (settings.data / "murmur.db").exists():
         raise OperatorError(f"there is no coordinator in {settings.data}: `murmur coordinator serve` creates one")

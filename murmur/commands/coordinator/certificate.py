@@ -12,19 +12,27 @@ from murmur.protocol.system.host_names import host_name
 
 
 def certificate_of(data: Path | None, *, without: str = "") -> tuple[tuple[str, ...], dt.datetime]:
-    """The certificate's names and when it expires. without: a name to remove first.
+    """Return the host names in the coordinator's own certificate, and when it expires.
 
-    A running coordinator loads the new certificate within a minute. Raises OperatorError and NotFound.
+    Args:
+        data: The coordinator's data folder; None for the default.
+        without: A name to remove first. A running coordinator loads the new certificate within a minute.
+
+    Raises:
+        OperatorError: The coordinator has not created its own certificate.
+        NotFound: The certificate lacks the name to remove.
     """
     settings = Settings.read(data=data)
     folder = settings.data / "tls"
     chain = folder / "server.pem"
     if settings.tls_cert or not chain.exists():
-        where = settings.tls_cert or settings.data
-        raise OperatorError(f"the coordinator has not created its own certificate ({where})")
+        location = settings.tls_cert or settings.data
+        raise OperatorError(f"the coordinator has not created its own certificate ({location})")
+
     if without:
         name = host_name(without)
-        if name not in (known := tls.names(chain)):
-            raise NotFound(f"the certificate is not for {name}, but for {', '.join(known)}")
+        current_names = tls.names(chain)
+        if name not in current_names:
+            raise NotFound(f"the certificate is not for {name}, but for {', '.join(current_names)}")
         tls.ensure(folder, settings.public_hosts, now=dt.datetime.now(dt.UTC), without=name)
     return tls.names(chain), tls.expires(chain)

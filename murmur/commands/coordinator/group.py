@@ -28,18 +28,17 @@ Data = Annotated[Path | None, typer.Option("--data", help="data folder of a coor
 
 
 @coordinator.command("init")
-def found_coordinator(
+def init_coordinator(
     folder: Annotated[Path, typer.Argument(help="folder for murmur.toml and the data")] = Path(),
 ) -> None:
     """Write murmur.toml with every setting and create the data folder. Starts and overwrites nothing."""
-    from murmur.commands.coordinator.init import found
+    from murmur.commands.coordinator.init import create_coordinator_folder
 
     with exit_on_error():
-        path, data = found(folder)
-    said = "has every setting; remove the # from those that you change"
-    out.print(f"[bold]{plain(path)}[/] {said}", soft_wrap=True)
-    there = "" if folder == Path() else f" in {plain(folder)}"
-    out.print(f"start it with `murmur coordinator serve`{there}; its data is in {plain(data)}", soft_wrap=True)
+        path, data = create_coordinator_folder(folder)
+    out.print(f"[bold]{plain(path)}[/] has every setting; remove the # from those that you change", soft_wrap=True)
+    location = "" if folder == Path() else f" in {plain(folder)}"
+    out.print(f"start it with `murmur coordinator serve`{location}; its data is in {plain(data)}", soft_wrap=True)
 
 
 @coordinator.command()
@@ -83,7 +82,9 @@ def serve(
 
     of_service(logging.INFO)
     logging.getLogger("alembic").setLevel(logging.WARNING)
-    given = {
+
+    # A flag that is None leaves its setting to the environment and murmur.toml.
+    flags = {
         "data": data,
         "database": database,
         "blobs": blobs,
@@ -96,16 +97,16 @@ def serve(
         "insecure_http": insecure_http,
     }
 
-    def started(address: Address) -> None:
+    def announce(address: Address) -> None:
         if json_:
             print_json({"url": address.url, "login": address.login})
         else:
             out.print(f"coordinator at [bold]{address.url}[/]")
-            once = ", once, within 15 minutes" if "?link=" in address.login else ""
-            out.print(f"sign in{once}: [bold]{address.login}[/]", soft_wrap=True)
+            validity = ", once, within 15 minutes" if "?link=" in address.login else ""
+            out.print(f"sign in{validity}: [bold]{address.login}[/]", soft_wrap=True)
 
     with exit_on_error():
-        serve_until_stopped(Settings.read(**given), started=started, studies=BrowserStudies)
+        serve_until_stopped(Settings.read(**flags), started=announce, studies=BrowserStudies)
 
 
 @coordinator.command()
@@ -137,36 +138,52 @@ def invite(
 
     if folder and not compose:
         raise typer.BadParameter("--to needs --compose")
+
+    # The organization gets either a command to run, or with --compose a folder that runs the agent in a container.
     folder = folder or Path(name)
     tasks = parse_pairs(task) if compose else {}
-    to_send = ClientFolder(
+    compose_folder = ClientFolder(
         path=folder, image=image, tasks=tasks, options=parse_values(option), study=study, table=table
     )
+
     with exit_on_error():
         if compose:
-            to_send.check()
-        with connected(data) as c:
-            view = c.invite(name)
+            compose_folder.check()  # before an invitation is created
+        with connected(data) as client:
+            invitation = client.invite(name)
             if display_name or contact:
-                c.describe_client(name, display_name=display_name, contact=contact)
-        if view.only_here:
+                client.describe_client(name, display_name=display_name, contact=contact)
+        if invitation.only_here:
             err.print(
                 "[yellow]This invitation works only on this machine, and not in a container. For others, restart the "
                 "coordinator with --host 0.0.0.0 --public-host NAME (or MURMUR_PUBLIC_HOST) and invite again.[/]"
             )
         if compose:
-            to_send.write(view)
-    if compose and not json_:
+            compose_folder.write(invitation)
+
+    if json_:
+        return print_json(invitation.model_dump(mode="json"))
+    expiry = f"{invitation.expires_at:%Y-%m-%d %H:%M} UTC"
+    if compose:
         out.print(f"Send the folder {plain(folder.absolute())} to {name}.", soft_wrap=True)
         out.print("There, they name their data in .env, and run `docker compose up -d`.")
-        err.print(f"[dim]It has an invitation, which works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
-    elif json_:
-        print_json(view.model_dump(mode="json"))
+        err.print(f"[dim]It has an invitation, which works once, until {expiry}.[/]")
     else:
-        flags = {"--task": task or (), "--option": option or (), "--study": [study], "--table": [table]}
-        options = (word for flag, values in flags.items() for value in values if value for word in (flag, value))
-        out.print(plain(enroll_command(view.join, name, *options)), soft_wrap=True)
-        err.print(f"[dim]Send this command to {name}. It works once, until {view.expires_at:%Y-%m-%d %H:%M} UTC.[/]")
+        arguments = _flag_arguments(
+            {"--task": task or (), "--option": option or (), "--study": [study], "--table": [table]}
+        )
+        out.print(plain(enroll_command(invitation.join, name, *arguments)), soft_wrap=True)
+        err.print(f"[dim]Send this command to {name}. It works once, until {expiry}.[/]")
+
+
+def _flag_arguments(values_by_flag: dict[str, Sequence[str]]) -> list[str]:
+    """Return the words of a command line that repeats each flag for each of its values, except empty ones."""
+    words: list[str] = []
+    for flag, values in values_by_flag.items():
+        for value in values:
+            if value:
+                words += [flag, value]
+    return words
 
 
 @coordinator.command("invitations")
@@ -176,13 +193,13 @@ def invitations(
     json_: Json = False,
 ) -> None:
     """List invitations, or withdraw one."""
-    with exit_on_error(), connected(data) as c:
+    with exit_on_error(), connected(data) as client:
         if withdraw:
-            c.withdraw_invitation(withdraw)
+            client.withdraw_invitation(withdraw)
             if json_:
                 return print_json({"withdrawn": withdraw})
             return out.print(f"the invitation for {plain(withdraw)} is withdrawn")
-        _show(c.invitations(), "Invitations", json_, hidden=("join",))
+        _show_views(client.invitations(), "Invitations", json_, hidden=("join",))
 
 
 @coordinator.command("clients")
@@ -191,50 +208,55 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
     from murmur.protocol.views.task_files import differing_tasks
     from murmur.web.text.waits import wait_lines
 
-    with exit_on_error(), connected(data) as c:
-        found = c.clients()
+    with exit_on_error(), connected(data) as client:
+        sites = client.clients()
     if json_:
-        return print_json([v.model_dump(mode="json") for v in found])
-    rows = (
-        (v.id, "suspended" if v.suspended_by else v.state, "online" if v.online else "away", v.seen_at, v.fingerprint)
-        for v in found
-    )
-    for name, tasks in differing_tasks(found).items():
+        return print_json([site.model_dump(mode="json") for site in sites])
+
+    for name, tasks in differing_tasks(sites).items():
         err.print(f"[yellow]{name}[/]: its code of the task {', '.join(tasks)} is not that of most clients")
+
+    rows: list[tuple[Any, ...]] = []
+    for site in sites:
+        state = "suspended" if site.suspended_by else site.state
+        presence = "online" if site.online else "away"
+        rows.append((site.id, state, presence, site.seen_at, site.fingerprint))
     print_table("Clients", ("client", "state", "", "seen", "fingerprint"), rows)
-    for line in wait_lines([wait for v in found for wait in v.waits]):
+
+    waits = [wait for site in sites for wait in site.waits]
+    for line in wait_lines(waits):
         out.print(plain(line), soft_wrap=True)
 
 
 @coordinator.command()
 def approve(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Approve a client. Compare its key fingerprint with the organization first."""
-    with exit_on_error(), connected(data) as c:
-        c.approve(name)
+    with exit_on_error(), connected(data) as client:
+        client.approve(name)
     out.print(f"{plain(name)} is active")
 
 
 @coordinator.command()
 def suspend(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Keep a client out of all rounds until it is reinstated. Runs that need it wait."""
-    with exit_on_error(), connected(data) as c:
-        c.suspend(name)
+    with exit_on_error(), connected(data) as client:
+        client.suspend(name)
     out.print(f"{plain(name)} is suspended")
 
 
 @coordinator.command()
 def reinstate(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Let a suspended client take part again."""
-    with exit_on_error(), connected(data) as c:
-        c.reinstate(name)
+    with exit_on_error(), connected(data) as client:
+        client.reinstate(name)
     out.print(f"{plain(name)} is active")
 
 
 @coordinator.command()
 def revoke(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
     """Revoke a client. Its key is no longer accepted."""
-    with exit_on_error(), connected(data) as c:
-        c.revoke(name)
+    with exit_on_error(), connected(data) as client:
+        client.revoke(name)
     out.print(f"{plain(name)} is revoked")
 
 
@@ -250,39 +272,46 @@ def user(
     json_: Json = False,
 ) -> None:
     """List users, or add or change one. Asks for a password, unless you use --link."""
-    with exit_on_error(), _people(data) as people:
+    with exit_on_error(), _open_accounts(data) as people:
         if not name:
-            return _show(people.all(), "Users", json_)
-        known = people.find(name)
+            return _show_views(people.all(), "Users", json_)
+
+        account = people.find(name)  # the account's stored name, or None if it is new
         if remove:
-            people.remove(known or name)
+            people.remove(account or name)
             if json_:
-                return print_json({"removed": known or name})
-            return out.print(f"{plain(known or name)} is removed")
-        wanted = _role(role) if role else None
-        given = "" if link else _ask_password(may_stay=known is not None and wanted is not None)
-        if known is None:
-            known = people.add(name, wanted or "viewer", given or None)
+                return print_json({"removed": account or name})
+            return out.print(f"{plain(account or name)} is removed")
+
+        new_role = _parse_role(role) if role else None
+        # Changing an existing user's role does not require a new password.
+        password = "" if link else _ask_password(optional=account is not None and new_role is not None)
+        if account is None:
+            account = people.add(name, new_role or "viewer", password or None)
         else:
-            if wanted:
-                people.set_role(known, wanted)
-            if given:
-                people.reset_password(known, given)
-        acts_as = next(u.role for u in people.all() if u.name == known)
+            if new_role:
+                people.set_role(account, new_role)
+            if password:
+                people.reset_password(account, password)
+        current_role = next(person.role for person in people.all() if person.name == account)
+
     if json_:
         from murmur.commands.coordinator.accounts import sign_in_link
 
-        return print_json({"name": known, "role": acts_as} | ({"login": sign_in_link(data, known)} if link else {}))
+        document = {"name": account, "role": current_role}
+        if link:
+            document["login"] = sign_in_link(data, account)
+        return print_json(document)
     if link:
-        return _print_link(data, known)
-    out.print(f"{plain(known)} can sign in as {acts_as}")
+        return _print_link(data, account)
+    out.print(f"{plain(account)} can sign in as {current_role}")
 
 
-def _ask_password(*, may_stay: bool) -> str:
-    """may_stay: an empty answer keeps the password."""
-    if may_stay:
-        said = "password (empty: unchanged)"
-        return typer.prompt(said, hide_input=True, confirmation_prompt=True, default="", show_default=False)
+def _ask_password(*, optional: bool) -> str:
+    """Ask for a password twice. If it is `optional`, the answer may be empty, which keeps the old password."""
+    if optional:
+        prompt = "password (empty: unchanged)"
+        return typer.prompt(prompt, hide_input=True, confirmation_prompt=True, default="", show_default=False)
     return typer.prompt("password", hide_input=True, confirmation_prompt=True)
 
 
@@ -300,22 +329,24 @@ def token(
     json_: Json = False,
 ) -> None:
     """Create an API token for MURMUR_TOKEN. It is printed only once."""
-    with exit_on_error(), _people(data) as people:
+    with exit_on_error(), _open_accounts(data) as people:
         if list_:
-            return _show(people.credentials(), "Tokens and sessions", json_, hidden=("created_at",))
+            return _show_views(people.credentials(), "Tokens and sessions", json_, hidden=("created_at",))
         if withdraw:
             people.withdraw(withdraw)
             if json_:
                 return print_json({"withdrawn": withdraw})
             return out.print(f"revoked {plain(withdraw)}")
-        account = (people.find(name) or name) if name else None
-        made = people.api_token(account, lifetime_s=days * 86_400, label=label, role=_role(role) if role else None)
+
+        account = (people.find(name) or name) if name else None  # None stands for the operator
+        token_role = _parse_role(role) if role else None
+        credential = people.api_token(account, lifetime_s=days * 86_400, label=label, role=token_role)
     if json_:
-        return print_json(made.model_dump(mode="json"))
-    sys.stdout.write(made.token + "\n")
+        return print_json(credential.model_dump(mode="json"))
+    sys.stdout.write(credential.token + "\n")
 
 
-def _role(text: str) -> Role:
+def _parse_role(text: str) -> Role:
     from murmur.protocol.views.roles import ROLES
 
     if text not in ROLES:
@@ -323,13 +354,16 @@ def _role(text: str) -> Role:
     return text
 
 
-def _show(found: Sequence[BaseModel], title: str, as_json: bool, hidden: tuple[str, ...] = ()) -> None:
-    rows = [view.model_dump(mode="json" if as_json else "python", exclude={"token"}) for view in found]
+def _show_views(views: Sequence[BaseModel], title: str, as_json: bool, hidden: tuple[str, ...] = ()) -> None:
+    """Print views as JSON, or as a table without the `hidden` fields. Their field `token` is never printed."""
+    records = [view.model_dump(mode="json" if as_json else "python", exclude={"token"}) for view in views]
     if as_json:
-        return print_json(rows)
-    names = [name for name in (rows[0] if rows else ()) if name not in hidden]
-    columns = [name.removesuffix("_at") for name in names]
-    print_table(title, columns, ([row[name] for name in names] for row in rows))
+        return print_json(records)
+
+    fields = [field for field in records[0] if field not in hidden] if records else []
+    columns = [field.removesuffix("_at") for field in fields]
+    rows = ([record[field] for field in fields] for record in records)
+    print_table(title, columns, rows)
 
 
 def _print_link(data: Path | None, name: str | None) -> None:
@@ -352,7 +386,8 @@ def sign_in_policy(
     from murmur.commands.coordinator.accounts import second_factors_of
     from murmur.protocol.views.account_names import OPERATOR
 
-    changes = {k: v for k, v in (("second_factor", second_factor), ("token_days", token_days)) if v is not None}
+    options = {"second_factor": second_factor, "token_days": token_days}
+    changes = {name: value for name, value in options.items() if value is not None}
     with exit_on_error(), second_factors_of(data) as factors:
         if reset:
             factors.remove(reset, by=OPERATOR)
@@ -360,10 +395,12 @@ def sign_in_policy(
         policy = factors.policy().model_copy(update=changes)
         if changes:
             factors.set_policy(policy, by=OPERATOR)
+
     if json_:
         return print_json(policy.model_dump())
     out.print(f"second factor: {'required' if policy.second_factor else 'optional'}")
-    out.print(f"maximum age of API tokens: {f'{policy.token_days} days' if policy.token_days else 'none'}")
+    maximum_age = f"{policy.token_days} days" if policy.token_days else "none"
+    out.print(f"maximum age of API tokens: {maximum_age}")
 
 
 @coordinator.command("login")
@@ -401,11 +438,10 @@ def back_up(
     from murmur.coordinator.settings import Settings
 
     with exit_on_error():
-        count = backup(Settings.read(data=data), to, incomplete=incomplete)
-    said = f"backed up the database, the settings, the keys and the files ({count}) to {plain(to)}"
-    out.print(
-        f"{said}; restore with `{shell_command('murmur', 'coordinator', 'restore', to)} --data …`", soft_wrap=True
-    )
+        file_count = backup(Settings.read(data=data), to, incomplete=incomplete)
+    summary = f"backed up the database, the settings, the keys and the files ({file_count}) to {plain(to)}"
+    restore_command = shell_command("murmur", "coordinator", "restore", to)
+    out.print(f"{summary}; restore with `{restore_command} --data …`", soft_wrap=True)
 
 
 @coordinator.command("restore")
@@ -419,11 +455,13 @@ def restore_backup(
     with exit_on_error():
         settings = Settings.read(data=data)
         restore(source, settings, incomplete=incomplete)
-    serve_it = shell_command("murmur", "coordinator", "serve", "--data", settings.data)
-    if (file := settings.data / "murmur.toml").exists():
-        serve_it = f"MURMUR_CONFIG={shell_command(file)} {serve_it}"
-        out.print(f"check the settings in {plain(file)}, which lacks passwords and keys", soft_wrap=True)
-    out.print(f"restored: continue with `{serve_it}`", soft_wrap=True)
+
+    serve_command = shell_command("murmur", "coordinator", "serve", "--data", settings.data)
+    settings_file = settings.data / "murmur.toml"
+    if settings_file.exists():
+        serve_command = f"MURMUR_CONFIG={shell_command(settings_file)} {serve_command}"
+        out.print(f"check the settings in {plain(settings_file)}, which lacks passwords and keys", soft_wrap=True)
+    out.print(f"restored: continue with `{serve_command}`", soft_wrap=True)
 
 
 @coordinator.command("migrate")
@@ -433,9 +471,8 @@ def migrate_database(data: Data = None) -> None:
 
     with exit_on_error():
         before, after = migrated(data)
-    out.print(
-        f"database schema: {after}" + (", unchanged" if before == after else (f", before it was {before or 'none'}"))
-    )
+    change = "unchanged" if before == after else f"before it was {before or 'none'}"
+    out.print(f"database schema: {after}, {change}")
 
 
 @coordinator.command()
@@ -445,7 +482,7 @@ def openapi() -> None:
 
 
 def openapi_document() -> str:
-    """The document for docs/openapi.json."""
+    """Return the text of docs/openapi.json, from a temporary coordinator that is never started."""
     import json
     from tempfile import TemporaryDirectory
 
@@ -460,7 +497,7 @@ def openapi_document() -> str:
 
 
 def connected(data: Path | None) -> Any:
-    """The coordinator selected by options or environment."""
+    """Return a `Client` for the coordinator that --data or the environment selects."""
     from murmur.client import Client, find_access
 
     return Client(find_access(data))
@@ -468,23 +505,26 @@ def connected(data: Path | None) -> Any:
 
 @contextmanager
 def knowing(data: Path | None, *runs: str) -> Generator[Client]:
-    """The same for a command about runs: for an unknown id, the error suggests similar ones."""
+    """Connect for a command about these runs, and exit on errors. For an unknown id, suggest a completion."""
     from murmur.protocol.errors import NotFound
 
     with exit_on_error(), connected(data) as client:
         try:
             yield client
         except NotFound as error:
-            known = [r.id for id in runs for r in client.runs(search=id[:64], limit=500)]
-            missing = next((id for id in runs if id not in known), None)
-            if missing is None:
-                raise
-            near = next((id for id in known if id.startswith(missing)), None)
-            hint = f"did you mean {near}?" if near else "see `murmur run list`"
+            similar_ids: list[str] = []
+            for run_id in runs:
+                similar_ids += [match.id for match in client.runs(search=run_id[:64], limit=500)]
+            unknown_id = next((run_id for run_id in runs if run_id not in similar_ids), None)
+            if unknown_id is None:
+                raise  # all runs exist, so something else was not found
+
+            suggestion = next((run_id for run_id in similar_ids if run_id.startswith(unknown_id)), None)
+            hint = f"did you mean {suggestion}?" if suggestion else "see `murmur run list`"
             raise NotFound(f"{error.detail}: {hint}") from None
 
 
-def _people(data: Path | None) -> AbstractContextManager[People]:
+def _open_accounts(data: Path | None) -> AbstractContextManager[People]:
     from murmur.commands.coordinator.accounts import people_of
 
     return people_of(data)

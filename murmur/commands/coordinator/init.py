@@ -15,13 +15,15 @@ from murmur.protocol.system.folders import is_empty
 if TYPE_CHECKING:
     from murmur.coordinator.settings import Settings
 
-HEAD = "# Settings of a coordinator. Flags of `serve` and MURMUR_ variables override them."
+HEADER_COMMENT = "# Settings of a coordinator. Flags of `serve` and MURMUR_ variables override them."
 
 
-def found(folder: Path) -> tuple[Path, Path]:
-    """Write murmur.toml and create the data folder, readable only by this user; returns both.
+def create_coordinator_folder(folder: Path) -> tuple[Path, Path]:
+    """Write murmur.toml and create the data folder, both readable only by this user, and return their paths.
 
-    Raises OperatorError, and writes nothing, if either exists.
+    Raises:
+        OperatorError: The file exists or the data folder is not empty, in which case nothing is written; or writing
+            fails.
     """
     from murmur.coordinator.settings import FILE, Settings
 
@@ -29,6 +31,7 @@ def found(folder: Path) -> tuple[Path, Path]:
     data = folder / Settings.model_fields["data"].default
     if data.exists() and (not data.is_dir() or not is_empty(data)):
         raise OperatorError(f"{data} is not empty: choose another folder")
+
     try:
         folder.mkdir(parents=True, exist_ok=True)
         path.touch(0o600, exist_ok=False)  # the database URL may contain a password
@@ -42,16 +45,20 @@ def found(folder: Path) -> tuple[Path, Path]:
 
 
 def template(settings: type[Settings]) -> str:
-    """The file's text: the data folder, and every other setting as a comment."""
-    return "\n".join(_lines(settings)) + "\n"
+    """Return the text of murmur.toml: the data folder, and every other setting as a comment."""
+    return "\n".join(_template_lines(settings)) + "\n"
 
 
-def _lines(settings: type[Settings]) -> Iterator[str]:
+def _template_lines(settings: type[Settings]) -> Iterator[str]:
     from murmur.coordinator.settings import TABLE
 
-    yield from (HEAD, f"[{TABLE}]")
+    yield from (HEADER_COMMENT, f"[{TABLE}]")
     for name, field in settings.model_fields.items():
         default = field.get_default(call_default_factory=True)
-        default = "…" if default is None else default
-        shown = toml.value(os.fspath(default) if isinstance(default, Path) else default)
-        yield from explained(f"{'' if name == 'data' else '# '}{name} = {shown}", field.description or "")
+        if default is None:
+            default = "…"
+        elif isinstance(default, Path):
+            default = os.fspath(default)
+        assignment = f"{name} = {toml.value(default)}"
+        line = assignment if name == "data" else f"# {assignment}"
+        yield from explained(line, field.description or "")

@@ -1,1 +1,1 @@
-"""`murmur run …`"""
+"""`murmur run …`: the commands that start, follow and manage runs."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -56,47 +56,56 @@ def start_run(
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
 
-        wanted = load_recipe(recipe, **parse_changes(set_))
+        run_recipe = load_recipe(recipe, **parse_changes(set_))
         if option and not (task or init):
             fail("--option needs --task: sites have their options in their own client.toml", USAGE)
-        with _weights(init, data) as file:
-            first = beginning(task, parse_values(option), wanted, file) if task or file else nullcontext((None, wanted))
-            with first as (path, wanted), connected(data) as c:
-                warn_of_memory(wanted, path)
-                _follow(
-                    c, c.start_run(wanted, path, code=code_digest(task)), watch_=watch_, timeout=timeout, json_=json_
-                )
+
+        with _initial_weights(init, data) as weights_file:
+            # Both give the first model's file and the recipe, to which a task may add defaults.
+            if task or weights_file:
+                first_model = beginning(task, parse_values(option), run_recipe, weights_file)
+            else:
+                first_model = nullcontext((None, run_recipe))  # a site creates the model
+
+            with first_model as (model_file, run_recipe), connected(data) as client:
+                warn_of_memory(run_recipe, model_file)
+                run_id = client.start_run(run_recipe, model_file, code=code_digest(task))
+                _report_new_run(client, run_id, watch_=watch_, timeout=timeout, json_=json_)
 
 
 @contextmanager
-def _weights(init: Path | None, data: Path | None) -> Generator[Path | None]:
-    """The file that --init names; a version is downloaded."""
+def _initial_weights(init: Path | None, data: Path | None) -> Generator[Path | None]:
+    """Yield the file that --init names, if any. What does not look like a path is a version, and is downloaded."""
     from murmur.commands.run.report import find_version
 
     if init is None or init.exists() or init.suffix == ".safetensors" or len(init.parts) > 1:
         yield init
         return
+
     with TemporaryDirectory() as folder:
-        with connected(data) as c:
-            c.pull(find_version(c, str(init)).sha256, file := Path(folder) / "version.safetensors")
+        file = Path(folder) / "version.safetensors"
+        with connected(data) as client:
+            version = find_version(client, str(init))
+            client.pull(version.sha256, file)
         yield file
 
 
-def _follow(c: Client, run_id: str, *, watch_: bool, timeout: float | None, json_: bool) -> None:
-    """Print the id of a new run, and follow the run if requested."""
+def _report_new_run(client: Client, run_id: str, *, watch_: bool, timeout: float | None, json_: bool) -> None:
+    """Print a new run's id and the warnings about its sites. With `watch_`, follow it and exit with its exit code."""
     from murmur.commands.run.report import warn
     from murmur.commands.run.watch import watch
 
-    if json_ and not watch_:
-        print_json({"id": run_id})
-    elif not json_:
+    if not json_:
         out.print(f"run [bold]{run_id}[/] started")
-    warned = warn(c.run(run_id, rounds=0))
+    elif not watch_:
+        print_json({"id": run_id})
+    printed_warnings = warn(client.run(run_id, rounds=0))
+
     if watch_:
-        code = watch(c, run_id, as_json=json_, timeout_s=timeout, started=True)
-        if not code:
-            warn(c.run(run_id, rounds=0), but=warned)
-        raise typer.Exit(code)
+        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True)
+        if exit_code == 0:
+            warn(client.run(run_id, rounds=0), already_printed=printed_warnings)  # those that arose during the run
+        raise typer.Exit(exit_code)
 
 
 @run.command("clone")
@@ -109,8 +118,9 @@ def clone_run(
     json_: Json = False,
 ) -> None:
     """Start a run with the recipe and first model of another. Masked runs get a new seed, unless --set has one."""
-    with exit_on_error(), connected(data) as c:
-        _follow(c, c.clone_run(run_id, **parse_changes(set_)), watch_=watch_, timeout=timeout, json_=json_)
+    with exit_on_error(), connected(data) as client:
+        clone_id = client.clone_run(run_id, **parse_changes(set_))
+        _report_new_run(client, clone_id, watch_=watch_, timeout=timeout, json_=json_)
 
 
 @run.command("list")
@@ -132,31 +142,45 @@ def list_runs(
     json_: Json = False,
 ) -> None:
     """List runs, newest first."""
-    from murmur.commands.run.watch import kind, standing
+    from murmur.commands.run.watch import standing
     from murmur.web.run.attention import failure
 
-    asked: dict[str, Any] = {"search": search, "state": state, "task": task, "sort": sort, "after": after}
-    with exit_on_error(), connected(data) as c:
+    query: dict[str, Any] = {"search": search, "state": state, "task": task, "sort": sort, "after": after}
+    with exit_on_error(), connected(data) as client:
         if json_:
-            return print_json(
-                [v.model_dump(mode="json") for v in c.runs(**asked | ({"limit": limit} if limit else {}))]
-            )
-        found = c.run_page(**asked, limit=limit or 50)
-    ranked, _, name = sort.removeprefix("-").partition(".")
-    metric = name or "accuracy"  # the one that the runs are sorted by
-    best = ranked == "best"
-    values = [v.best[metric].value if best and metric in v.best else v.latest.get(metric) for v in found.runs]
-    rows = (
-        (v.id, v.word, f"{v.round}/{v.rounds}", v.recipe.strategy.name, kind(v), value, v.created_at)
-        for v, value in zip(found.runs, values, strict=True)
-    )
-    columns = ("run", "state", "rounds", "strategy", "updates", f"best {metric}" if best else metric, "started")
-    print_table("Runs", columns, rows)
-    for v in found.runs:
-        if v.state == "failed":
-            out.print(f"[red]{v.id}[/]: {plain(failure(v) or standing(v))}", soft_wrap=True)
-    if found.after:
-        out.print(f"{len(found.runs)} of {found.total:,} runs. Next page: --after {found.after}", soft_wrap=True)
+            if limit:
+                query["limit"] = limit
+            return print_json([view.model_dump(mode="json") for view in client.runs(**query)])
+        page = client.run_page(**query, limit=limit or 50)
+
+    _print_run_table(page.runs, sort)
+    for view in page.runs:
+        if view.state == "failed":
+            out.print(f"[red]{view.id}[/]: {plain(failure(view) or standing(view))}", soft_wrap=True)
+    if page.after:
+        out.print(f"{len(page.runs)} of {page.total:,} runs. Next page: --after {page.after}", soft_wrap=True)
+
+
+def _print_run_table(runs: Sequence[RunView], sort: str) -> None:
+    """Print a table of runs with the metric that they are sorted by, or else with accuracy.
+
+    It has the best value if `sort` is best.NAME and the run has one, and otherwise the latest.
+    """
+    from murmur.commands.run.watch import describe_updates
+
+    sort_key, _, sort_metric = sort.removeprefix("-").partition(".")
+    metric = sort_metric or "accuracy"
+    shows_best = sort_key == "best"
+
+    rows: list[tuple[Any, ...]] = []
+    for view in runs:
+        value = view.best[metric].value if shows_best and metric in view.best else view.latest.get(metric)
+        progress = f"{view.round}/{view.rounds}"
+        rows.append(
+            (view.id, view.word, progress, view.recipe.strategy.name, describe_updates(view), value, view.created_at)
+        )
+    metric_column = f"best {metric}" if shows_best else metric
+    print_table("Runs", ("run", "state", "rounds", "strategy", "updates", metric_column, "started"), rows)
 
 
 @run.command("show")
@@ -164,12 +188,12 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Show a run: its rounds, and who took part in the latest version."""
     from murmur.commands.run.report import show
 
-    with knowing(data, run_id) as c:
-        found = c.run(run_id)
-        newest = next(iter(c.versions(run_id, limit=1)), None)
+    with knowing(data, run_id) as client:
+        detail = client.run(run_id)
+        newest = next(iter(client.versions(run_id, limit=1)), None)
     if json_:
-        return print_json(found.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
-    show(found, newest)
+        return print_json(detail.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
+    show(detail, newest)
 
 
 @run.command("watch")
@@ -177,8 +201,8 @@ def watch_run(run_id: RunId, timeout: Timeout = None, data: Data = None, json_: 
     """Follow a run until it ends. Exit code 1 if it fails."""
     from murmur.commands.run.watch import watch
 
-    with knowing(data, run_id) as c:
-        raise typer.Exit(watch(c, run_id, as_json=json_, timeout_s=timeout))
+    with knowing(data, run_id) as client:
+        raise typer.Exit(watch(client, run_id, as_json=json_, timeout_s=timeout))
 
 
 @run.command("logs")
@@ -191,9 +215,10 @@ def log_of_run(
     """Print the events of a run, oldest first. With --json, one event per line."""
     from murmur.commands.run.watch import log_line
 
-    with knowing(data, run_id) as c:
-        rounds = c.run(run_id, rounds=0).run.rounds  # raises an error for an unknown run
-        for event in c.watch(run_id) if follow else c.history(run_id):
+    with knowing(data, run_id) as client:
+        rounds = client.run(run_id, rounds=0).run.rounds  # raises an error for an unknown run
+        events = client.watch(run_id) if follow else client.history(run_id)
+        for event in events:
             if json_:
                 print_json(event.model_dump(mode="json"))
             elif event.kind != "progress":  # progress events have no content
@@ -212,8 +237,10 @@ def compare_runs(
     """Compare runs: different settings, and the cost of reaching the same metric."""
     from murmur.commands.run.report import show_comparison
 
-    with knowing(data, *run_ids) as c:
-        show_comparison([c.run(name) for name in run_ids], [c.versions(name) for name in run_ids], metric, json_)
+    with knowing(data, *run_ids) as client:
+        details = [client.run(run_id) for run_id in run_ids]
+        versions = [client.versions(run_id) for run_id in run_ids]
+        show_comparison(details, versions, metric, json_)
 
 
 @run.command("export")
@@ -227,25 +254,25 @@ def export_run(
     """Export a run as CSV, JSON Lines, TensorBoard files, or to an MLflow server."""
     from murmur.commands.run.export import export
 
-    with knowing(data, run_id) as c:
-        export(c, run_id, to, out_, follow=follow)
+    with knowing(data, run_id) as client:
+        export(client, run_id, to, out_, follow=follow)
     out.print(f"{plain(run_id)} is in {plain(out_)}", soft_wrap=True)
 
 
 @run.command("stop")
 def stop_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Stop a run. Its versions stay."""
-    with knowing(data, run_id) as c:
-        found = c.stop_run(run_id)
-    _tell_run(found.run, json_)
+    with knowing(data, run_id) as client:
+        detail = client.stop_run(run_id)
+    _print_state(detail.run, json_)
 
 
 @run.command("pause")
 def pause_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Pause a run. Clients may finish and upload current work; deadlines are suspended."""
-    with knowing(data, run_id) as c:
-        found = c.pause_run(run_id)
-    _tell_run(found.run, json_)
+    with knowing(data, run_id) as client:
+        detail = client.pause_run(run_id)
+    _print_state(detail.run, json_)
 
 
 @run.command("resume")
@@ -256,17 +283,17 @@ def resume_run(
     rounds: Annotated[int | None, typer.Option(min=1, help="a new, larger total for a run that has ended")] = None,
 ) -> None:
     """Continue a paused, failed or stopped run from its last version, or give a finished one more rounds."""
-    with knowing(data, run_id) as c:
-        found = c.resume_run(run_id, rounds=rounds)
-    _tell_run(found.run, json_)
+    with knowing(data, run_id) as client:
+        detail = client.resume_run(run_id, rounds=rounds)
+    _print_state(detail.run, json_)
 
 
-def _tell_run(found: RunView, as_json: bool) -> None:
-    from murmur.commands.run.watch import stands
+def _print_state(view: RunView, as_json: bool) -> None:
+    from murmur.commands.run.watch import describe_state
 
     if as_json:
-        return print_json(found.model_dump(mode="json"))
-    out.print(f"run {plain(stands(found))}", soft_wrap=True)
+        return print_json(view.model_dump(mode="json"))
+    out.print(f"run {plain(describe_state(view))}", soft_wrap=True)
 
 
 @run.command("prune")
@@ -287,24 +314,25 @@ def prune_runs(
     from murmur.protocol.errors import OperatorError
     from murmur.web.text.labels import many
 
-    with exit_on_error(), connected(data) as c:
+    with exit_on_error(), connected(data) as client:
         if not run_ids and older is None:
             raise OperatorError("name runs, or set --older")
         ids = list(run_ids or ())
         if older is not None:
-            last = datetime.now(UTC) - timedelta(days=older)
-            ids += [r.id for r in c.runs(state="over") if (r.finished_at or r.created_at) < last]
-        found = [c.prune_run(id, every=every) for id in dict.fromkeys(ids)]
-    count = sum(n for n, _ in found)
-    size = sum(size for _, size in found)
+            cutoff = datetime.now(UTC) - timedelta(days=older)
+            ids += [view.id for view in client.runs(state="over") if (view.finished_at or view.created_at) < cutoff]
+        pruned_runs = [client.prune_run(run_id, every=every) for run_id in dict.fromkeys(ids)]
+
+    file_count = sum(pruned.versions for pruned in pruned_runs)
+    freed_bytes = sum(pruned.bytes for pruned in pruned_runs)
     if json_:
-        return print_json({"versions": count, "bytes": size})
-    out.print(f"{many(count, 'model file')} deleted, {size:,} bytes; the space is free within a day")
+        return print_json({"versions": file_count, "bytes": freed_bytes})
+    out.print(f"{many(file_count, 'model file')} deleted, {freed_bytes:,} bytes; the space is free within a day")
 
 
 @run.command("delete")
 def delete_run(run_id: RunId, data: Data = None) -> None:
     """Delete an ended run with its model files. Its privacy budget and its entries in the audit log stay."""
-    with knowing(data, run_id) as c:
-        c.delete_run(run_id)
+    with knowing(data, run_id) as client:
+        client.delete_run(run_id)
     out.print(f"run {plain(run_id)} deleted")

@@ -6,17 +6,17 @@ import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from murmur.client import Client
 from murmur.clients.initial_weights import as_model_file
-from murmur.commands.run.watch import kind, standing
+from murmur.commands.run.watch import describe_updates, standing
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
 from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.views import PrivacyView, RoundView, RunDetail, VersionView
+from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import failure
 from murmur.web.run.site_warnings import site_warnings
@@ -25,61 +25,86 @@ from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 from murmur.web.text.waits import wait_lines
 
+if TYPE_CHECKING:
+    from murmur.web.pages.compare import Cost
+
 
 @contextmanager
 def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
-    """The initial model's file: `init`, or a new model of the task with the recipe's seed."""
+    """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
     with beginning(task, options, recipe, init) as (path, _):
         yield path
 
 
 @contextmanager
 def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[tuple[Path, Recipe]]:
-    """The initial model, and the recipe with defaults from a Flower app."""
+    """Yield a run's initial model as a file, which may be temporary, and its recipe with the task's defaults.
+
+    The command exits if there is neither a task nor `init`.
+
+    Args:
+        task: The task's reference; empty to use `init` without loading a task.
+        options: The task's options.
+        recipe: The run's recipe. Only a Flower app adds defaults to it.
+        init: A file with the first weights; None for a new model of the task, with the recipe's seed.
+    """
     if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
+
     if init is not None and not task:
         with tempfile.TemporaryDirectory() as folder:
             yield as_model_file(init, Path(folder) / "model.safetensors"), recipe
         return
+
     from murmur.clients.engine.state import initial_model
     from murmur.clients.task import load_task, recipe_defaults
     from murmur.protocol.recipe import parse_recipe
 
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "model.safetensors"
-        found = load_task(task, options, recipe.task_options)
+        loaded_task = load_task(task, options, recipe.task_options)
         if init is None:
-            initial_model(found, recipe.seed, path)
+            initial_model(loaded_task, recipe.seed, path)
         else:
-            as_model_file(init, path, found)
-        if brought := recipe_defaults(found, recipe):
-            values = recipe.model_dump(exclude_unset=True)
-            recipe = parse_recipe(values | brought | {"train": values.get("train", {}) | brought.get("train", {})})
+            as_model_file(init, path, loaded_task)
+
+        if defaults := recipe_defaults(loaded_task, recipe):  # they leave the recipe's own settings alone
+            settings = recipe.model_dump(exclude_unset=True)
+            train_settings = settings.get("train", {}) | defaults.get("train", {})
+            recipe = parse_recipe(settings | defaults | {"train": train_settings})
         yield path, recipe
 
 
-def warn(detail: RunDetail, but: Sequence[str] = ()) -> list[str]:
+def warn(detail: RunDetail, already_printed: Sequence[str] = ()) -> list[str]:
     """Print and return the warnings about a run's sites, except those that were printed before."""
-    warnings = [warning for warning in site_warnings(detail) if warning not in but]
+    warnings = [warning for warning in site_warnings(detail) if warning not in already_printed]
     for warning in warnings:
         err.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
     return warnings
 
 
 def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
-    """Say how much memory the coordinator will need, if that depends on the model and may be considerable."""
+    """Say how much memory the coordinator will need, if that depends on the model and may be considerable.
+
+    The aggregation worker usually sums piece by piece within WORKER_BYTES. Some settings make it hold the whole model,
+    and masks make it hold all integer tensors. `model` is None if a site will create it, so that its size is unknown.
+    """
     from murmur.protocol.tensors import read_layout
 
-    need = whole_model_need(recipe)
-    if model is not None and (total := worker_bytes(recipe, read_layout(model))) > 1.25 * WORKER_BYTES:
-        amount = size(total)
-    elif model is None and need:
+    need = whole_model_need(recipe)  # None if no setting requires the whole model
+    if model is not None:
+        total_bytes = worker_bytes(recipe, read_layout(model))
+        if total_bytes <= 1.25 * WORKER_BYTES:
+            return
+        amount = size(total_bytes)
+    elif need:
         amount = f"{size(WORKER_BYTES)} and {need.per_parameter} bytes per parameter"
     else:
         return
-    setting, held = (need.setting, "the whole model") if need else ("masks", "all integer tensors")
-    err.print(plain(f"with {setting}, the coordinator holds {held}: plan {amount}"), soft_wrap=True)
+
+    cause = need.setting if need else "masks"
+    held = "the whole model" if need else "all integer tensors"
+    err.print(plain(f"with {cause}, the coordinator holds {held}: plan {amount}"), soft_wrap=True)
     if recipe.strategy.name in ("fedadam", "fedadagrad", "fedavgm"):
         err.print(f"name its optimizer in strategy.server instead, and {size(WORKER_BYTES)} suffice", soft_wrap=True)
 
@@ -88,63 +113,83 @@ find_version = Client.version
 
 
 def show(detail: RunDetail, newest: VersionView | None) -> None:
-    """Print a run with its rounds, and the contributors of its newest version."""
+    """Print a run's state, best metric, privacy cost and rounds, and the contributors of its newest version.
+
+    `newest` is None while the run has no first model. Then only the state and the reason are printed.
+    """
     run = detail.run
-    about = f"{run.recipe.strategy.name}, {kind(run)}, round {run.round} of {run.rounds}"
-    out.print(f"[bold]{run.id}[/]  {about}, {plain(standing(run))}", soft_wrap=True)
+    summary = f"{run.recipe.strategy.name}, {describe_updates(run)}, round {run.round} of {run.rounds}"
+    out.print(f"[bold]{run.id}[/]  {summary}, {plain(standing(run))}", soft_wrap=True)
     warn(detail)
     for line in wait_lines(detail.waits):
         out.print(f"waiting for {plain(line)}", soft_wrap=True)
+
     if newest is None:
-        why = headline(run) or told(detail.current.why if detail.current else "")
-        return out.print(
-            plain(f"no first model: {why}" if why else "a site is creating the first model"), soft_wrap=True
-        )
+        reason = headline(run) or told(detail.current.why if detail.current else "")
+        message = f"no first model: {reason}" if reason else "a site is creating the first model"
+        return out.print(plain(message), soft_wrap=True)
+
     if cause := failure(run):
         out.print(plain(cause), soft_wrap=True)
-    if best := run.best.get(run.metric):
-        out.print(f"best {plain(run.metric)}: {best.value:.4g} at {run.id}@{best.version}", soft_wrap=True)
-        tested = [n for n in run.recipe.metrics if n in run.best and not n.startswith(VALIDATION)]
-        if run.recipe.selects_by and tested:
-            out.print("its test results: " + ", ".join(f"{name} {run.best[name].value:.4g}" for name in tested))
+    _show_best_version(run)
     if run.simulation:
         out.print(f"simulated: {many(run.simulation.clients, 'virtual client')}, {run.simulation.backend}")
     if run.privacy:
         show_privacy(run.privacy)
-    values = {(m.version, m.name): m.value for m in detail.metrics}
-    lived = [r.world for r in detail.rounds if r.world]
-    rows = (
-        (
-            r.n if r.kind == "train" else "final",
-            r.state,
-            r.attempt,
-            sum(a.state == "counted" for a in r.assignments),
-            *(_of_world(r) if lived else ()),
-            values.get((r.n - 1, "accuracy")),
-            values.get((r.n - 1, "loss")),
-            told(r.why),
-        )
-        for r in detail.rounds
-    )
-    of_world = ("after", "took", "late", "lost") if lived else ()
-    names = ("round", "state", "attempt", "counted", *of_world, "accuracy before", "loss before", "reason")
-    print_table("Rounds", names, rows)
-    if lived:
-        down = size(sum(w.down_bytes for w in lived))
-        up = size(sum(w.up_bytes for w in lived))
-        out.print(f"{took(lived[-1].ends_s)} of simulated time, {down} to the clients, {up} from them")
+
+    _show_rounds(detail)
     if detail.rounds and detail.rounds[-1].groups:
-        rows = ((g.n, g.clients, g.left, told(g.why)) for g in detail.rounds[-1].groups)
-        print_table(f"Groups of round {detail.rounds[-1].n}", ("group", "clients", "left", "reason"), rows)
+        last_round = detail.rounds[-1]
+        rows = ((group.n, group.clients, group.left, told(group.why)) for group in last_round.groups)
+        print_table(f"Groups of round {last_round.n}", ("group", "clients", "left", "reason"), rows)
     show_contributors(newest)
 
 
-def _of_world(r: RoundView) -> tuple[object, ...]:
-    """A simulated round's end and duration in simulated time, and its late and lost clients."""
-    if r.world is None:
+def _show_best_version(run: RunView) -> None:
+    """Print the best value of the run's main metric and, if the recipe selects a version by it, its test results."""
+    best = run.best.get(run.metric)
+    if not best:
+        return
+
+    out.print(f"best {plain(run.metric)}: {best.value:.4g} at {run.id}@{best.version}", soft_wrap=True)
+    test_metrics = [name for name in run.recipe.metrics if name in run.best and not name.startswith(VALIDATION)]
+    if run.recipe.selects_by and test_metrics:
+        out.print("its test results: " + ", ".join(f"{name} {run.best[name].value:.4g}" for name in test_metrics))
+
+
+def _show_rounds(detail: RunDetail) -> None:
+    """Print a table of a run's rounds. A run in a simulated world also gets its simulated times and its traffic."""
+    metric_values = {(point.version, point.name): point.value for point in detail.metrics}
+    world_rounds = [round_.world for round_ in detail.rounds if round_.world]
+
+    rows: list[tuple[object, ...]] = []
+    for round_ in detail.rounds:
+        label = round_.n if round_.kind == "train" else "final"
+        counted = sum(assignment.state == "counted" for assignment in round_.assignments)
+        world_cells = _of_world(round_) if world_rounds else ()
+        # The clients of round n measure version n - 1, before they train it.
+        accuracy = metric_values.get((round_.n - 1, "accuracy"))
+        loss = metric_values.get((round_.n - 1, "loss"))
+        rows.append((label, round_.state, round_.attempt, counted, *world_cells, accuracy, loss, told(round_.why)))
+
+    world_columns = ("after", "took", "late", "lost") if world_rounds else ()
+    columns = ("round", "state", "attempt", "counted", *world_columns, "accuracy before", "loss before", "reason")
+    print_table("Rounds", columns, rows)
+
+    if world_rounds:
+        downloaded = size(sum(world.down_bytes for world in world_rounds))
+        uploaded = size(sum(world.up_bytes for world in world_rounds))
+        duration = took(world_rounds[-1].ends_s)
+        out.print(f"{duration} of simulated time, {downloaded} to the clients, {uploaded} from them")
+
+
+def _of_world(round_: RoundView) -> tuple[object, ...]:
+    """Return a round's end and duration in simulated time, and its numbers of late and of otherwise lost clients."""
+    if round_.world is None:
         return ("",) * 4
-    late = sum(a.late for a in r.assignments)
-    return took(r.world.ends_s), took(r.world.seconds), late, sum(a.lost for a in r.assignments) - late
+    late = sum(assignment.late for assignment in round_.assignments)
+    lost = sum(assignment.lost for assignment in round_.assignments) - late  # a late assignment is also a lost one
+    return took(round_.world.ends_s), took(round_.world.seconds), late, lost
 
 
 def show_privacy(privacy: PrivacyView) -> None:
@@ -162,7 +207,8 @@ def show_version(version: VersionView) -> None:
     )
     if version.aliases:
         out.print(f"[bold]{plain(', '.join(version.aliases))}[/] of {plain(version.run_name)}")
-    out.print(f"sha256 {version.sha256}" + (f", parent {version.parent}" if version.parent else ""), soft_wrap=True)
+    parent = f", parent {version.parent}" if version.parent else ""
+    out.print(f"sha256 {version.sha256}{parent}", soft_wrap=True)
     show_contributors(version)
 
 
@@ -172,61 +218,89 @@ def show_lineage(lineage: LineageView) -> None:
         out.print(f"its run started from {plain(lineage.origin)}")
     if lineage.creator:
         out.print(f"first model created by {plain(lineage.creator)}")
-    known = {"recipe": lineage.recipe, "code": lineage.code, "round manifest": lineage.manifest}
-    for what, digest in known.items():
+    digests = {"recipe": lineage.recipe, "code": lineage.code, "round manifest": lineage.manifest}
+    for label, digest in digests.items():
         if digest:
-            out.print(f"[dim]{what}[/] {digest}", soft_wrap=True)
+            out.print(f"[dim]{label}[/] {digest}", soft_wrap=True)
     if lineage.privacy:
         show_privacy(lineage.privacy)
 
 
 def show_contributors(version: VersionView) -> None:
+    """Print the clients whose updates a version has, and why the others of its round are missing."""
     if not version.n:
         return out.print("version 0 is the initial model, without clients")
-    asked = version.contributors + len(version.missing)
-    count = f"{version.contributors} of {asked} clients"
+    cohort_size = version.contributors + len(version.missing)
+    count = f"{version.contributors} of {cohort_size} clients"
     out.print(f"version {version.n} has updates of {count}: {plain(', '.join(version.who))}", soft_wrap=True)
     if version.missing:
-        rows = ((m.client, in_words(m.why)) for m in version.missing)
+        rows = ((absent.client, in_words(absent.why)) for absent in version.missing)
         print_table(f"Missing from version {version.n}", ("client", "reason"), rows)
 
 
 def show_comparison(
     details: Sequence[RunDetail], versions: Sequence[Sequence[VersionView]], metric: str, as_json: bool
 ) -> None:
-    """Print differences between the runs' recipes, and the cost of reaching the best value that all of them reached."""
+    """Print how the runs' recipes differ, and what each run needed to reach the best value that all of them reached.
+
+    Args:
+        details: The runs.
+        versions: The versions of each run.
+        metric: The metric's name, optionally with :min or :max. If it is empty, accuracy, loss or another one.
+        as_json: Whether to print JSON instead of tables.
+
+    Raises:
+        OperatorError: No run has this metric.
+    """
     from murmur.web.pages.compare import MOST, compared, costs, differing, left_out, names
 
     if not 2 <= len(details) <= MOST:
         fail(f"name two to {MOST} runs", USAGE)
     runs = compared(details, versions)
-    known = names(runs)
-    if metric and parse_metric(metric)[0] not in known:
-        raise OperatorError(f"no run has the metric {metric!r}; there are {', '.join(known) or 'none'}")
-    metric = metric or next(iter(known), "")
-    target, found = (costs(runs, metric) if metric else None) or (None, [])
-    metric = metric and parse_metric(metric)[0]
-    differ = differing(runs)
-    missing = left_out(runs, metric)
+    run_ids = [detail.run.id for detail in details]
+
+    available_metrics = names(runs)
+    if metric and parse_metric(metric)[0] not in available_metrics:
+        raise OperatorError(f"no run has the metric {metric!r}; there are {', '.join(available_metrics) or 'none'}")
+    metric = metric or next(iter(available_metrics), "")
+
+    target_and_costs = costs(runs, metric) if metric else None
+    target, run_costs = target_and_costs or (None, [])
+    metric_name = parse_metric(metric)[0] if metric else ""
+    different_settings = differing(runs)
+    absent_clients = left_out(runs, metric_name)  # by run: those that measured the metric, but not for its result
+
     if as_json:
-        rows = [
-            {"run": cost.run.detail.run.id, "best": cost.best, "epsilon": cost.run.epsilon}
-            | ({"measured_without": missing[id]} if (id := cost.run.detail.run.id) in missing else {})
-            | {name: getattr(cost.first, name) if cost.first else None for name in ("version", "seconds", "bytes")}
-            for cost in found
-        ]
-        settings = {key: dict(zip([d.run.id for d in details], values, strict=True)) for key, values in differ}
-        return print_json({"metric": metric, "reached_by_all": target, "runs": rows, "settings": settings})
-    print_table("Different settings", ("setting", *(d.run.id for d in details)), ((k, *v) for k, v in differ))
+        entries = [_cost_to_json(cost, absent_clients) for cost in run_costs]
+        settings = {key: dict(zip(run_ids, values, strict=True)) for key, values in different_settings}
+        return print_json({"metric": metric_name, "reached_by_all": target, "runs": entries, "settings": settings})
+
+    print_table("Different settings", ("setting", *run_ids), ((key, *values) for key, values in different_settings))
     if target is None:
         return out.print("none of these runs has metrics yet")
-    costly = (
-        (c.run.detail.run.id, c.best, c.first and c.first.version, c.first and took(c.first.seconds),
-         c.first and size(c.first.bytes), c.run.epsilon)
-        for c in found
-    )  # fmt: skip
-    columns = ("run", f"best {metric}", "version", "seconds", "moved", "epsilon of the run")
-    print_table(f"Cost of reaching {metric} {target:.4g}", columns, costly)
-    for run, clients in missing.items():
-        warning = f"Not comparable: the best or final version of {run} was measured without {', '.join(clients)}."
+
+    columns = ("run", f"best {metric_name}", "version", "seconds", "moved", "epsilon of the run")
+    print_table(f"Cost of reaching {metric_name} {target:.4g}", columns, map(_cost_row, run_costs))
+    for run_id, clients in absent_clients.items():
+        warning = f"Not comparable: the best or final version of {run_id} was measured without {', '.join(clients)}."
         out.print(plain(warning), soft_wrap=True)
+
+
+def _cost_to_json(cost: Cost, absent_clients: dict[str, list[str]]) -> dict[str, Any]:
+    """Return a run's entry in the comparison. `cost.first` is its first version that reached the common value."""
+    run_id = cost.run.detail.run.id
+    entry: dict[str, Any] = {"run": run_id, "best": cost.best, "epsilon": cost.run.epsilon}
+    if run_id in absent_clients:
+        entry["measured_without"] = absent_clients[run_id]
+    for name in ("version", "seconds", "bytes"):
+        entry[name] = getattr(cost.first, name) if cost.first else None
+    return entry
+
+
+def _cost_row(cost: Cost) -> tuple[object, ...]:
+    """Return a run's row in the table of costs. `cost.first` is its first version that reached the common value."""
+    run_id = cost.run.detail.run.id
+    first = cost.first
+    if first is None:
+        return run_id, cost.best, None, None, None, cost.run.epsilon
+    return run_id, cost.best, first.version, took(first.seconds), size(first.bytes), cost.run.epsilon

@@ -1,12 +1,13 @@
-"""Follows a run to its end: a live view on a terminal, otherwise one line per round, or JSON Lines."""
+"""Following a run to its end: a live view on a terminal, otherwise one line per round, or JSON Lines."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
+from typing import Any
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -18,42 +19,57 @@ from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.recipe_sections import CLIPPED, clipped_tensors
-from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
+from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told
 from murmur.web.text.refusals import in_words
 from murmur.web.text.waits import wait_lines
 
-EVERY_S = 1.0  # between two updates of the clients' progress
-SHOWN = 20  # clients in the live view
-TICKS = "▁▂▃▄▅▆▇█"
-TONES = {"ok": "green", "bad": "red", "warn": "yellow", "live": "cyan"}
+EVERY_S = 1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
+MAX_CLIENT_ROWS = 20  # in the live view
+SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
+TONE_COLOURS = {"ok": "green", "bad": "red", "warn": "yellow", "live": "cyan"}
 
 
 def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None = None, started: bool = False) -> int:
-    """Follow a run to its end and print it. Returns the exit code; raises TimeoutError after `timeout_s` seconds.
+    """Follow a run to its end, and print its progress and its outcome.
 
-    started: by this command, so a coordinator that is away will be back.
+    Args:
+        client: The connection to the coordinator.
+        run_id: The run's id.
+        as_json: Print each event as a line of JSON instead.
+        timeout_s: How long to follow the run; None for no limit.
+        started: This command has started the run. A coordinator that does not answer at first is then waited for.
+
+    Returns:
+        The exit code: 0 if the run finished, and 1 if it ended in another way.
+
+    Raises:
+        TimeoutError: The run did not end within `timeout_s` seconds.
     """
-    detail = _once_there(client, run_id) if started else client.run(run_id, rounds=1)
+    detail = _fetch_run_when_available(client, run_id) if started else client.run(run_id, rounds=1)
     state = detail.run.state
+
     if as_json:
         for event in client.watch(run_id, timeout_s=timeout_s):
             print_json(event.model_dump(mode="json"))
-            state = _state(event, state)
+            state = _state_after(event, state)
     else:
-        for _event, after in follow(client, detail, timeout_s=timeout_s):
-            state = after
-        detail = _once_there(client, run_id)
-        latest = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
-        out.print(f"{plain(stands(detail.run))}  {latest}".rstrip(), soft_wrap=True)
+        for _event, new_state in follow(client, detail, timeout_s=timeout_s):
+            state = new_state
+        detail = _fetch_run_when_available(client, run_id)
+        latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
+        out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
         if cause := failure(detail.run):
             out.print(plain(cause), soft_wrap=True)
     return 0 if state == "finished" else FAILED
 
 
-def _once_there(client: Client, run_id: str, before: int | None = None) -> RunDetail:
-    """The run, as soon as the coordinator answers: it may be restarted at any time."""
+def _fetch_run_when_available(client: Client, run_id: str, before: int | None = None) -> RunDetail:
+    """Return a run with its newest round, or that before the round `before`, as soon as the coordinator answers.
+
+    The coordinator may be restarted at any time, so this waits without a limit.
+    """
     while True:
         try:
             return client.run(run_id, rounds=1, before=before)
@@ -61,202 +77,275 @@ def _once_there(client: Client, run_id: str, before: int | None = None) -> RunDe
             time.sleep(EVERY_S)
 
 
-def stands(run: RunView) -> str:
-    """The same as a sentence about the run."""
-    return f"{run.id} {'' if run.state == 'failed' else 'is '}{standing(run)}"
+def describe_state(run: RunView) -> str:
+    """Return a sentence with a run's id and state, such as "heart-1a2b is running" or "heart-1a2b failed: …"."""
+    verb = "" if run.state == "failed" else "is "
+    return f"{run.id} {verb}{standing(run)}"
 
 
-def kind(run: RunView) -> str:
-    """Whether a run's updates are masked, and whether its clients are simulated."""
-    groups = run.recipe.secure.groups
-    masked = f"masked in {groups} groups" if groups else "masked" if run.recipe.secure.on else "plain"
-    return f"{masked}, simulated" if run.simulation else masked
+def describe_updates(run: RunView) -> str:
+    """Say whether a run's updates are masked, and whether its clients are simulated."""
+    secure = run.recipe.secure
+    if secure.groups:
+        masking = f"masked in {secure.groups} groups"
+    elif secure.on:
+        masking = "masked"
+    else:
+        masking = "plain"
+    return f"{masking}, simulated" if run.simulation else masking
 
 
 def follow(
     client: Client, detail: RunDetail, screen: Console = out, *, timeout_s: float | None = None
 ) -> Generator[tuple[EventView, str]]:
-    """Yield each event of the run with the run's state, while a live view, or lines without a terminal, show it."""
+    """Yield each event of a run with the run's state after it, and show the run's progress on `screen` meanwhile.
+
+    Committed rounds and notable events get a line each. A terminal also has a live view below these lines.
+
+    Raises:
+        TimeoutError: The run did not end within `timeout_s` seconds.
+    """
     run = detail.run
     state = detail.run.state
-    known = None
-    with _board(client, detail, screen):
+    snapshot = None
+    with _live_view(client, detail, screen):
         for event in client.watch(run.id, timeout_s=timeout_s):
-            state = _state(event, state)
-            if event.kind == "phase" and event.data["state"] == "committed" and (n := event.data["round"]):
-                if known is None or not (known.current and known.current.n > n):
-                    known = _once_there(client, run.id, before=n + 1)  # has the metrics from this round on
-                screen.print(_committed(known, n, final="final" in event.data), soft_wrap=True)
-            for line in _lines(event, run.rounds, live=screen.is_terminal):
+            state = _state_after(event, state)
+
+            is_commit = event.kind == "phase" and event.data["state"] == "committed"
+            if is_commit and (round_n := event.data["round"]):  # round 0 only creates the first model
+                # A snapshot has the metrics from its round on, so it also serves later rounds that had ended by then.
+                if snapshot is None or not _is_past_round(snapshot, round_n):
+                    snapshot = _fetch_run_when_available(client, run.id, before=round_n + 1)
+                screen.print(_committed_round_line(snapshot, round_n, final="final" in event.data), soft_wrap=True)
+
+            for line in _event_lines(event, run.rounds, live=screen.is_terminal):
                 screen.print(line, soft_wrap=True)
             yield event, state
 
 
-def _committed(detail: RunDetail, n: int, *, final: bool) -> str:
-    """The line of round n. Its clients measured the version before it, and their training.
+def _is_past_round(detail: RunDetail, n: int) -> bool:
+    return detail.current is not None and detail.current.n > n
 
-    final: it was the final evaluation before the run got more rounds.
+
+def _committed_round_line(detail: RunDetail, n: int, *, final: bool) -> str:
+    """Return the line that announces round n with its metrics.
+
+    Its clients measured their training, which is stored with version n, and the version before it.
+
+    Args:
+        detail: The run, with the metrics of both versions.
+        n: The round. The one after the last is the final evaluation.
+        final: The round was the final evaluation before the run got more rounds, so it did not train.
     """
     run = detail.run
-    total = (
-        f"at most {run.rounds}"
-        if run.recipe.stop.patience or run.recipe.run_kind.rules.rounds_are_limit
-        else run.rounds
-    )
+    may_end_early = run.recipe.stop.patience or run.recipe.run_kind.rules.rounds_are_limit
+    total = f"at most {run.rounds}" if may_end_early else run.rounds
     parts = ["final evaluation done" if final or n > run.rounds else f"round {n} of {total} committed"]
-    for title, version, training in (("", n, True), (f"version {n - 1}: ", n - 1, False)):
-        points = [p for p in detail.metrics if p.version == version and (p.name in OF_TRAINING) == training]
-        if points and run.recipe.metrics and not (final and training):
-            parts.append(title + ", ".join(f"{p.name} {p.value:.4g}" for p in points))
+
+    if run.recipe.metrics:
+        training = [point for point in detail.metrics if point.version == n and point.name in OF_TRAINING]
+        if training and not final:
+            parts.append(_format_metrics(training))
+        evaluation = [point for point in detail.metrics if point.version == n - 1 and point.name not in OF_TRAINING]
+        if evaluation:
+            parts.append(f"version {n - 1}: {_format_metrics(evaluation)}")
     return plain("  ".join(parts))
 
 
-def _lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
-    """The output for an event; omits what the live view shows."""
+def _format_metrics(points: Sequence[MetricPoint]) -> str:
+    return ", ".join(f"{point.name} {point.value:.4g}" for point in points)
+
+
+def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
+    """Yield the line for an event that a user should know of, and nothing for any other.
+
+    Args:
+        event: An event of the run.
+        rounds: The run's number of rounds.
+        live: There is a live view, which already shows why a round waits.
+    """
     data = event.data
     round_n = event.data.get("round", 0)
     if event.kind == "phase" and "withheld" in data:
         yield "[yellow]version 0[/]: its metrics are withheld, because with its earlier ones they would reveal a site's"
     elif event.kind == "phase" and not live:
-        final = round_n > rounds or "final" in data
+        if round_n > rounds or "final" in data:
+            round_name = "final evaluation"
+        elif round_n:
+            round_name = f"round {round_n}"
+        else:
+            round_name = "first model"
         if data["state"] in ("selecting", "revealing") and data.get("reason"):
-            where = "final evaluation" if final else f"round {round_n}" if round_n else "first model"
-            yield f"{where} waits: {plain(told(event.why))}"
+            yield f"{round_name} waits: {plain(told(event.why))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):
         yield f"[yellow]{plain(data['client'])}[/]: {plain(in_words(event.why))}"
-    elif event.kind == "model" and "client" in data:
-        yield f"first model created by {plain(data['client'])}"
-    elif event.kind == "model" and "unmoved" in data:
-        yield f"[yellow]round {data['version']}[/] changed no weight: see train.precision"
-    elif event.kind == "model" and (clipped := data.get("clipped", 0.0)) > CLIPPED:
-        where = f" of {plain(names)}" if (names := clipped_tensors(data)) else ""
-        yield f"[yellow]round {data['version']}[/]: {clipped:.2%} of the values{where} were clipped"
-    elif event.kind == "model" and "capped" in data:
-        yield f"[yellow]round {data['version']}[/]: the weight of large clients was capped: see strategy.max_weight"
-    elif event.kind == "run" and (said := _pause(event)):
-        yield said
+    elif event.kind == "model" and (remark := _new_version_line(data)):
+        yield remark
+    elif event.kind == "run" and (line := _pause_or_resume_line(event)):
+        yield line
 
 
-def _pause(event: EventView) -> str:
-    """Text for pausing or resuming; empty for any other event. Starting a run names it, resuming does not."""
+def _new_version_line(data: Mapping[str, Any]) -> str:
+    """Return the first remark that applies to the data of a new version's event, or "" if none does."""
+    if "client" in data:
+        return f"first model created by {plain(data['client'])}"
+    if "unmoved" in data:
+        return f"[yellow]round {data['version']}[/] changed no weight: see train.precision"
+
+    clipped_share = data.get("clipped", 0.0)
+    if clipped_share > CLIPPED:
+        tensor_names = clipped_tensors(data)
+        of_tensors = f" of {plain(tensor_names)}" if tensor_names else ""
+        return f"[yellow]round {data['version']}[/]: {clipped_share:.2%} of the values{of_tensors} were clipped"
+    if "capped" in data:
+        return f"[yellow]round {data['version']}[/]: the weight of large clients was capped: see strategy.max_weight"
+    return ""
+
+
+def _pause_or_resume_line(event: EventView) -> str:
+    """Return the line for an event that pauses or resumes a run, and "" for any other."""
     by = plain(event.data.get("by", ""))
     reason = plain(told(event.why))
     if event.data.get("state") == "paused":
+        # Some reasons already begin with the state, as in "paused by ada".
         return f"[yellow]{reason}[/]" if event.why.code in NAMES_STATE else f"[yellow]paused: {reason}[/]"
-    if event.data.get("state") == "running" and "name" not in event.data:
+    if event.data.get("state") == "running" and "name" not in event.data:  # only the start of a run names it
         return f"resumed by {'the coordinator' if by == 'coordinator' else by}"
     return ""
 
 
-def _state(event: EventView, before: str) -> str:
+def _state_after(event: EventView, before: str) -> str:
+    """Return a run's state after an event, given its state before."""
     return event.data.get("state", before) if event.kind == "run" else before
 
 
 def log_line(event: EventView, rounds: int) -> str:
-    """One line for an event: time and text. rounds: number of the run's rounds."""
+    """Return an event's line in a log, with its local time. `rounds` is the run's number of rounds."""
     from murmur.web.text import labels
 
     sentence, tone = labels.event(event, {event.run or "": rounds})
-    colour = TONES.get(tone, "default")
+    colour = TONE_COLOURS.get(tone, "default")
     return f"[dim]{event.at.astimezone():%F %T}[/]  [{colour}]{plain(sentence)}[/]"
 
 
 @contextmanager
-def _board(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
-    """The run's live view at the bottom of a terminal, updated every second; otherwise a line for each new wait."""
+def _live_view(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
+    """Keep a run's status current while the block runs, from a thread that asks the coordinator every second.
+
+    A terminal shows the board at its bottom. Any other screen gets a line for each thing that a round waits for.
+    """
     ended = threading.Event()
-    printed = set[tuple[int, str]]()
-    view = Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) if screen.is_terminal else None
-    with view or nullcontext():
+    printed_waits = set[tuple[int, str]]()  # the round and the line
+    live = Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) if screen.is_terminal else None
 
-        def look() -> None:
-            with suppress(MurmurError):  # the coordinator may be unavailable for a while, as for the events
-                now = client.run(detail.run.id, rounds=1)
-                if view:
-                    return view.update(board(now, datetime.now(UTC)), refresh=True)
-                for line in wait_lines(now.waits):
-                    if (now.run.round, line) not in printed:
-                        printed.add((now.run.round, line))
-                        screen.print(f"waiting for {plain(line)}", soft_wrap=True)
+    def refresh() -> None:
+        with suppress(MurmurError):  # the coordinator may be unavailable for a while, as for the events
+            latest = client.run(detail.run.id, rounds=1)
+            if live:
+                return live.update(board(latest, datetime.now(UTC)), refresh=True)
+            for line in wait_lines(latest.waits):
+                if (latest.run.round, line) not in printed_waits:
+                    printed_waits.add((latest.run.round, line))
+                    screen.print(f"waiting for {plain(line)}", soft_wrap=True)
 
-        def keep_looking() -> None:
-            while not ended.wait(EVERY_S):
-                look()
+    def refresh_until_ended() -> None:
+        while not ended.wait(EVERY_S):
+            refresh()
 
-        looker = threading.Thread(target=keep_looking, daemon=True)
-        looker.start()
+    with live or nullcontext():
+        refresher = threading.Thread(target=refresh_until_ended, daemon=True)
+        refresher.start()
         try:
             yield
         finally:
             ended.set()
-            looker.join()
-        if view:
-            look()  # the final view shows the result
+            refresher.join()
+        if live:
+            refresh()  # the final view shows the result
 
 
 def board(detail: RunDetail, now: datetime) -> RenderableType:
-    """A summary of a run: rounds, remaining time, metric, epsilon, and each client of the round."""
+    """Return a run's live view: rounds, remaining time, metric, epsilon, the round's clients, and what it waits for."""
     run = detail.run
     current = detail.current
     secure = run.recipe.secure.on
-    rows: list[RenderableType] = [f"[bold]{run.id}[/]  {run.recipe.strategy.name}, {kind(run)}, {plain(standing(run))}"]
-    bar = Table.grid(padding=(0, 2))
-    bar.add_row(
+    title = f"[bold]{run.id}[/]  {run.recipe.strategy.name}, {describe_updates(run)}, {plain(standing(run))}"
+    rows: list[RenderableType] = [title]
+
+    progress_row = Table.grid(padding=(0, 2))
+    progress_row.add_row(
         ProgressBar(total=run.rounds, completed=run.round, width=40),
         f"{run.round} of {run.rounds} rounds",
-        _left(run, now),
-        f"[dim]{_phase(current)}[/]" if current and not run.over else "",
+        _describe_time_left(run, now),
+        f"[dim]{_describe_phase(current)}[/]" if current and not run.over else "",
     )
-    rows.append(bar)
-    if line := _metric(detail):
+    rows.append(progress_row)
+
+    if line := _metric_line(detail):
         rows.append(line)
     if run.privacy:
         rows.append(plain(run.privacy.text))
     if current and current.n and current.assignments and not run.over:
-        rows.append(_clients(current, secure=secure))
-    return Group(*rows, *(f"[yellow]{plain(line)}[/]" for line in wait_lines(detail.waits)))
+        rows.append(_client_table(current, secure=secure))
+    rows += [f"[yellow]{plain(line)}[/]" for line in wait_lines(detail.waits)]
+    return Group(*rows)
 
 
-def _phase(current: RoundView) -> str:
-    said = told(current.why) if current.state == "selecting" and current.reason else current.state
-    what = "first model: " if current.n == 0 else "final evaluation: " if current.kind == "evaluate" else ""
-    return what + plain(said)
+def _describe_phase(current: RoundView) -> str:
+    """Return the state of the current round, or the reason why it is still selecting clients."""
+    phase = told(current.why) if current.state == "selecting" and current.reason else current.state
+    if current.n == 0:
+        return f"first model: {plain(phase)}"
+    if current.kind == "evaluate":
+        return f"final evaluation: {plain(phase)}"
+    return plain(phase)
 
 
-def _left(run: RunView, now: datetime) -> str:
+def _describe_time_left(run: RunView, now: datetime) -> str:
+    """Estimate a run's remaining time from the mean duration of its rounds so far. Return "" if there is none."""
     if run.over or not 0 < run.round < run.rounds:
         return ""
-    left_s = (now - run.created_at).total_seconds() / run.round * (run.rounds - run.round)
+    mean_round_s = (now - run.created_at).total_seconds() / run.round
+    left_s = mean_round_s * (run.rounds - run.round)
     minutes, seconds = divmod(round(left_s), 60)
-    return f"[dim]about {minutes // 60}:{minutes % 60:02}:{seconds:02} left[/]"
+    hours, minutes = divmod(minutes, 60)
+    return f"[dim]about {hours}:{minutes:02}:{seconds:02} left[/]"
 
 
-def _metric(detail: RunDetail) -> str:
-    """The first available metric of the recipe by version, preferably accuracy."""
-    known = {point.name for point in detail.metrics}
-    name = next((n for n in ("accuracy", *detail.run.recipe.metrics) if n in known), "")
-    values = [p.value for p in sorted(detail.metrics, key=lambda p: p.version) if p.name == name]
-    return f"{plain(name)} {values[-1]:.4g}  [cyan]{sparkline(values)}[/]" if values else ""
+def _metric_line(detail: RunDetail) -> str:
+    """Return the latest value and a sparkline of accuracy, or else of the recipe's first measured metric, or ""."""
+    measured = {point.name for point in detail.metrics}
+    metric = next((name for name in ("accuracy", *detail.run.recipe.metrics) if name in measured), "")
+    points = sorted(detail.metrics, key=lambda point: point.version)
+    values = [point.value for point in points if point.name == metric]
+    return f"{plain(metric)} {values[-1]:.4g}  [cyan]{sparkline(values)}[/]" if values else ""
 
 
 def sparkline(values: Sequence[float], width: int = 40) -> str:
-    """The last `width` values as a row of bars, scaled from the lowest to the highest."""
-    shown = values[-width:]
-    low = min(shown)
-    span = max(shown) - min(shown)
-    return "".join(TICKS[round((v - low) / span * (len(TICKS) - 1)) if span else 0] for v in shown)
+    """Return the last `width` values as a row of bars, scaled from the lowest to the highest."""
+    recent = values[-width:]
+    low = min(recent)
+    span = max(recent) - low
+    tallest = len(SPARKLINE_BARS) - 1
+    heights = [round((value - low) / span * tallest) if span else 0 for value in recent]
+    return "".join(SPARKLINE_BARS[height] for height in heights)
 
 
-def _clients(current: RoundView, *, secure: bool) -> Table:
-    from murmur.web.text.labels import assignment
+def _client_table(current: RoundView, *, secure: bool) -> Table:
+    """Return a table of what the round's first clients are doing, with a progress bar for those that are training."""
+    from murmur.web.text import labels
 
     table = Table.grid(padding=(0, 2))
     assignments = current.assignments
-    for a in assignments[:SHOWN]:
-        word, tone = assignment(a, secure=secure, evaluate=current.kind == "evaluate")
-        colour = TONES.get(tone, "dim")
-        part = ProgressBar(total=a.steps, completed=a.step, width=20) if a.phase == "training" and a.steps else ""
-        table.add_row(plain(a.client), f"[{colour}]{plain(word)}[/]", part)
-    if len(assignments) > SHOWN:
-        table.add_row(f"[dim]and {len(assignments) - SHOWN} more[/]", "", "")
+    for assignment in assignments[:MAX_CLIENT_ROWS]:
+        status, tone = labels.assignment(assignment, secure=secure, evaluate=current.kind == "evaluate")
+        colour = TONE_COLOURS.get(tone, "dim")
+        progress: RenderableType = ""
+        if assignment.phase == "training" and assignment.steps:
+            progress = ProgressBar(total=assignment.steps, completed=assignment.step, width=20)
+        table.add_row(plain(assignment.client), f"[{colour}]{plain(status)}[/]", progress)
+
+    if len(assignments) > MAX_CLIENT_ROWS:
+        table.add_row(f"[dim]and {len(assignments) - MAX_CLIENT_ROWS} more[/]", "", "")
     return table
