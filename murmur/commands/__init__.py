@@ -1,1 +1,1 @@
-"""One file per command, with its name."""
+"""The commands of `murmur`. Each file or folder is named after its command."""

@@ -38,15 +38,18 @@ def get(
 
     if site and (source or licence):
         fail("--site gets the coordinator's files and license: remove --from and --license", USAGE)
+
     with exit_on_error():
         if site:
             with recorded_link(load_settings(site)) as link:
                 installed = receive_base(name, bases, link.base_file)
         else:
             installed = get_base(name, bases, source=source, licence=licence)
+
     if json_:
-        facts = {"sha256": installed.sha256, "license": installed.licence, "folder": str(installed.folder)}
-        return print_json({"name": name} | facts)
+        return print_json(
+            {"name": name, "sha256": installed.sha256, "license": installed.licence, "folder": str(installed.folder)}
+        )
     out.print(
         f"[bold]{plain(installed.folder)}[/], license {plain(installed.licence)}. For the recipe:", soft_wrap=True
     )

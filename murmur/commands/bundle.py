@@ -19,8 +19,10 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.platforms import needs_linux, other_system
 from murmur.protocol.system.task_files import copy_readable, required_modules, task_files
 
+# The optional dependencies that each kind of bundle includes, if they are installed here.
 EXTRAS = {"client": ("tables", "dp", "postgres"), "coordinator": ("postgres", "s3")}
-WEIGHTS = ["*.json", "*.txt", "*.model", "*.jinja", "*.safetensors"]  # of a model hub: no Python and no pickles
+# The files to download from a model hub: no Python and no pickles.
+MODEL_FILE_PATTERNS = ["*.json", "*.txt", "*.model", "*.jinja", "*.safetensors"]
 
 
 def bundle(
@@ -42,12 +44,14 @@ def bundle(
         raise typer.BadParameter("client or coordinator", param_hint="--for")
     if image and package:
         raise typer.BadParameter("build packages into the image, with --build-arg PACKAGES=…", param_hint="--package")
+
     with exit_on_error(), err.status("packing"):
-        size = pack(to, for_, task or [], model or [], packages=package or [], images=image or [])
-    out.print(f"[bold]{plain(to)}[/] has {size / 1e6:,.0f} MB, SHA-256 {_sha256(to)}", soft_wrap=True)
+        size_bytes = pack(to, for_, task or [], model or [], packages=package or [], images=image or [])
+
+    out.print(f"[bold]{plain(to)}[/] has {size_bytes / 1e6:,.0f} MB, SHA-256 {_sha256(to)}", soft_wrap=True)
     out.print("On the other machine, this installs it:")
-    folder = " FOLDER_OF_THE_INVITATION" if image and for_ == "client" else ""
-    out.print(f"{shell_command('tar', 'xf', to.name)} && sh murmur-{for_}/install.sh{folder}", soft_wrap=True)
+    folder_argument = " FOLDER_OF_THE_INVITATION" if image and for_ == "client" else ""
+    out.print(f"{shell_command('tar', 'xf', to.name)} && sh murmur-{for_}/install.sh{folder_argument}", soft_wrap=True)
 
 
 def pack(
@@ -59,7 +63,22 @@ def pack(
     packages: Sequence[str] = (),
     images: Sequence[str] = (),
 ) -> int:
-    """Write the bundle; returns its size in bytes. Raises OperatorError if it exists, or a part is missing."""
+    """Write a bundle as a tar file, and return its size in bytes.
+
+    A bundle has wheels or container images, the tasks and models, a software bill of materials, install.sh and
+    checksums.
+
+    Args:
+        to: The file to create.
+        kind: "client" or "coordinator".
+        tasks: Files or folders with the code of tasks.
+        models: Base models. A name that is not a path here is downloaded from Hugging Face.
+        packages: Installed packages to include in addition to Murmur's dependencies.
+        images: Container images to pack instead of wheels.
+
+    Raises:
+        OperatorError: The file exists, or a part of the bundle is missing.
+    """
     from murmur.commands.bundle_script import install_script
     from murmur.package_list import image_component, package_list, wheel_component
 
@@ -67,76 +86,114 @@ def pack(
         raise OperatorError(f"{to} already exists: delete it, or choose another name")
     if not to.parent.is_dir():
         raise OperatorError(f"there is no folder {to.parent}")
-    parts = {"tasks": task_files(tasks), "models": task_files(Path(name) for name in models if Path(name).exists())}
-    with TemporaryDirectory(dir=to.absolute().parent, prefix="murmur-bundle-") as place:
-        folder = Path(place, f"murmur-{kind}")
-        partial = Path(place, "partial.tar")
-        for name, files in parts.items():
-            if files:
-                copy_readable(files, folder / name)
+
+    local_tasks = task_files(tasks)
+    local_models = task_files(Path(name) for name in models if Path(name).exists())
+
+    # The work folder is next to `to`, so that a rename makes the complete archive appear at once.
+    with TemporaryDirectory(dir=to.absolute().parent, prefix="murmur-bundle-") as work_folder:
+        folder = Path(work_folder, f"murmur-{kind}")
+        partial_archive = Path(work_folder, "partial.tar")
+
+        if local_tasks:
+            copy_readable(local_tasks, folder / "tasks")
+        if local_models:
+            copy_readable(local_models, folder / "models")
         for name in dict.fromkeys(models):
             if not Path(name).exists():
                 _download_model(name, folder / "models" / "hub")
+
         if images:
             _save_images(images, folder / "images")
             components = [image_component(name, folder / "images" / f"{n}.tar") for n, name in enumerate(images)]
         else:
-            wheels = _make_wheels(kind, packages, required_modules(parts["tasks"]), folder / "wheels")
-            components = [*map(wheel_component, wheels)]
+            wheels = _make_wheels(kind, packages, required_modules(local_tasks), folder / "wheels")
+            components = [wheel_component(wheel) for wheel in wheels]
+
         (folder / "sbom.cdx.json").write_text(package_list(folder.name, components), encoding="utf-8")
         (folder / "install.sh").write_text(install_script(kind, images), encoding="utf-8")
-        packed = sorted(path for path in folder.rglob("*") if path.is_file())
-        sums = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in packed)
-        (folder / "SHA256SUMS").write_text("".join(sums), encoding="utf-8", errors="surrogateescape")
-        with tarfile.open(partial, "w") as tar:
+        _write_checksums(folder)
+
+        with tarfile.open(partial_archive, "w") as tar:
             tar.add(folder, folder.name)
-        partial.rename(to)
+        partial_archive.rename(to)
     return to.stat().st_size
 
 
+def _write_checksums(folder: Path) -> None:
+    """Write SHA256SUMS for all files in the folder. install.sh checks it before it installs anything."""
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    lines = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in files)
+    (folder / "SHA256SUMS").write_text("".join(lines), encoding="utf-8", errors="surrogateescape")
+
+
 def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path], folder: Path) -> list[Path]:
-    """modules: those that the tasks import, each with such a file."""
+    """Write wheels of Murmur, pip, `packages` and their dependencies as installed here, and return their paths.
+
+    Args:
+        kind: "client" or "coordinator", which selects Murmur's extras.
+        packages: Further installed packages.
+        modules: The modules that the tasks import, each with a file that imports it.
+        folder: The folder to create for the wheels.
+
+    Raises:
+        OperatorError: This is not Linux, or neither the wheels nor the standard library have one of the modules.
+    """
     from importlib.metadata import packages_distributions
 
     from murmur.installed_wheels import installed_extras, make_wheel, required
 
     if system := other_system():
         raise needs_linux("a bundle without --image", system)
+
     extras = installed_extras("murmur-fl", EXTRAS[kind])
-    if missing := ",".join(extra for extra in EXTRAS[kind] if extra not in extras):
-        err.print(plain(f"Left out, because they are not installed here: the extras {missing}"), style="yellow")
+    if missing_extras := ",".join(extra for extra in EXTRAS[kind] if extra not in extras):
+        warning = f"Left out, because they are not installed here: the extras {missing_extras}"
+        err.print(plain(warning), style="yellow")
     distributions = required(f"murmur-fl[{','.join(extras)}]", "pip", *packages)
-    providers = packages_distributions() if modules else {}
+
+    packages_by_module = packages_distributions() if modules else {}
     for module, file in sorted(modules.items()):
-        names = providers.get(module, ["NAME"])
-        if module not in sys.stdlib_module_names and not any(one.name in names for one in distributions):
-            remedy = "add" if module in providers else "add its file with --task, or install it and add"
-            raise OperatorError(f"{file} imports {module}, which the bundle would lack: {remedy} --package {names[0]}")
+        providers = packages_by_module.get(module, ["NAME"])  # NAME is a placeholder for the message
+        if module in sys.stdlib_module_names:
+            continue
+        if not any(distribution.name in providers for distribution in distributions):
+            remedy = "add" if module in packages_by_module else "add its file with --task, or install it and add"
+            raise OperatorError(
+                f"{file} imports {module}, which the bundle would lack: {remedy} --package {providers[0]}"
+            )
+
     folder.mkdir(parents=True)
-    return [make_wheel(one, folder) for one in distributions]
+    return [make_wheel(distribution, folder) for distribution in distributions]
 
 
 def _save_images(images: Sequence[str], folder: Path) -> None:
-    """Save each image from the first engine that has it."""
+    """Save the images as 0.tar, 1.tar … in a new folder, each from the first container engine that has it."""
     engines = [engine for engine in ("podman", "docker") if shutil.which(engine)]
     if not engines:
         raise OperatorError("--image needs Docker or Podman")
+
     folder.mkdir(parents=True)
     for number, image in enumerate(images):
-        tagged = image if ":" in image.rpartition("/")[2] else f"{image}:latest"  # or Docker saves every tag
+        has_tag = ":" in image.rpartition("/")[2]
+        tagged = image if has_tag else f"{image}:latest"  # otherwise Docker saves every tag
         reasons: list[str] = []
         for engine in engines:
             command = [engine, "save", "--output", str(folder / f"{number}.tar"), "--", tagged]
-            done = subprocess.run(command, capture_output=True, text=True)
-            if not done.returncode:
+            process = subprocess.run(command, capture_output=True, text=True)
+            if process.returncode == 0:
                 break
-            reasons.append(f"{engine}: " + done.stderr.strip().rpartition("\n")[2])
+            last_error_line = process.stderr.strip().rpartition("\n")[2]
+            reasons.append(f"{engine}: {last_error_line}")
         else:
             raise OperatorError(f"cannot save the image {image}; build or pull it first ({'; '.join(reasons)})")
 
 
 def _download_model(name: str, cache: Path) -> None:
-    """Write a model of Hugging Face in the layout of its cache, so that tasks can load it by name."""
+    """Download a model from Hugging Face into `cache`, in the layout of its cache, so that tasks can load it by name.
+
+    `name` was not found as a folder, so the errors allow for a mistyped path.
+    """
     try:
         from huggingface_hub import snapshot_download
         from huggingface_hub.errors import HfHubHTTPError, HFValidationError
@@ -144,19 +201,22 @@ def _download_model(name: str, cache: Path) -> None:
         raise OperatorError(
             f"there is no folder {name}; for models on Hugging Face: pip install huggingface_hub"
         ) from None
+
     try:
-        snapshot = Path(snapshot_download(name, allow_patterns=WEIGHTS))
+        snapshot = Path(snapshot_download(name, allow_patterns=MODEL_FILE_PATTERNS))
     except HFValidationError:
         raise OperatorError(f"there is no folder {name}") from None
     except (HfHubHTTPError, OSError) as error:
         raise OperatorError(f"cannot download the model {name}: {str(error).splitlines()[0]}") from None
     if not any(snapshot.rglob("*.safetensors")):
         raise OperatorError(f"{name} has no safetensors weights: convert them, and name their folder with --model")
-    files = {file.relative_to(snapshot): file for pattern in WEIGHTS for file in snapshot.rglob(pattern)}
-    model = cache / snapshot.parents[1].name
-    copy_readable(files, model / "snapshots" / snapshot.name)
-    (model / "refs").mkdir()
-    (model / "refs" / "main").write_text(snapshot.name)
+
+    # The cache has models--OWNER--NAME/snapshots/COMMIT, and refs/main names the commit.
+    files = {file.relative_to(snapshot): file for pattern in MODEL_FILE_PATTERNS for file in snapshot.rglob(pattern)}
+    model_folder = cache / snapshot.parents[1].name
+    copy_readable(files, model_folder / "snapshots" / snapshot.name)
+    (model_folder / "refs").mkdir()
+    (model_folder / "refs" / "main").write_text(snapshot.name)
 
 
 def _sha256(path: Path) -> str:

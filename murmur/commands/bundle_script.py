@@ -1,4 +1,4 @@
-"""install.sh of a bundle. It needs only a shell, and Python or a container engine."""
+"""The text of a bundle's install.sh, which needs only a shell, and Python or a container engine."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-HEAD = """\
+PREAMBLE = """\
 #!/bin/sh
 # Install Murmur from this folder, without a network: sh install.sh [FOLDER]
 set -eu
@@ -26,7 +26,7 @@ copy_files() {
     done
 }
 """
-WHEELS = """\
+INSTALL_WHEELS = """\
 python=$(command -v "python$version" || command -v python3) || fail "this bundle needs Python $version"
 found=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 [ "$found" = "$version" ] || fail "this bundle needs Python $version: create it again with Python $found"
@@ -43,7 +43,7 @@ if [ -d models/hub ]; then # Hugging Face's libraries find these models by name,
 fi
 echo "installed. Next: $to/bin/murmur $next"
 """
-IMAGES = """\
+INSTALL_IMAGES = """\
 engine=${ENGINE:-$(command -v docker || command -v podman)} || fail "this bundle needs Docker or Podman"
 number=0
 for image in $images; do
@@ -62,13 +62,19 @@ echo "installed. Next, in the folder with compose.yaml: docker compose up -d"
 
 
 def install_script(kind: str, images: Sequence[str]) -> str:
-    """The script for these images, or else for wheels of this Python and this kind of processor."""
+    """Return the script that installs these images or, without any, wheels for this Python and processor.
+
+    `kind` is "client" or "coordinator", and selects the command that the script suggests next.
+    """
     if images:
-        return HEAD + _variables(images=" ".join(images)) + IMAGES
-    command = "client enroll 'murmur://…' --name NAME" if kind == "client" else "coordinator serve"
+        return PREAMBLE + _shell_assignments(images=" ".join(images)) + INSTALL_IMAGES
+
+    next_command = "client enroll 'murmur://…' --name NAME" if kind == "client" else "coordinator serve"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    return HEAD + _variables(version=version, machine=platform.machine(), next=command) + WHEELS
+    return (
+        PREAMBLE + _shell_assignments(version=version, machine=platform.machine(), next=next_command) + INSTALL_WHEELS
+    )
 
 
-def _variables(**values: str) -> str:
+def _shell_assignments(**values: str) -> str:
     return "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())

@@ -16,11 +16,12 @@ if TYPE_CHECKING:
     from murmur.simulation.partitioning import Partition
 
 data = typer.Typer(help="Data for simulations.", no_args_is_help=True, suggest_commands=False)
-SHOWN = 12  # clients in the table; the chart shows more
+MAX_CLIENTS_IN_TABLE = 12  # the chart shows more
+MAX_CLASSES_IN_TABLE = 20  # with more, the counts by class are left out
 
 
 class Method(StrEnum):
-    """How to divide; each is a function in `murmur.simulation.partitioning`."""
+    """The ways to divide a data set. Each is a function in `murmur.simulation.partitioning`."""
 
     IID = "iid"
     DIRICHLET = "dirichlet"
@@ -32,7 +33,7 @@ class Method(StrEnum):
 
 @data.callback()
 def _group() -> None:
-    """Makes it a group, so that its only command keeps its name."""
+    """Make `data` a group, so that its only command keeps its name."""
 
 
 @data.command()
@@ -67,77 +68,106 @@ def partition(
     from murmur.simulation.partitioning import METHODS
 
     with exit_on_error():
-        values = _column(file, column, header, sheet)
-        shown = (
-            _column(file, labels, header, sheet) if labels else values if method in ("dirichlet", "shards") else None
-        )
-        if method == "group" and (empty := [row for row, value in enumerate(values) if str(value) == ""]):
-            raise OperatorError(
-                f"{len(empty)} examples have no {column}, the first is example {empty[0]}: name a client"
-            )
-        given: dict[str, Any] = {
+        values = _read_column(file, column, header, sheet)
+        # The output counts each client's examples by class, if the classes are known.
+        if labels:
+            class_labels = _read_column(file, labels, header, sheet)
+        elif method in ("dirichlet", "shards"):
+            class_labels = values
+        else:
+            class_labels = None
+
+        if method == "group":
+            ungrouped = [row for row, value in enumerate(values) if str(value) == ""]
+            if ungrouped:
+                raise OperatorError(
+                    f"{len(ungrouped)} examples have no {column}, the first is example {ungrouped[0]}: name a client"
+                )
+
+        arguments_by_method: dict[str, dict[str, Any]] = {
             "iid": {"clients": clients, "seed": seed},
             "dirichlet": {"clients": clients, "alpha": alpha, "seed": seed, "smallest": smallest},
             "shards": {"clients": clients, "per_client": per_client, "seed": seed},
             "quantity": {"clients": clients, "sigma": sigma, "seed": seed, "smallest": smallest},
             "feature": {"clients": clients, "mix": mix, "seed": seed},
             "group": {"smallest": smallest},
-        }[method]
-        about = len(values) if method in ("iid", "quantity") else values
-        found = METHODS[method](about, **given)
+        }
+        count_or_values = len(values) if method in ("iid", "quantity") else values
+        division = METHODS[method](count_or_values, **arguments_by_method[method])
+
         if plot:
-            plot.write_text(picture(found, shown))
+            plot.write_text(picture(division, class_labels))
         if save:
-            names = found.names or [str(k) for k in range(len(found))]
-            arrays: dict[str, Any] = {name: part for name, part in zip(names, found.parts, strict=True)}
-            np.savez(save, **arrays)
-        facts = found.facts(shown)
+            client_names = division.names or [str(k) for k in range(len(division))]
+            indices_by_client: dict[str, Any] = dict(zip(client_names, division.parts, strict=True))
+            np.savez(save, **indices_by_client)
+        statistics = division.facts(class_labels)
+
     if json_:
-        print_json({"described": found.described, **facts})
+        print_json({"described": division.described, **statistics})
         return
-    _print(found, shown, facts)
+    _print_partition(division, class_labels, statistics)
 
 
-def _print(found: Partition, labels: Any, facts: dict[str, float]) -> None:
-    out.print(plain(found.described))
-    counts = found.counts(labels) if labels is not None else None
+def _print_partition(division: Partition, labels: Any, statistics: dict[str, float]) -> None:
+    """Print a table of the first clients, and a summary of all.
+
+    `labels` has the class of each example, or is None. `statistics` is the result of `Partition.facts`.
+    """
+    out.print(plain(division.described))
+
+    class_counts = division.counts(labels) if labels is not None else None  # a row per client, a column per class
     rows: list[list[str]] = []
-    for k, size in list(enumerate(found.sizes.tolist()))[:SHOWN]:
-        classes = " ".join(map(str, counts[k].tolist())) if counts is not None and counts.shape[1] <= 20 else ""
-        rows.append([found.names[k] if found.names else str(k), str(size), classes])
+    for k, size in enumerate(division.sizes.tolist()[:MAX_CLIENTS_IN_TABLE]):
+        by_class = ""
+        if class_counts is not None and class_counts.shape[1] <= MAX_CLASSES_IN_TABLE:
+            by_class = " ".join(map(str, class_counts[k].tolist()))
+        client_name = division.names[k] if division.names else str(k)
+        rows.append([client_name, str(size), by_class])
     print_table("", ["client", "examples", "by class"], rows)
-    if len(found) > SHOWN:
-        out.print(f"and {len(found) - SHOWN} more clients")
-    skew = f", classes lie {facts['skew']:.2f} from the whole's mix (0: the same, 1: apart)" if "skew" in facts else ""
-    sizes = f"{facts['smallest']:.0f} to {facts['largest']:.0f} examples, median {facts['median']:.0f}"
+    if len(division) > MAX_CLIENTS_IN_TABLE:
+        out.print(f"and {len(division) - MAX_CLIENTS_IN_TABLE} more clients")
+
+    skew = ""
+    if "skew" in statistics:
+        skew = f", classes lie {statistics['skew']:.2f} from the whole's mix (0: the same, 1: apart)"
+    sizes = f"{statistics['smallest']:.0f} to {statistics['largest']:.0f} examples, median {statistics['median']:.0f}"
     out.print(f"{sizes}{skew}")
 
 
-def _column(file: Path, name: str, header: bool | None, sheet: str) -> Any:
-    """An array of the file, by name; raises OperatorError that lists the existing ones."""
+def _read_column(file: Path, name: str, header: bool | None, sheet: str) -> Any:
+    """Return an array of an .npz file, or a column of a table, by its name.
+
+    Raises:
+        OperatorError: The file can't be read, or lacks the name. The message then lists the names that it has.
+    """
     import numpy as np
 
     from murmur.protocol.errors import OperatorError
 
     if file.suffix != ".npz":
-        return _table_column(file, name, header, sheet)
+        return _read_table_column(file, name, header, sheet)
+
     try:
         with np.load(file, allow_pickle=False) as arrays:
-            there = list(arrays.files)
-            if name in there:
+            array_names = list(arrays.files)
+            if name in array_names:
                 return arrays[name]
     except OSError as error:
         raise OperatorError(f"cannot read {file}: {error.strerror or error}") from None
     except ValueError as error:
         raise OperatorError(f"{file} is not an .npz with plain arrays: {error}") from None
-    raise OperatorError(f"{file} has no {name!r}; there are {', '.join(there) or 'none'}")
+    raise OperatorError(f"{file} has no {name!r}; there are {', '.join(array_names) or 'none'}")
 
 
-def _table_column(file: Path, name: str, header: bool | None, sheet: str) -> Any:
-    """A column of a table.
+def _read_table_column(file: Path, name: str, header: bool | None, sheet: str) -> Any:
+    """Return a column of a table as an array of numbers or of text.
 
-    header: whether a row names the columns. None: it does, unless it contains a number, because it could then be an
-    example, and a wrong guess would silently lose it.
+    `header` says whether a row names the columns. If it is None, a first row with a number is refused: that row could
+    be an example, and a wrong guess would silently lose it.
+
+    Raises:
+        OperatorError: The table can't be read, its header is ambiguous, or the column is missing or has an empty cell.
     """
     import numpy as np
 
@@ -146,21 +176,28 @@ def _table_column(file: Path, name: str, header: bool | None, sheet: str) -> Any
     from murmur.tables.read import Format, read_table
     from murmur.tables.values import numbers_or_text
 
-    told = Format(sheet=sheet, header=header)
+    stated_format = Format(sheet=sheet, header=header)
     try:
-        table = read_table(file, [name], told)
+        table = read_table(file, [name], stated_format)
     except OperatorError:
-        if header is not None or (table := read_table(file)).header:
+        if header is not None:
             raise
-    names = table.there if table.header else [cells[0] for cells in table.columns.values()]
-    if header is None and (number := next(filter(is_number, names), None)):
+        # The column may be missing because the table has no names at all.
+        table = read_table(file)
+        if table.header:
+            raise
+
+    first_row = table.there if table.header else [cells[0] for cells in table.columns.values()]
+    if header is None and (number := next(filter(is_number, first_row), None)):
         raise OperatorError(
             f"the first row of {file} has the number {number}: add --header if it has column names, "
             "or --no-header if it is an example; columns are then 1, 2, 3 …"
         )
     for note in table.notes:
         err.print(f"{plain(file.name)}: {plain(note)}; indices count the other rows", soft_wrap=True)
+
     values = numbers_or_text(name, table.columns[name], table.rows)
     if None in values:
-        raise OperatorError(f"{file.name}, row {table.rows[values.index(None)]} has no {name}: complete or delete it")
+        row_number = table.rows[values.index(None)]
+        raise OperatorError(f"{file.name}, row {row_number} has no {name}: complete or delete it")
     return np.array(values)

@@ -31,10 +31,11 @@ if TYPE_CHECKING:
     from murmur.simulation import Federation
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
-MARKER = ".murmur-demo"
-DATA = "coordinator"
-STUDY_NAME, FORMULA = "heart-disease", "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
-LINK_S = 86_400.0  # validity of the last line's link: the demo runs until it is stopped
+MARKER_FILE = ".murmur-demo"  # marks a folder that the next demo may delete
+COORDINATOR_FOLDER = "coordinator"
+STUDY_NAME = "heart-disease"
+FORMULA = "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
+LINK_LIFETIME_S = 86_400.0  # of the link in the last line: the demo runs until it is stopped
 
 
 def demo(
@@ -53,15 +54,17 @@ def demo(
     """Analyze four hospitals' tables and train one model, on this machine, with a dashboard. Needs no setup."""
     if strategy not in ("fedavg", "fedprox"):
         raise typer.BadParameter("fedavg or fedprox", param_hint="--strategy")
+
     with exit_on_error():
-        Demo(folder=folder, rounds=rounds, strategy=strategy, processes=processes, secure=not plain, seed=seed).run(
-            with_study=study, stay=not exit_, as_json=json_
+        demonstration = Demo(
+            folder=folder, rounds=rounds, strategy=strategy, processes=processes, secure=not plain, seed=seed
         )
+        demonstration.run(with_study=study, stay=not exit_, as_json=json_)
 
 
 @dataclass(kw_only=True)
 class Demo:
-    """One demonstration. `run` returns when it has ended, or on Ctrl-C; all its processes end with it."""
+    """One demonstration. The attributes are the options of `murmur demo`."""
 
     folder: Path
     rounds: int
@@ -71,6 +74,15 @@ class Demo:
     seed: int
 
     def run(self, *, with_study: bool, stay: bool, as_json: bool) -> None:
+        """Start the federation, train the model, and compare it with training alone and on the pooled data.
+
+        It returns when the demo has ended, or on Ctrl-C. All its processes end with it.
+
+        Args:
+            with_study: Compute statistics and a regression before the training.
+            stay: Keep the dashboard up afterwards, until Ctrl-C.
+            as_json: Print the result as JSON, and everything else to standard error.
+        """
         from murmur.commands.coordinator.accounts import sign_in_link
         from murmur.local_federation import wait
         from murmur.protocol.evaluation.comparison import FEDERATED, Baselines
@@ -79,44 +91,53 @@ class Demo:
         started = time.monotonic()
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
         example = example_folder()
-        self.folder = self._fresh(self.folder.resolve())
-        recipe = self._recipe(example)
+        self.folder = self._create_folder(self.folder.resolve())
+        recipe = self._load_recipe(example)
+
         with (
             Children(self.folder / "logs") as children,
-            multiprocessing.get_context("spawn").Pool(1, _ignore_interrupts) as bench,
+            multiprocessing.get_context("spawn").Pool(1, _ignore_interrupts) as worker,
         ):
-            first = bench.apply_async(_first_model, (example, recipe.seed, self.folder / "first.safetensors"))
-            trained = bench.apply_async(_train_baselines, (example, recipe))
-            client, login = self._coordinator(children)
+            # The worker does everything that needs PyTorch, while the federation starts and trains.
+            first_model_file = self.folder / "first.safetensors"
+            pending_first_model = worker.apply_async(_write_first_model, (example, recipe.seed, first_model_file))
+            pending_baselines = worker.apply_async(_train_baselines, (example, recipe))
+
+            client, login = self._start_coordinator(children)
             screen.print(f"dashboard: [bold]{login}[/]  (the link works once)", soft_wrap=True)
-            self._hospitals(children, client, example, with_study)
+            self._start_hospitals(children, client, example, with_study)
             screen.print(f"{len(HOSPITALS)} hospitals enrolled, approved and online")
             if with_study:
-                self._study(children, client, example, as_json)
-            run_id = client.start_run(recipe, first.get())
+                self._run_study(children, client, example, as_json)
+
+            run_id = client.start_run(recipe, pending_first_model.get())
             self._follow(children, client, run_id, screen)
-            model = self.folder / "model.safetensors"
-            newest = client.versions(run_id)[0]
-            client.pull(newest.sha256, model)
-            models, matrix, notes = trained.get()
-            models[FEDERATED] = bench.apply(_predict, (example, recipe, model))
-            self._show(Baselines.of(models, matrix, notes), time.monotonic() - started, as_json)
+            model_file = self.folder / "model.safetensors"
+            newest_version = client.versions(run_id)[0]
+            client.pull(newest_version.sha256, model_file)
+
+            predictions, cross_site_metrics, notes = pending_baselines.get()
+            predictions[FEDERATED] = worker.apply(_predict, (example, recipe, model_file))
+            baselines = Baselines.of(predictions, cross_site_metrics, notes)
+            self._show_comparison(baselines, time.monotonic() - started, as_json)
+
             if stay:
-                link = sign_in_link(self.folder / DATA, to=f"/runs/{run_id}", lifetime_s=LINK_S)
+                link = sign_in_link(self.folder / COORDINATOR_FOLDER, to=f"/runs/{run_id}", lifetime_s=LINK_LIFETIME_S)
                 screen.print("The dashboard stays up until Ctrl-C. This link signs in once and opens the run:")
                 screen.print(f"[bold]{plain(link)}[/]", soft_wrap=True)
                 wait(children)
 
-    def _fresh(self, folder: Path) -> Path:
+    def _create_folder(self, folder: Path) -> Path:
+        """Create the demo's folder and return it. It replaces an earlier demo's folder, but never other files."""
         if folder.exists():
-            if any(folder.iterdir()) and not (folder / MARKER).exists():
+            if any(folder.iterdir()) and not (folder / MARKER_FILE).exists():
                 raise OperatorError(f"{folder} is not empty and not from a demo: choose another folder with --dir")
             shutil.rmtree(folder)
         folder.mkdir(parents=True)
-        (folder / MARKER).touch()
+        (folder / MARKER_FILE).touch()
         return folder
 
-    def _recipe(self, example: Path) -> Recipe:
+    def _load_recipe(self, example: Path) -> Recipe:
         from murmur.protocol.recipe import load_recipe
 
         changes: dict[str, Any] = {"rounds": self.rounds, "seed": self.seed, "secure__on": self.secure}
@@ -124,12 +145,14 @@ class Demo:
             changes |= {"strategy__name": "fedavg", "strategy__mu": 0.0}
         return load_recipe(example / "recipe.toml", **changes)
 
-    def _coordinator(self, children: Children) -> tuple[Client, str]:
+    def _start_coordinator(self, children: Children) -> tuple[Client, str]:
+        """Start the coordinator, and return a connection to it and a one-time sign-in link."""
         from murmur.local_federation import start_coordinator
 
-        return start_coordinator(children, self.folder / DATA, self.folder / "logs" / "coordinator.log")
+        return start_coordinator(children, self.folder / COORDINATOR_FOLDER, self.folder / "logs" / "coordinator.log")
 
-    def _hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
+    def _start_hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
+        """Give each hospital a folder with its data, enroll it and start its agent. Then wait until all are online."""
         from murmur.clients.settings import SitePolicy, TaskEntry
         from murmur.local_federation import admit, start_agent, until
         from murmur.protocol.studies import STUDY
@@ -144,6 +167,7 @@ class Demo:
                 shutil.copy(example / "data" / "study.toml", folder)
                 shutil.copy(example / "data" / "map.toml", folder)
                 tasks[STUDY_NAME] = TaskEntry(reference=f"{STUDY}{folder / 'map.toml'}")
+
             admit(
                 client,
                 folder,
@@ -154,14 +178,18 @@ class Demo:
             )
             start_agent(children, name, folder)
 
-        def online() -> bool | None:
-            self._check(children)
-            return all(v.online and (v.info.get("studies") or not with_study) for v in client.clients()) or None
+        def all_online() -> bool | None:
+            self._require_alive(children)
+            for hospital in client.clients():
+                is_ready = hospital.online and (hospital.info.get("studies") or not with_study)
+                if not is_ready:
+                    return None  # `until` keeps waiting only for None
+            return True
 
-        until(online, "the hospitals did not come online")
+        until(all_online, "the hospitals did not come online")
 
-    def _study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
-        """What `murmur study publish`, `stats` and `fit` do."""
+    def _run_study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
+        """Publish the example's study, and show its statistics and a regression, as the `murmur study` commands do."""
         from murmur.commands.study.show import show_result
         from murmur.studies import plan
         from murmur.study_results import RegressionResult
@@ -170,41 +198,48 @@ class Demo:
         dictionary = load_study(example / "data" / "study.toml")
         plot = self.folder / "forest.svg"
         study = client.publish_study(dictionary.name, dictionary.values)
+
         with redirect_stdout(sys.stderr if as_json else sys.stdout):
             for analysis in (plan.statistics(dictionary), plan.regression(dictionary, FORMULA)):
                 run_id = study.start(analysis)
                 out.print(f"\n[bold]{analysis.kind.capitalize()} from masked sums[/]")
                 self._follow(children, client, run_id, Console(quiet=True))
-                show_result(result := study.result(run_id))
+                result = study.result(run_id)
+                show_result(result)
                 if isinstance(result, RegressionResult):
                     result.to_csv(self.folder / "regression.csv")
                     result.plot(plot)
             out.print(f"forest plot: {plain(plot)}\n\n[bold]Training a PyTorch model[/]", soft_wrap=True)
 
     def _follow(self, children: Children, client: Client, run_id: str, screen: Console) -> None:
+        """Show a run until it ends. Exit with an error if it does not finish, or if a process of the demo dies."""
         from murmur.commands.run.watch import follow
 
         state = "running"
-        for _event, after in follow(client, client.run(run_id), screen):
-            state = after
-            self._check(children)
+        for _event, new_state in follow(client, client.run(run_id), screen):
+            state = new_state
+            self._require_alive(children)
+
         if state != "finished":
             reason = client.run(run_id).run.reason
             fail(f"the run is {state}: {reason}; the logs are in {self.folder / 'logs'}", FAILED)
 
-    def _check(self, children: Children) -> None:
-        if dead := children.dead():
-            raise OperatorError(f"a process of the demo ended with code {dead[0]}; see {self.folder / 'logs'}")
+    def _require_alive(self, children: Children) -> None:
+        if exit_codes := children.dead():
+            raise OperatorError(f"a process of the demo ended with code {exit_codes[0]}; see {self.folder / 'logs'}")
 
-    def _report(self, baselines: Baselines, seconds: float) -> dict[str, Any]:
-        columns = {"local": "alone", "pooled": "pooled", "federated": "federated"}
-        rows = {
-            name: {kind: round(one.metrics[model]["accuracy"].value, 4) for kind, model in columns.items()}
-            for name, one in baselines.clients.items()
-        }
+    def _json_report(self, baselines: Baselines, seconds: float) -> dict[str, Any]:
+        """Return the output of --json: the accuracy of the three models at each hospital, and the demo's settings."""
+        models = {"local": "alone", "pooled": "pooled", "federated": "federated"}  # by their key in the JSON
+        accuracies: dict[str, dict[str, float]] = {}
+        for name, hospital in baselines.clients.items():
+            accuracies[name] = {
+                key: round(hospital.metrics[model]["accuracy"].value, 4) for key, model in models.items()
+            }
+
         return {
-            "hospitals": rows,
-            "mean": {kind: round(baselines.mean(model, "accuracy"), 4) for kind, model in columns.items()},
+            "hospitals": accuracies,
+            "mean": {key: round(baselines.mean(model, "accuracy"), 4) for key, model in models.items()},
             "baselines": baselines.model_dump(mode="json"),
             "seconds": round(seconds, 2),
             "rounds": self.rounds,
@@ -213,21 +248,22 @@ class Demo:
             "processes": self.processes,
         }
 
-    def _show(self, baselines: Baselines, seconds: float, as_json: bool) -> None:
+    def _show_comparison(self, baselines: Baselines, seconds: float, as_json: bool) -> None:
         from murmur.commands.model.evaluate import print_section
         from murmur.web.paper.comparison import baselines_section
 
-        kind = "secure aggregation" if self.secure else "no masking"
-        title = f"Each hospital alone, all data pooled, and federated: {self.strategy}, {self.rounds} rounds, {kind}"
+        masking = "secure aggregation" if self.secure else "no masking"
+        title = f"Each hospital alone, all data pooled, and federated: {self.strategy}, {self.rounds} rounds, {masking}"
         with redirect_stdout(sys.stderr if as_json else sys.stdout):
-            print_section(replace(baselines_section(baselines, "accuracy", matrix=False), title=title))
+            section = baselines_section(baselines, "accuracy", matrix=False)
+            print_section(replace(section, title=title))
             out.print(f"{seconds:.0f} s", style="dim")
         if as_json:
-            print_json(self._report(baselines, seconds))
+            print_json(self._json_report(baselines, seconds))
 
 
 def example_folder() -> Path:
-    """The hospitals' example: next to the package in a clone, inside it when installed."""
+    """Return the folder of the hospitals' example: next to the package in a clone, inside it when installed."""
     package = Path(__file__).resolve().parents[1]
     for root in (package.parent, package):
         if (root / "examples" / "hospitals" / "task.py").exists():
@@ -240,7 +276,7 @@ def _ignore_interrupts() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
-def _first_model(example: Path, seed: int, path: Path) -> Path:
+def _write_first_model(example: Path, seed: int, path: Path) -> Path:
     from murmur.clients.engine.state import initial_model
     from murmur.clients.task import load_task
 
@@ -250,7 +286,7 @@ def _first_model(example: Path, seed: int, path: Path) -> Path:
 
 
 @cache
-def _federation(example: Path, seed: int) -> Federation:
+def _load_federation(example: Path, seed: int) -> Federation:
     import torch
 
     from murmur.simulation import find_federation
@@ -262,10 +298,10 @@ def _federation(example: Path, seed: int) -> Federation:
 def _train_baselines(example: Path, recipe: Recipe) -> Any:
     from murmur.simulation.baselines import train_baselines
 
-    return train_baselines(_federation(example, recipe.seed), recipe)
+    return train_baselines(_load_federation(example, recipe.seed), recipe)
 
 
 def _predict(example: Path, recipe: Recipe, model: Path) -> Any:
     from murmur.simulation.baselines import predict_at_clients
 
-    return predict_at_clients(_federation(example, recipe.seed), recipe, model)
+    return predict_at_clients(_load_federation(example, recipe.seed), recipe, model)

@@ -2,7 +2,8 @@
 
     python -m murmur.commands.demo_containers HOST FOLDER
 
-HOST is the coordinator as the hospitals reach it, FOLDER what they read: each one's invitation and data, and the task.
+HOST is the coordinator's name as the hospitals reach it. FOLDER is shared with them, and gets each hospital's
+invitation and data, and the task.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from murmur.protocol.errors import MurmurError
 from murmur.protocol.joining import parse_join
 from murmur.protocol.recipe import load_recipe
 
-START_S = 300.0  # for the first start of the database and the coordinator
-PAUSE_S = 1.0  # between two looks at the hospitals
+START_TIMEOUT_S = 300.0  # for the first start of the database and the coordinator
+POLL_INTERVAL_S = 1.0
 
 
 def main(host: str, folder: Path) -> None:
@@ -34,56 +35,68 @@ def main(host: str, folder: Path) -> None:
 
 
 def connect(host: str) -> Client:
-    """Wait until the coordinator answers; raises the last error if it does not."""
+    """Wait until the coordinator answers, and return a connection to it. Raise the last error if it never does."""
     settings = Settings.read()
-    deadline = time.monotonic() + START_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     ca = str(settings.data / "tls" / "ca.pem")
     while True:
         try:
-            # operator.json has the paths and addresses of the coordinator's container
+            # Only the token is taken from operator.json, whose paths and addresses are those of another container.
             access = Access(url=f"https://{host}:{settings.port}", token=find_access(settings.data).token, ca=ca)
-            with Client(access) as client:
-                client.clients()
+            with Client(access) as probe:
+                probe.clients()
             return Client(access)
         except MurmurError:
             if time.monotonic() > deadline:
                 raise
-            time.sleep(PAUSE_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def invite(client: Client, host: str, folder: Path) -> None:
-    """Write each hospital's invitation, unless it is enrolled, its data, and the task's files."""
+    """Write the task's files and each hospital's data to `folder`, and an invitation for each one not yet enrolled."""
     example = example_folder()
-    known = {view.id for view in client.clients()}
+    enrolled = {view.id for view in client.clients()}
     for file in (*example.glob("*.py"), example / "recipe.toml"):
         shutil.copy(file, folder)
+
     for name in HOSPITALS:
         (folder / name).mkdir(exist_ok=True)
         shutil.copy(example / "data" / f"processed.{name}.data", folder / name / "patients.csv")
-        if name not in known:
-            join = dataclasses.replace(parse_join(client.invite(name).join), host=host)
+        if name not in enrolled:
+            invitation = client.invite(name)
+            join = dataclasses.replace(parse_join(invitation.join), host=host)
             (folder / name / "join").write_text(str(join))
     out.print(f"{len(HOSPITALS)} hospitals are invited")
 
 
 def train(client: Client, folder: Path) -> int:
-    """Wait for the hospitals, approve them, and start the demo's run unless there is one; returns the exit code."""
+    """Wait for the hospitals, approve them, and follow the demo's run, which is started unless it exists.
+
+    Returns:
+        The exit code: 0 if the run finished.
+    """
     from murmur.commands.run.report import beginning
     from murmur.commands.run.watch import watch
 
-    while not {*HOSPITALS} <= {view.id for view in client.clients()}:
-        time.sleep(PAUSE_S)
+    while not set(HOSPITALS) <= {view.id for view in client.clients()}:
+        time.sleep(POLL_INTERVAL_S)
+
     for view in client.clients():
         if view.id in HOSPITALS and view.state == "pending":
             client.approve(view.id)
             out.print(f"{plain(view.id)} is approved")
+
     while not all(view.online for view in client.clients() if view.id in HOSPITALS):
-        time.sleep(PAUSE_S)
-    if found := client.runs(search="heart"):
-        return watch(client, found[0].id, as_json=False)
+        time.sleep(POLL_INTERVAL_S)
+
+    if earlier_runs := client.runs(search="heart"):
+        return watch(client, earlier_runs[0].id, as_json=False)
+
     options = {"data": str(folder / HOSPITALS[0] / "patients.csv")}
-    with beginning(f"{folder}/task.py:Heart", options, load_recipe(folder / "recipe.toml"), None) as (model, recipe):
-        return watch(client, client.start_run(recipe, model), as_json=False)
+    recipe = load_recipe(folder / "recipe.toml")
+    with beginning(f"{folder}/task.py:Heart", options, recipe, None) as (first_model, completed_recipe):
+        run_id = client.start_run(completed_recipe, first_model)
+        return watch(client, run_id, as_json=False)
 
 
 if __name__ == "__main__":

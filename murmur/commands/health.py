@@ -11,7 +11,7 @@ from murmur.commands.client.consent import HERE, Site
 from murmur.output import exit_on_error, out, plain
 from murmur.protocol.errors import Unavailable
 
-ANSWER_S = 10.0
+TIMEOUT_S = 10.0
 
 
 def coordinator_health(
@@ -19,7 +19,7 @@ def coordinator_health(
 ) -> None:
     """Check that the coordinator on this machine answers and is ready. Exit code 4 if not."""
     with exit_on_error():
-        out.print(plain(ready(data)))
+        out.print(plain(check_readiness(data)))
 
 
 def client_health(directory: Site = HERE) -> None:
@@ -27,14 +27,18 @@ def client_health(directory: Site = HERE) -> None:
     from murmur.commands.client.site import running
 
     with exit_on_error():
-        process = running(directory)
-        if process is None:
+        pid = running(directory)
+        if pid is None:
             raise Unavailable(f"no agent is running in {directory}")
-        out.print(f"running, process {process}")
+        out.print(f"running, process {pid}")
 
 
-def ready(data: Path | None) -> str:
-    """What a coordinator says of itself; raises Unavailable if it does not answer or isn't ready."""
+def check_readiness(data: Path | None) -> str:
+    """Ask the coordinator whether it is ready, and return a line that says so.
+
+    Raises:
+        Unavailable: It does not answer, or is not ready.
+    """
     import ssl
 
     import httpx
@@ -45,12 +49,13 @@ def ready(data: Path | None) -> str:
     url = access.local or access.url
     try:
         context = ssl.create_default_context(cafile=access.ca or None)
-        with httpx.Client(verify=context, timeout=ANSWER_S, trust_env=False) as http:
-            # an operator's own certificate has only the public name
-            answer = http.get(f"{url}/healthz/ready", extensions={"sni_hostname": httpx.URL(access.url).host})
-        troubles = answer.json()["troubles"]
+        with httpx.Client(verify=context, timeout=TIMEOUT_S, trust_env=False) as http:
+            # The URL may be a local one, but a certificate that the operator supplied has only the public name.
+            response = http.get(f"{url}/healthz/ready", extensions={"sni_hostname": httpx.URL(access.url).host})
+        troubles = response.json()["troubles"]
     except (httpx.HTTPError, OSError, ValueError, KeyError, TypeError) as error:
         raise Unavailable(f"{url} cannot be reached: {error or type(error).__name__}") from None
-    if troubles or answer.status_code != 200:
-        raise Unavailable(f"{url} is not ready: {'; '.join(map(str, troubles)) or answer.status_code}")
+
+    if troubles or response.status_code != 200:
+        raise Unavailable(f"{url} is not ready: {'; '.join(map(str, troubles)) or response.status_code}")
     return f"{url} is ready"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 images = typer.Typer(help="Plan the segmentation of 3D scans.", no_args_is_help=True, suggest_commands=False)
 
-MOST_VOXELS = 128**3  # of a patch
+MAX_PATCH_VOXELS = 128**3
 AXES = ("left to right", "back to front", "foot to head")
 
 
@@ -37,21 +37,23 @@ def describe(
     from murmur.study_results import download
 
     with exit_on_error(), connected(data) as client:
-        run = start_describing(client, recipe := load_recipe(file))
-        if watch(client, run, as_json=False, started=True):
+        recipe = load_recipe(file)
+        run_id = start_describing(client, recipe)
+        exit_code = watch(client, run_id, as_json=False, started=True)
+        if exit_code:
             raise typer.Exit(FAILED)
-        result = download(client, client.version(run).sha256)
-        quartiles = [[float(f"{value:.2g}") for value in row] for row in result["quartiles"].tolist()]
-        channels: Any = recipe.task_options["channels"]
-        names = [f"{figure}, {axis} (mm)" for figure in ("spacing", "size") for axis in AXES]
-        names += [f"{name} under the mask, {end}" for name in channels for end in ("low", "high")]
-        rows = [(name, *(f"{value:g}" for value in row)) for name, row in zip(names, quartiles, strict=True)]
-        print_table(f"The scans of {int(result['people'])} people", ("", "25 %", "median", "75 %"), rows)
+
+        summary = download(client, client.version(run_id).sha256)
+        quartiles = [_round_to_two_digits(row) for row in summary["quartiles"].tolist()]
+        rows = _quartile_rows(quartiles, recipe.task_options["channels"])
+        print_table(f"The scans of {int(summary['people'])} people", ("", "25 %", "median", "75 %"), rows)
+
         plan = propose([median for _, median, _ in quartiles])
         typer.echo(tomlkit.dumps({"model": plan}))
         if write:
-            document: Any = tomlkit.parse(file.read_text("utf-8-sig"))
-            document["model" if "model" in document else "task_options"].update(plan)
+            document: Any = tomlkit.parse(file.read_text("utf-8-sig"))  # tomlkit keeps the recipe's comments
+            table_name = "model" if "model" in document else "task_options"  # two names for the same table
+            document[table_name].update(plan)
             file.write_text(tomlkit.dumps(document), "utf-8")
     out.print(f"The plan is in {plain(file)}." if write else "Add the plan to the recipe, or use --write.")
 
@@ -62,40 +64,81 @@ def _group() -> None:
 
 
 def start_describing(client: Client, recipe: Recipe) -> str:
-    """Start the masked sum at the sites that would train, and return the run's id."""
+    """Start a run that describes the scans of the sites that would train with this recipe, and return its id.
+
+    The run has one round, a masked sum of histograms. It needs no model, so it starts from an empty one.
+
+    Raises:
+        OperatorError: The recipe lacks its classes or channels, or too few sites have its task.
+    """
     from murmur.protocol.recipe import parse_recipe
     from murmur.protocol.run_kinds import SCANS
     from murmur.protocol.studies import FEWEST_SITES
     from murmur.protocol.tensors import Layout, write_file
 
-    names: dict[str, Any] = {key: recipe.task_options.get(key) for key in ("classes", "channels")}
-    if not all(value and isinstance(value, list | tuple) for value in names.values()):
+    labels: dict[str, Any] = {key: recipe.task_options.get(key) for key in ("classes", "channels")}
+    if not all(names and isinstance(names, list | tuple) for names in labels.values()):
         raise OperatorError('the recipe needs [model] with lists such as classes = ["liver"] and channels = ["CT"]')
-    able = [one.id for one in client.clients() if one.state == "active" and recipe.task in one.info.get("tasks", ())]
-    if len(sites := recipe.cohort.among(able)) < FEWEST_SITES:
+
+    sites_with_task = [
+        site.id for site in client.clients() if site.state == "active" and recipe.task in site.info.get("tasks", ())
+    ]
+    sites = recipe.cohort.among(sites_with_task)
+    if len(sites) < FEWEST_SITES:
         raise OperatorError(f"a masked sum needs {FEWEST_SITES} approved sites with the task {recipe.task}")
-    values = recipe.model_dump(include={"task", "task_sha256"}) | {
+
+    run_settings = recipe.model_dump(include={"task", "task_sha256"}) | {
         "name": "scans-plan",
         "description": "Quartiles of the spacing, size and intensity of scans",
         "rounds": 1,
         "metrics": [],
-        "task_options": names | {"describe": True},
+        "task_options": labels | {"describe": True},
         "cohort": {"min": len(sites), "clients": sites},
-        "strategy": {"name": SCANS, "options": {"channels": len(names["channels"])}},
+        "strategy": {"name": SCANS, "options": {"channels": len(labels["channels"])}},
     }
     with tempfile.TemporaryDirectory() as folder:
-        write_file(empty := Path(folder) / "model.safetensors", {}, Layout(()))
-        return client.start_run(parse_recipe(values), empty)
+        empty_model = Path(folder) / "model.safetensors"
+        write_file(empty_model, {}, Layout(()))
+        return client.start_run(parse_recipe(run_settings), empty_model)
 
 
 def propose(medians: list[float]) -> dict[str, Any]:
-    """A plan for the median spacing, size and intensity. Its patch covers the median scan, up to MOST_VOXELS."""
+    """Return a plan for the task `volumes`, whose patch covers the median scan, up to MAX_PATCH_VOXELS.
+
+    Args:
+        medians: The spacing along the three axes and the size along them, both in mm, followed by the low and the
+            high intensity of each channel.
+
+    Returns:
+        Settings for the recipe's [model]: these medians, the patch in voxels, and the width of each U-Net level.
+    """
     spacing = medians[:3]
     size = medians[3:6]
-    patch = [8 * math.ceil(mm / step / 8) for mm, step in zip(size, spacing, strict=True)]
-    while math.prod(patch) > MOST_VOXELS:
-        patch[max(range(3), key=lambda axis: (patch[axis] - 8) * spacing[axis])] -= 8
+    intensity = medians[6:]
+
+    # The sides are multiples of 8 voxels. While the patch is too large, shorten the side that stays longest in mm.
+    patch = [8 * math.ceil(size_mm / spacing_mm / 8) for size_mm, spacing_mm in zip(size, spacing, strict=True)]
+    while math.prod(patch) > MAX_PATCH_VOXELS:
+        longest_axis = max(range(3), key=lambda axis: (patch[axis] - 8) * spacing[axis])
+        patch[longest_axis] -= 8
+
+    # Each level halves the resolution, so sides of 32 voxels or more are rounded down to a multiple of 2**levels.
     levels = 2 if max(patch) <= 64 else 4
-    patch = [n if n < 32 else n - n % 2**levels for n in patch]
+    patch = [side if side < 32 else side - side % 2**levels for side in patch]
     widths = [16 * 2**level for level in range(levels + 1)]
-    return {"spacing": spacing, "size": size, "intensity": medians[6:], "patch": patch, "widths": widths}
+    return {"spacing": spacing, "size": size, "intensity": intensity, "patch": patch, "widths": widths}
+
+
+def _round_to_two_digits(values: list[float]) -> list[float]:
+    """Round each value to two significant digits."""
+    return [float(f"{value:.2g}") for value in values]
+
+
+def _quartile_rows(quartiles: list[list[float]], channels: Any) -> list[tuple[str, ...]]:
+    """Return a table row for each measure of the scans: its name and its three quartiles."""
+    names = [f"{measure}, {axis} (mm)" for measure in ("spacing", "size") for axis in AXES]
+    names += [f"{channel} under the mask, {end}" for channel in channels for end in ("low", "high")]
+    rows: list[tuple[str, ...]] = []
+    for name, values in zip(names, quartiles, strict=True):
+        rows.append((name, *(f"{value:g}" for value in values)))
+    return rows

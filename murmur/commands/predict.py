@@ -32,13 +32,17 @@ def predict(
     data: Data = None,
 ) -> None:
     """Write a model's predictions for a table or a folder. The data stays on this machine."""
+    # A task's model predicts with the task's own `predict` method. A file without --task or --recipe, and a version
+    # whose task is unknown, are taken for a study's model.
     if task or recipe or not version.endswith(".safetensors"):
-        with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
-            if tuned.reference or recipe:
+        with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as trained:
+            if trained.reference or recipe:
                 if to.resolve() == table.resolve():
                     fail("--out would overwrite the data: choose another name")
-                write, network = tuned.hook("predict")
-                return out.print(plain(write(network, table, to)), soft_wrap=True)
+                write_predictions, network = trained.hook("predict")
+                summary = write_predictions(network, table, to)
+                return out.print(plain(summary), soft_wrap=True)
+
     from murmur.commands.study.runs import find_result
     from murmur.commands.table import show_how_to_confirm
     from murmur.study_results import SavedModel
@@ -48,9 +52,13 @@ def predict(
         model = find_result(version, data)
         if not isinstance(model, SavedModel):
             fail("this version has statistics, which can't predict: use one from murmur study fit")
-        rows, missing = model.predict(table, to, mapping=map_)
-    lost = f", {missing} of them without a prediction: see the column missing" if missing else ""
-    out.print(f"[bold]{plain(to)}[/] has {rows} rows{lost}", soft_wrap=True)
-    out.print(f"The model predicts {'the risk of ' * bool(model.event)}{plain(model.target)}.", soft_wrap=True)
+        row_count, unpredicted_count = model.predict(table, to, mapping=map_)
+
+    summary = f"[bold]{plain(to)}[/] has {row_count} rows"
+    if unpredicted_count:
+        summary += f", {unpredicted_count} of them without a prediction: see the column missing"
+    out.print(summary, soft_wrap=True)
+    risk_of = "the risk of " if model.event else ""
+    out.print(f"The model predicts {risk_of}{plain(model.target)}.", soft_wrap=True)
     if map_:
         show_how_to_confirm(map_, load_mapping(map_))

@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -20,7 +20,15 @@ recipe = typer.Typer(
     help="Write and check recipes: the settings of a run as a TOML file.", no_args_is_help=True, suggest_commands=False
 )
 
-WIDTH = 112  # maximum length of a recipe's line, including the comment
+MAX_LINE_WIDTH = 112  # of a setting and its comment together; a longer comment gets its own line
+
+
+class Problem(NamedTuple):
+    """A mistake in a recipe's file. `line` is None and `key` is empty if they are unknown."""
+
+    line: int | None
+    key: str
+    message: str
 
 
 @recipe.command("new")
@@ -37,6 +45,7 @@ def new_recipe(
     text = template(name or task, task)
     if str(path) == "-":
         return typer.echo(text, nl=False)
+
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     except FileExistsError:
@@ -57,17 +66,19 @@ def check_recipe(
     json_: Json = False,
 ) -> None:
     """Find all mistakes in a recipe, with line numbers. Exit code 1 if there are any."""
-    found = problems(path, parse_values(set_))
+    problems = find_problems(path, parse_values(set_))
     if json_:
-        print_json(
-            {"ok": not found, "problems": [{"line": line, "key": key, "said": said} for line, key, said in found]}
-        )
-    elif not found:
+        entries = [{"line": line, "key": key, "said": message} for line, key, message in problems]
+        print_json({"ok": not problems, "problems": entries})
+    elif not problems:
         out.print(f"{plain(path)} can be run")
-    for line, key, said in () if json_ else found:
-        where = f"{path}:{line}" if line else str(path)
-        err.print(f"[bold]{plain(where)}[/]  " + plain(f"{key}: {said}" if key else said), soft_wrap=True)
-    if found:
+    else:
+        for line, key, message in problems:
+            location = f"{path}:{line}" if line else str(path)
+            explanation = f"{key}: {message}" if key else message
+            err.print(f"[bold]{plain(location)}[/]  {plain(explanation)}", soft_wrap=True)
+
+    if problems:
         raise typer.Exit(FAILED)
 
 
@@ -78,53 +89,74 @@ def schema_of_recipes() -> None:
 
 
 def schema() -> str:
-    """The JSON schema of recipes, for docs/recipe.schema.json."""
+    """Return the JSON schema of recipes, for docs/recipe.schema.json."""
     from murmur.protocol.recipe import Recipe
 
-    head = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
-    whole: dict[str, Any] = head | Recipe.model_json_schema() | {"title": "Murmur recipe"}
-    whole["properties"]["model"] = whole["properties"]["task_options"] | {"title": "Model"}
-    return json.dumps(whole, indent=2) + "\n"
+    dialect = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
+    document: dict[str, Any] = dialect | Recipe.model_json_schema() | {"title": "Murmur recipe"}
+    # [model] is another name for [task_options].
+    document["properties"]["model"] = document["properties"]["task_options"] | {"title": "Model"}
+    return json.dumps(document, indent=2) + "\n"
 
 
 def template(name: str, task: str) -> str:
-    """A recipe's text: required settings, and every other one as a comment."""
+    """Return the text of a new recipe: its name and task, and every other setting as a comment."""
     from murmur.protocol.recipe import Recipe
     from murmur.protocol.system import toml
 
-    given = {"name": toml.value(name), "task": toml.value(task)}
-    return "\n".join(_lines(Recipe, "", given)) + "\n"
+    required = {"name": toml.value(name), "task": toml.value(task)}
+    return "\n".join(_template_lines(Recipe, "", required)) + "\n"
 
 
-def _lines(model: type[BaseModel], table: str, given: dict[str, str]) -> Iterator[str]:
+def _template_lines(model: type[BaseModel], table: str, chosen: dict[str, str]) -> Iterator[str]:
+    """Yield the TOML lines of a model's settings with their explanations, followed by those of its subtables.
+
+    Args:
+        model: The recipe, or one of its sections.
+        table: The dotted name of the model's table; empty for the recipe itself.
+        chosen: Values as TOML, by setting. All other settings are commented out, with their default.
+    """
     from pydantic import BaseModel
 
     from murmur.protocol.system import toml
 
-    inner: list[tuple[str, type[BaseModel]]] = []
+    subtables: list[tuple[str, type[BaseModel]]] = []
     for name, field in model.model_fields.items():
-        kind = field.annotation
-        said = field.description or ""
-        if isinstance(kind, type) and issubclass(kind, BaseModel):
-            inner.append((f"{table}.{name}" if table else name, kind))
-        elif name in given:
-            yield from explained(f"{name} = {given[name]}", said)
+        field_type = field.annotation
+        description = field.description or ""
+        if isinstance(field_type, type) and issubclass(field_type, BaseModel):
+            dotted_name = f"{table}.{name}" if table else name
+            subtables.append((dotted_name, field_type))
+        elif name in chosen:
+            yield from explained(f"{name} = {chosen[name]}", description)
         else:
-            yield from explained(f"# {name} = {toml.value(field.get_default(call_default_factory=True))}", said)
-    for name, kind in inner:
-        meaning = (kind.__doc__ or "").strip().splitlines()
-        yield from ("", *explained(f"[{name}]", meaning[0] if meaning else ""), *_lines(kind, name, {}))
+            default = field.get_default(call_default_factory=True)
+            yield from explained(f"# {name} = {toml.value(default)}", description)
+
+    for dotted_name, section in subtables:
+        docstring_lines = (section.__doc__ or "").strip().splitlines()
+        summary = docstring_lines[0] if docstring_lines else ""
+        yield ""
+        yield from explained(f"[{dotted_name}]", summary)
+        yield from _template_lines(section, dotted_name, {})
 
 
 def explained(line: str, meaning: str) -> Iterator[str]:
-    """A line followed by its explanation, or preceded by it if that is long."""
-    if len(line) + len(meaning) > WIDTH:
+    """Yield a line of TOML with its meaning as a comment: at its end, or above it if the two are too long."""
+    if len(line) + len(meaning) > MAX_LINE_WIDTH:
         yield f"# {meaning}"
-    yield line if not meaning or len(line) + len(meaning) > WIDTH else f"{line:<32}  # {meaning}"
+        yield line
+    elif meaning:
+        yield f"{line:<32}  # {meaning}"
+    else:
+        yield line
 
 
-def problems(path: Path, changes: dict[str, Any]) -> list[tuple[int | None, str, str]]:
-    """All errors in a recipe's file: the line if known, the key, and advice."""
+def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
+    """Return all mistakes in a recipe's file, after applying `changes`, whose keys are dotted names such as train.lr.
+
+    The command exits if the file can't be read.
+    """
     from pydantic import ValidationError
 
     from murmur.protocol.errors import OperatorError
@@ -135,17 +167,20 @@ def problems(path: Path, changes: dict[str, Any]) -> list[tuple[int | None, str,
     try:
         text = toml.decode(path.read_bytes())
     except (OSError, ValueError) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        fail(f"cannot read {path}: {why}", USAGE)
+        reason = error.strerror if isinstance(error, OSError) else error
+        fail(f"cannot read {path}: {reason}", USAGE)
+
     try:
         values = toml.parse(text)
     except ValueError as error:
-        return [(None, "", f"Invalid TOML: {error}")]
-    values.pop("tune", None)
+        return [Problem(None, "", f"Invalid TOML: {error}")]
+
+    values.pop("tune", None)  # only `murmur tune` reads this table
+    overrides = {key.replace(".", "__"): value for key, value in changes.items()}
     try:
-        Recipe.model_validate(changed(values, {key.replace(".", "__"): value for key, value in changes.items()}))
+        Recipe.model_validate(changed(values, overrides))
     except ValidationError as error:
-        return [(line_of(text, m.path), m.key, m.said) for m in mistakes(error, Recipe)]
+        return [Problem(line_of(text, mistake.path), mistake.key, mistake.said) for mistake in mistakes(error, Recipe)]
     except OperatorError as error:
-        return [(None, "", error.detail)]
+        return [Problem(None, "", error.detail)]
     return []

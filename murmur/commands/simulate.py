@@ -22,7 +22,11 @@ if TYPE_CHECKING:
     from murmur.simulation.run_store import RunStore, Versions
     from murmur.simulation.worlds.settings import World
 
-LAST = "last"  # instead of a run's id
+LAST = "last"  # for --resume, instead of a run's id
+# The arguments that a resumed run takes from its stored call.
+RESUMED_ARGUMENTS = ("clients", "options", "backend", "workers", "ray", "world", "test", "init", "baselines")
+MAX_TABLE_ROWS = 30  # a longer table of versions is sampled
+SAMPLED_ROWS = 20
 
 
 @exit_on_error()
@@ -93,59 +97,81 @@ def simulate(
         raise typer.BadParameter("real, ideal or off", param_hint="--secure")
     if not target and not resume:
         raise typer.BadParameter("name what to simulate, or use --resume RUN", param_hint="TARGET")
+
     options = parse_values(option)
-    data = (data or Path(os.environ.get("MURMUR_DATA", "murmur-data"))) if store else None
+    if not store:
+        data = None
+    elif data is None:
+        data = Path(os.environ.get("MURMUR_DATA", "murmur-data"))
     versions: Versions = "all" if all_versions else "newest"
-    test = {
+    test_options = {
         "clients": test_clients,
         "task": test_task,
         "every": test_every,
         "patience": patience,
         "metric": test_metric,
     }
-    there, changes = _world(world, parse_changes(set_))
-    if plot is not None and there is None and not resume:
+    simulated_world, recipe_changes = _load_world(world, parse_changes(set_))
+    if plot is not None and simulated_world is None and not resume:
         raise OperatorError("--plot needs --world")
-    if changes and secure is not None:  # a recipe is validated as a whole, including masks
-        changes = {"secure__on": secure != "off"} | changes
-    given: dict[str, Any] = {"clients": clients, "options": options, "backend": backend, "workers": workers, "ray": ray}
-    if tested := _test(test):
-        given["test"] = tested
-    given |= ({"init": str(init.resolve())} if init else {}) | ({"baselines": True} if baselines else {})
-    given["world"] = there.model_dump(mode="json", exclude_defaults=True) if there else None
-    changed: dict[str, Any] = {"rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure}
+    if recipe_changes and secure is not None:  # a recipe is validated as a whole, including masks
+        recipe_changes = {"secure__on": secure != "off"} | recipe_changes
+
+    # The arguments of the simulation are stored with the run for --resume, so they are values that JSON can hold.
+    arguments: dict[str, Any] = {
+        "clients": clients,
+        "options": options,
+        "backend": backend,
+        "workers": workers,
+        "ray": ray,
+    }
+    if test_settings := _central_test_settings(test_options):
+        arguments["test"] = test_settings
+    if init:
+        arguments["init"] = str(init.resolve())
+    if baselines:
+        arguments["baselines"] = True
+    arguments["world"] = simulated_world.model_dump(mode="json", exclude_defaults=True) if simulated_world else None
+    overrides: dict[str, Any] = {"rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure}
+
     with ExitStack() as stack:
         stack.enter_context(ended_by_sigterm())
-        stored = None
+        run_store = None
         if resume and resume != LAST:
-            stored = stack.enter_context(closing(RunStore(_needed(data), versions=versions)))
-            target, recipe, given = _again(stored.find(resume), target)
-            given = given | ({"baselines": True} if baselines else {})
-            changed = {}
+            # A run that is named by its id continues with its stored settings, to which --baselines can be added.
+            run_store = stack.enter_context(closing(RunStore(_require_data_folder(data), versions=versions)))
+            target, recipe, arguments = _restore_call(run_store.find(resume), target)
+            if baselines:
+                arguments["baselines"] = True
+            overrides = {}
         else:
-            recipe = _recipe(target, changes)
+            recipe = _load_recipe(target, recipe_changes)
             if data is not None:
-                total = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
-                call = {"target": _absolute(target), "recipe": _digest(recipe), **given, **changed}
-                stored = stack.enter_context(closing(RunStore(data, versions=versions, call=call)))
-                resume = _last(stored, total, resume)
-        if tested := given.get("test"):
-            given["test"] = CentralTest(**tested)
+                total_rounds = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
+                # The store recognizes earlier runs of the same command by this call.
+                call = {"target": _absolute_target(target), "recipe": _recipe_digest(recipe), **arguments, **overrides}
+                run_store = stack.enter_context(closing(RunStore(data, versions=versions, call=call)))
+                resume = _find_run_to_resume(run_store, total_rounds, resume)
+
+        if test_settings := arguments.get("test"):
+            arguments["test"] = CentralTest(**test_settings)
         try:
             history = run_simulation(
-                target, recipe, **given, **changed, store=stored, resume=resume, progress=not json_
+                target, recipe, **arguments, **overrides, store=run_store, resume=resume, progress=not json_
             )
         except KeyboardInterrupt:
-            if stored is not None and stored.id:
-                err.print(f"interrupted: continue with `murmur simulate --resume {stored.id}`", soft_wrap=True)
+            if run_store is not None and run_store.id:
+                err.print(f"interrupted: continue with `murmur simulate --resume {run_store.id}`", soft_wrap=True)
             raise
+
         if save is not None:
             history.save(save)
         if plot is not None and history.world is not None:
             plot.write_text(picture(history))
+
     if json_:
         return print_json(history.to_json())
-    _show(history, ideal=secure == "ideal")
+    _show_history(history, ideal=secure == "ideal")
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))
@@ -155,48 +181,59 @@ def simulate(
         )
 
 
-def _needed(data: Path | None) -> Path:
+def _require_data_folder(data: Path | None) -> Path:
     if data is None:
         raise OperatorError("--resume needs a stored run: remove --no-store")
     return data
 
 
-def _again(found: Simulated, target: str) -> tuple[str, Recipe, dict[str, Any]]:
-    """The federation, the recipe and the arguments of a resumed run."""
-    call = found.about.get("call")
+def _restore_call(stored_run: Simulated, target: str) -> tuple[str, Recipe, dict[str, Any]]:
+    """Return the target, the recipe and the arguments with which a stored run continues.
+
+    `target` replaces the stored one, unless it is empty. A run that was started from Python has no stored call.
+    """
+    call = stored_run.about.get("call")
     if not call and not target:
         raise OperatorError("this run was started from Python: continue with simulate(..., store=..., resume=...)")
     call = call or {}
-    kept = ("clients", "options", "backend", "workers", "ray", "world", "test", "init", "baselines")
-    given = {name: call[name] for name in kept if name in call}
-    return target or call["target"], found.recipe, given
+    arguments = {name: call[name] for name in RESUMED_ARGUMENTS if name in call}
+    return target or call["target"], stored_run.recipe, arguments
 
 
-def _last(stored: RunStore, rounds: int, resume: str) -> str:
-    """The newest unfinished run of this command if it should be resumed; otherwise only mention it."""
-    for run_id, done in stored.unfinished():
+def _find_run_to_resume(run_store: RunStore, rounds: int, resume: str) -> str:
+    """Return the id of this command's newest unfinished run if `resume` is set, or else "" for a new run.
+
+    Without `resume`, print how to continue each unfinished run.
+    """
+    for run_id, completed_rounds in run_store.unfinished():
         if resume:
             return run_id
         err.print(
-            f"[dim]{run_id} was started with the same command and stopped after {done} of {rounds} rounds. To "
-            f"continue it: `murmur simulate --resume {run_id}`. This is a new run.[/]",
+            f"[dim]{run_id} was started with the same command and stopped after {completed_rounds} of {rounds} "
+            f"rounds. To continue it: `murmur simulate --resume {run_id}`. This is a new run.[/]",
             soft_wrap=True,
         )
     return ""
 
 
-def _absolute(target: str) -> str:
-    """A target that is valid in any current folder."""
-    path, colon, name = target.rpartition(":") if not Path(target).exists() else (target, "", "")
-    return f"{Path(path).resolve()}{colon}{name}" if path and Path(path).exists() else target
+def _absolute_target(target: str) -> str:
+    """Make the path in a folder or file.py:name absolute, so that the target is valid in any current folder."""
+    if Path(target).exists():
+        path, colon, name = target, "", ""
+    else:
+        path, colon, name = target.rpartition(":")
+
+    if path and Path(path).exists():
+        return f"{Path(path).resolve()}{colon}{name}"
+    return target
 
 
-def _digest(recipe: Recipe | None) -> str:
+def _recipe_digest(recipe: Recipe | None) -> str:
     return sha256(recipe.model_dump_json().encode()).hexdigest() if recipe else ""
 
 
-def _recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
-    """The folder's recipe with the changes; None if there is neither."""
+def _load_recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
+    """Return the target folder's recipe, or else a default one, with the changes. Without file and changes, None."""
     from murmur.protocol.recipe import changed, load_recipe, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
 
@@ -205,80 +242,125 @@ def _recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
         return load_recipe(path, **changes)
     if not changes:
         return None
-    # the same default as without changes
-    masks = {"secure": {"on": any(name.startswith("secure__") for name in changes)}}
-    return parse_recipe(changed(UNNAMED | masks, changes))
+
+    # Masks are off, as they are without any changes, unless a change is about them.
+    changes_masks = any(name.startswith("secure__") for name in changes)
+    defaults = UNNAMED | {"secure": {"on": changes_masks}}
+    return parse_recipe(changed(defaults, changes))
 
 
-def _world(given: str | None, changes: dict[str, Any]) -> tuple[World | None, dict[str, Any]]:
-    """The simulated world with its changes, if there is one, and the changes of the recipe."""
+def _load_world(name_or_file: str | None, changes: dict[str, Any]) -> tuple[World | None, dict[str, Any]]:
+    """Return the world of --world, if any, with its changes from --set, and the other changes, for the recipe."""
     from murmur.simulation.worlds.settings import load_world
 
-    own = {name.removeprefix("world__"): value for name, value in changes.items() if name.startswith("world__")}
-    rest = {name: value for name, value in changes.items() if not name.startswith("world__")}
-    if given is None and own:
-        raise OperatorError(f"--set world.{min(own)} needs --world")
-    return load_world(given, own) if given is not None else None, rest
+    world_changes = {key.removeprefix("world__"): value for key, value in changes.items() if key.startswith("world__")}
+    recipe_changes = {key: value for key, value in changes.items() if not key.startswith("world__")}
+    if name_or_file is not None:
+        return load_world(name_or_file, world_changes), recipe_changes
+    if world_changes:
+        raise OperatorError(f"--set world.{min(world_changes)} needs --world")
+    return None, recipe_changes
 
 
-def _test(test: dict[str, Any]) -> dict[str, Any] | None:
-    """The settings of the central test, in the stored format; None if there are none."""
-    if not test["clients"] and not test["task"]:
-        if test["patience"] or test["every"] > 1:
+def _central_test_settings(options: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the arguments of `CentralTest` in the stored format, or None if the options ask for no test."""
+    if not options["clients"] and not options["task"]:
+        if options["patience"] or options["every"] > 1:
             raise OperatorError("--patience and --test-every need --test-clients or --test-task")
         return None
-    return test | {"task": _absolute(test["task"])}
+    return options | {"task": _absolute_target(options["task"])}
 
 
-def _show(history: History, *, ideal: bool) -> None:
+def _show_history(history: History, *, ideal: bool) -> None:
+    """Print a simulation's versions, duration, best version, warnings and privacy cost.
+
+    `ideal` says that it computed the result of secure aggregation without masks.
+    """
     from murmur.commands.run.report import show_privacy
     from murmur.privacy.dp.plan import view_of
-    from murmur.protocol.messages import TRAIN_LOSS
-    from murmur.protocol.recipe_sections import CLIPPED
-    from murmur.web.text.labels import took
     from murmur.world_report import show_world
 
-    names = sorted(history.final)
-    world = history.world
-    tests = history.tests
-    tested = sorted({name for found in tests.values() for name in found})
-    times = [took(at) for at in world.versions_s] if world else []
-    losses = [None, *(r.train_loss if r.trained else None for r in history.rounds)]
-    rows = [
-        (n, *times[n : n + 1], losses[n], *(metrics.get(name) for name in names),
-         *(tests.get(n, {}).get(name) for name in tested))
-        for n, metrics in enumerate(history.versions)
-    ]  # fmt: skip
-    shown = rows if len(rows) <= 30 else [rows[round(i * (len(rows) - 1) / 19)] for i in range(20)]
-    kind = "ideal sums" if ideal else "masked" if history.recipe.secure.on else "plain"
-    strategy = history.recipe.strategy.name
-    print_table(
-        f"{history.clients} clients, {strategy}, {kind}",
-        ("version", *(["after"] if world else ()), TRAIN_LOSS, *names, *(f"test {n}" for n in tested)),
-        shown,
-    )
-    seconds = sum(r.seconds for r in history.rounds)
-    why = f": {plain(history.unsuited)}" if history.unsuited else ""
-    out.print(f"{len(history.rounds)} rounds in {seconds:.1f} s, {history.backend}{why}", soft_wrap=True)
-    if (best := history.best) is not None:
-        values = ", ".join(f"{name} {value:.4g}" for name, value in sorted(history.versions[best].items()))
-        out.print(f"best version by {history.recipe.selects_by}: {best}, with {values}", soft_wrap=True)
+    _show_versions(history, ideal=ideal)
+    seconds = sum(round_.seconds for round_ in history.rounds)
+    backend_reason = f": {plain(history.unsuited)}" if history.unsuited else ""
+    out.print(f"{len(history.rounds)} rounds in {seconds:.1f} s, {history.backend}{backend_reason}", soft_wrap=True)
+
+    best = history.best
+    if best is not None:
+        metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(history.versions[best].items()))
+        out.print(f"best version by {history.recipe.selects_by}: {best}, with {metrics}", soft_wrap=True)
     elif history.recipe.selects_by:
         err.print(f'[yellow]no client measured {history.recipe.selects_by}[/]: give the task data("validation")')
-    if world:
-        show_world(world)
-    if history.ended:
-        err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)
-    clipped = max((r.clipped for r in history.rounds), default=0.0)
-    if clipped > CLIPPED:
-        out.print(f"Up to {clipped:.2%} of a round's values were clipped to secure.clip_value: raise it")
-    if still := [r.n for r in history.rounds if not r.moved]:
-        said = f"{len(still)} of {len(history.rounds)} rounds changed no weight, the first is round {still[0]}"
-        out.print(f'[yellow]{said}[/]: with train.precision = "fp16", steps that overflow are skipped', soft_wrap=True)
+
+    if history.world:
+        show_world(history.world)
+    _show_warnings(history)
+
+    # The ledger has the cost of noise in the sums. Clients that add noise while training each have their own epsilon.
     if history.ledger:
         show_privacy(view_of(history.recipe, history.ledger, "pld"))
-    if spent := [e.value for e in history.epsilons().values()]:
+    if epsilons := [epsilon.value for epsilon in history.epsilons().values()]:
         out.print(
-            f"epsilon {min(spent):.3g} to {max(spent):.3g} at delta {history.recipe.dp.delta:g}, per training "
-            f"example, {len(spent)} clients (RDP); it does not protect the metrics above"
+            f"epsilon {min(epsilons):.3g} to {max(epsilons):.3g} at delta {history.recipe.dp.delta:g}, per training "
+            f"example, {len(epsilons)} clients (RDP); it does not protect the metrics above"
+        )
+
+
+def _show_versions(history: History, *, ideal: bool) -> None:
+    """Print a table of each version's simulated time, training loss, metrics and central test results.
+
+    For a long run, it has evenly spaced versions from the first to the last.
+    """
+    from murmur.protocol.messages import TRAIN_LOSS
+    from murmur.web.text.labels import took
+
+    metric_names = sorted(history.final)
+    world = history.world
+    tests = history.tests
+    test_names = sorted({name for test_metrics in tests.values() for name in test_metrics})
+    times = [took(elapsed_s) for elapsed_s in world.versions_s] if world else []
+    train_losses = [None, *(round_.train_loss if round_.trained else None for round_ in history.rounds)]
+
+    rows: list[tuple[Any, ...]] = []
+    for version, metrics in enumerate(history.versions):
+        time_cells = [times[version]] if version < len(times) else []
+        metric_cells = [metrics.get(name) for name in metric_names]
+        test_cells = [tests.get(version, {}).get(name) for name in test_names]
+        rows.append((version, *time_cells, train_losses[version], *metric_cells, *test_cells))
+    if len(rows) > MAX_TABLE_ROWS:
+        last = len(rows) - 1
+        rows = [rows[round(i * last / (SAMPLED_ROWS - 1))] for i in range(SAMPLED_ROWS)]
+
+    if ideal:
+        masking = "ideal sums"
+    elif history.recipe.secure.on:
+        masking = "masked"
+    else:
+        masking = "plain"
+    time_columns = ["after"] if world else []
+    test_columns = [f"test {name}" for name in test_names]
+    print_table(
+        f"{history.clients} clients, {history.recipe.strategy.name}, {masking}",
+        ("version", *time_columns, TRAIN_LOSS, *metric_names, *test_columns),
+        rows,
+    )
+
+
+def _show_warnings(history: History) -> None:
+    """Warn if the simulation ended early, clipped many values for masking, or had rounds that changed no weight."""
+    from murmur.protocol.recipe_sections import CLIPPED
+
+    if history.ended:
+        err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)
+
+    clipped_share = max((round_.clipped for round_ in history.rounds), default=0.0)
+    if clipped_share > CLIPPED:
+        out.print(f"Up to {clipped_share:.2%} of a round's values were clipped to secure.clip_value: raise it")
+
+    if unchanged := [round_.n for round_ in history.rounds if not round_.moved]:
+        warning = (
+            f"{len(unchanged)} of {len(history.rounds)} rounds changed no weight, the first is round {unchanged[0]}"
+        )
+        out.print(
+            f'[yellow]{warning}[/]: with train.precision = "fp16", steps that overflow are skipped', soft_wrap=True
         )

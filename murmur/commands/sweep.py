@@ -25,20 +25,28 @@ from murmur.protocol.system import toml
 if TYPE_CHECKING:
     from murmur.simulation.search.sweep import SweepResult, Value
 
-FIRST_BYTES = 1 << 30  # assumed memory of a simulation until one has been measured
-LOOK_S = 0.2
+ASSUMED_PEAK_BYTES = 1 << 30  # memory of a simulation, until one has been measured
+MEMORY_MARGIN = 1.2  # another simulation starts only if this multiple of the largest one's memory is free
+POLL_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SweepPoint:
-    """A combination of settings, and the command line of its simulation."""
+    """A combination of settings, and the command line of its simulation.
+
+    Attributes:
+        params: The value of each varied setting, by its dotted name.
+        arguments: The arguments of `murmur simulate`.
+        recipe: The whole recipe as JSON, so that a changed recipe file gives other points.
+    """
 
     params: Mapping[str, Value]
     arguments: tuple[str, ...]
-    recipe: str  # as JSON: with another recipe file, it is another point
+    recipe: str
 
     @property
     def key(self) -> str:
+        """A hash that identifies the point, and names the files of its result and its log."""
         return sha256(json.dumps([self.arguments, self.recipe]).encode()).hexdigest()[:16]
 
 
@@ -68,158 +76,209 @@ def sweep(
     json_: Json = False,
 ) -> None:
     """Simulate every combination of settings, several at once, and write a table, charts and a notebook."""
-    from murmur.simulation.search.sweep import (
-        SweepResult,
-        columns,
-        curves_csv,
-        notebook,
-        picture,
-        ranked,
-        rows,
-        table_csv,
-    )
+    from murmur.simulation.search.sweep import SweepResult, curves_csv, notebook, picture, ranked, table_csv
     from murmur.simulation.sigterm import ended_by_sigterm
 
-    given = {"clients": clients, "rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure, "backend": backend}
-    arguments = [f"--{name}={value}" for name, value in given.items() if value is not None]
-    arguments += [f"--option={o}" for o in option or ()]
+    flags = {"clients": clients, "rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure, "backend": backend}
+    arguments = [f"--{name}={value}" for name, value in flags.items() if value is not None]
+    arguments += [f"--option={pair}" for pair in option or ()]
     data = data or Path(os.environ.get("MURMUR_DATA", "murmur-data"))
-    points = _points(target, set_, [*arguments, "--data", str(data)], secure)
-    done = folder / "points"
-    done.mkdir(parents=True, exist_ok=True)
-    missing = [p for p in points if not (done / f"{p.key}.json").exists()]
+    points = _list_points(target, set_, [*arguments, "--data", str(data)], secure)
+
+    # Each successful simulation leaves a file, so that the same command later runs only the remaining ones.
+    results_folder = folder / "points"
+    results_folder.mkdir(parents=True, exist_ok=True)
+    remaining = [point for point in points if not (results_folder / f"{point.key}.json").exists()]
+
     with ExitStack() as stack:
         stack.enter_context(ended_by_sigterm())
-        bar = stack.enter_context(_bar(hidden=json_ or not err.is_terminal))
-        shown = bar.add_task("sweeping", total=len(points), completed=len(points) - len(missing))
-        reasons: dict[str, str] = {}
-        for point, said in _run(missing, folder / "logs", jobs or os.cpu_count() or 1):
-            trial = _read(point, said)
+        bar = stack.enter_context(_progress_bar(hidden=json_ or not err.is_terminal))
+        bar_task = bar.add_task("sweeping", total=len(points), completed=len(points) - len(remaining))
+        failure_reasons: dict[str, str] = {}
+        for point, output in _run_simulations(remaining, folder / "logs", jobs or os.cpu_count() or 1):
+            trial = _parse_output(point, output)
             if trial.history:
-                kept = done / f"{point.key}.json"
-                kept.with_suffix(".new").write_text(said)
-                kept.with_suffix(".new").replace(kept)
+                _write_atomically(results_folder / f"{point.key}.json", output)
             else:
-                reasons[point.key] = trial.reason
-            bar.advance(shown)
+                failure_reasons[point.key] = trial.reason
+
+            bar.advance(bar_task)
             if not json_:
-                values = "  ".join(f"{name} {value:.4g}" for name, value in sorted(trial.final.items()))
-                bar.console.print(plain(f"{trial.label}: {values or trial.reason}"), soft_wrap=True)
+                final_metrics = "  ".join(f"{name} {value:.4g}" for name, value in sorted(trial.final.items()))
+                bar.console.print(plain(f"{trial.label}: {final_metrics or trial.reason}"), soft_wrap=True)
+
     trials: list[SweepResult] = []
-    for p in points:
-        kept = done / f"{p.key}.json"
-        trials.append(
-            _read(p, kept.read_text()) if kept.exists() else SweepResult(params=p.params, reason=reasons[p.key])
-        )
+    for point in points:
+        result_file = results_folder / f"{point.key}.json"
+        if result_file.exists():
+            trials.append(_parse_output(point, result_file.read_text()))
+        else:
+            trials.append(SweepResult(params=point.params, reason=failure_reasons[point.key]))
     trials = ranked(trials, metric)
-    for name, text in (
-        ("table.csv", table_csv(trials)),
-        ("curves.csv", curves_csv(trials)),
-        ("sweep.svg", picture(trials, metric)),
-        ("sweep.ipynb", notebook(f"Sweep of {target}", metric)),
-    ):
+
+    reports = {
+        "table.csv": table_csv(trials),
+        "curves.csv": curves_csv(trials),
+        "sweep.svg": picture(trials, metric),
+        "sweep.ipynb": notebook(f"Sweep of {target}", metric),
+    }
+    for name, text in reports.items():
         (folder / name).write_text(text)
+
     if json_:
-        told = [{"params": dict(t.params), "final": dict(t.final), "reason": t.reason,
-                 "run": t.history.get("run") if t.history else None} for t in trials]  # fmt: skip
-        print_json({"metric": metric, "trials": told, "folder": str(folder)})
+        print_json({"metric": metric, "trials": [_trial_to_json(trial) for trial in trials], "folder": str(folder)})
     else:
-        params, metrics = columns(trials)
-        print_table(
-            f"{len(trials)} simulations, by {metric}", [*params, *metrics, "rounds", "s", "run", ""], rows(trials)
-        )
-        out.print(f"table.csv, curves.csv, sweep.svg and sweep.ipynb are in [bold]{plain(str(folder))}[/]")
-    raise typer.Exit(FAILED if any(t.reason for t in trials) else 0)
+        _show_trials(trials, metric, folder)
+    raise typer.Exit(FAILED if any(trial.reason for trial in trials) else 0)
 
 
-def _points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[SweepPoint]:
-    """Every combination of the varied settings; all are checked before the first simulation."""
+def _write_atomically(path: Path, text: str) -> None:
+    partial = path.with_suffix(".new")
+    partial.write_text(text)
+    partial.replace(path)
+
+
+def _trial_to_json(trial: SweepResult) -> dict[str, Any]:
+    return {
+        "params": dict(trial.params),
+        "final": dict(trial.final),
+        "reason": trial.reason,
+        "run": trial.history.get("run") if trial.history else None,
+    }
+
+
+def _show_trials(trials: list[SweepResult], metric: str, folder: Path) -> None:
+    from murmur.simulation.search.sweep import columns, rows
+
+    params, metrics = columns(trials)
+    print_table(f"{len(trials)} simulations, by {metric}", [*params, *metrics, "rounds", "s", "run", ""], rows(trials))
+    out.print(f"table.csv, curves.csv, sweep.svg and sweep.ipynb are in [bold]{plain(str(folder))}[/]")
+
+
+def _list_points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[SweepPoint]:
+    """Return every distinct combination of the varied settings. All are validated before the first simulation.
+
+    A setting varies if it has a list of values, in the target's recipe.toml or in `settings`.
+
+    Args:
+        target: What to simulate.
+        settings: The values of --set, each as key=value or key=value,value.
+        arguments: The arguments of `murmur simulate` that all points share.
+        secure: The value of --secure, if any.
+
+    Raises:
+        OperatorError: No setting varies, or a combination is not a valid recipe.
+    """
     from murmur.protocol.recipe import changed, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
     from murmur.simulation.search.sweep import axes, grid
 
     path = Path(target) / "recipe.toml"
     values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
-    values.pop("tune", None)
+    values.pop("tune", None)  # only `murmur tune` reads this table
+
+    # `changed` modifies its first argument.
     if secure is not None:
         changed(values, {"secure__on": secure != "off"})
-    for dotted, given in parse_pairs(settings).items():
-        changed(values, {dotted.replace(".", "__"): _value(given)})
+    setting_texts = parse_pairs(settings)
+    for name, text in setting_texts.items():
+        changed(values, {name.replace(".", "__"): _parse_value(text)})
+
     varied = axes(values)
     if not varied:
         raise OperatorError("no setting varies: use --set train.lr=0.1,0.01, or lists in recipe.toml")
-    fixed = [name for name in parse_pairs(settings) if name not in varied]
-    found: dict[str, SweepPoint] = {}
+    fixed_flags = [f"--set={name}={text}" for name, text in setting_texts.items() if name not in varied]
+
+    points_by_key: dict[str, SweepPoint] = {}
     for params in grid(varied):
-        whole = json.loads(json.dumps(values))
-        changed(whole, {name.replace(".", "__"): value for name, value in params.items()})
-        recipe = parse_recipe(whole, where=", ".join(f"{name} = {value}" for name, value in params.items()))
-        flags = [f"--set={name}={json.dumps(value)}" for name, value in params.items()]
-        flags += [f"--set={name}={parse_pairs(settings)[name]}" for name in fixed]
-        made = SweepPoint(params=params, arguments=(target, *arguments, *flags), recipe=recipe.model_dump_json())
-        found[made.key] = made
-    return list(found.values())
+        point_values = json.loads(json.dumps(values))  # a deep copy
+        changed(point_values, {name.replace(".", "__"): value for name, value in params.items()})
+        recipe = parse_recipe(point_values, where=", ".join(f"{name} = {value}" for name, value in params.items()))
+
+        varied_flags = [f"--set={name}={json.dumps(value)}" for name, value in params.items()]
+        point_arguments = (target, *arguments, *varied_flags, *fixed_flags)
+        point = SweepPoint(params=params, arguments=point_arguments, recipe=recipe.model_dump_json())
+        points_by_key[point.key] = point
+    return list(points_by_key.values())
 
 
-def _value(given: str) -> Any:
-    """TOML, comma-separated values, or text."""
+def _parse_value(text: str) -> Any:
+    """Parse a value of --set as TOML, or else as a comma-separated list of values, or else keep it as text."""
     try:
-        return toml.parse(f"v = {given}")["v"]
+        return toml.parse(f"v = {text}")["v"]
     except ValueError:
-        return [_value(part.strip()) for part in given.split(",")] if "," in given else given
+        if "," in text:
+            return [_parse_value(part.strip()) for part in text.split(",")]
+        return text
 
 
-def _run(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Iterator[tuple[SweepPoint, str]]:
-    """The output of each simulation when it ends; runs as many at a time as `jobs` and memory allow."""
+def _run_simulations(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Iterator[tuple[SweepPoint, str]]:
+    """Simulate each point in its own process, and yield it with that process's output when it ends.
+
+    At most `jobs` simulations run at a time and share the cores. One always runs; another starts only if there is
+    enough free memory for the largest one so far. Their output is written to the folder `logs`.
+    """
     waiting = list(points)
     running = dict[str, tuple[SweepPoint, Popen[bytes]]]()
-    largest = FIRST_BYTES
-    threads = str(max(1, (os.cpu_count() or 1) // min(jobs, max(1, len(points)))))
+    largest_peak_bytes = ASSUMED_PEAK_BYTES
+    parallel_jobs = min(jobs, max(1, len(points)))
+    threads_per_job = max(1, (os.cpu_count() or 1) // parallel_jobs)
+
     with Children(logs) as children:
         while waiting or running:
-            measured = [_peak_bytes(child.pid) for _, child in running.values()]
-            largest = max([largest if largest != FIRST_BYTES or not any(measured) else 0, *measured])
-            if waiting and len(running) < jobs and (not running or _free_bytes() > 1.2 * largest):
+            measured_bytes = [_peak_bytes(child.pid) for _, child in running.values()]
+            if largest_peak_bytes == ASSUMED_PEAK_BYTES and any(measured_bytes):
+                largest_peak_bytes = 0  # the first measurement replaces the assumption
+            largest_peak_bytes = max([largest_peak_bytes, *measured_bytes])
+
+            can_start = waiting and len(running) < jobs
+            if can_start and (not running or _free_bytes() > MEMORY_MARGIN * largest_peak_bytes):
                 point = waiting.pop(0)
                 command = ("murmur", "simulate", *point.arguments, "--resume", "last", "--json")
-                environment = {"OMP_NUM_THREADS": threads}
+                environment = {"OMP_NUM_THREADS": str(threads_per_job)}
                 running[point.key] = point, children.start(point.key, *command, environment=environment)
                 continue
+
             for key, (point, child) in list(running.items()):
                 if child.poll() is not None:
                     del running[key]
                     yield point, (logs / f"{key}.log").read_text(errors="replace")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _read(point: SweepPoint, said: str) -> SweepResult:
-    """Parse the last line of a simulation's output: its history, or its error."""
+def _parse_output(point: SweepPoint, output: str) -> SweepResult:
+    """Parse the last line of a simulation's output, which is its history as JSON, or its error."""
     from murmur.simulation.search.sweep import SweepResult
 
-    last = said.strip().rpartition("\n")[2]
+    last_line = output.strip().rpartition("\n")[2]
     try:
-        return SweepResult(params=point.params, history=json.loads(last))
+        return SweepResult(params=point.params, history=json.loads(last_line))
     except ValueError:
-        return SweepResult(params=point.params, reason=last.removeprefix("error: ") or "the process was killed")
+        return SweepResult(params=point.params, reason=last_line.removeprefix("error: ") or "the process was killed")
 
 
 def _peak_bytes(pid: int) -> int:
-    return _of_proc(Path(f"/proc/{pid}/status"), "VmHWM:")
+    """Return the most resident memory that a process has had, or 0 if that is unknown."""
+    return _read_proc_bytes(Path(f"/proc/{pid}/status"), "VmHWM:")
 
 
 def _free_bytes() -> float:
-    return _of_proc(Path("/proc/meminfo"), "MemAvailable:") or float("inf")
+    """Return the available memory, or infinity if that is unknown."""
+    return _read_proc_bytes(Path("/proc/meminfo"), "MemAvailable:") or float("inf")
 
 
-def _of_proc(path: Path, name: str) -> int:
-    """A value in kilobytes from a file in /proc, in bytes; 0 if missing."""
+def _read_proc_bytes(path: Path, label: str) -> int:
+    """Return the value of a line such as "VmHWM: 1234 kB" in bytes, or 0 if the file or the line is missing."""
     try:
         lines = path.read_text().splitlines()
     except OSError:
         return 0
-    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith(name)), 0)
+    for line in lines:
+        if line.startswith(label):
+            return int(line.split()[1]) * 1024
+    return 0
 
 
-def _bar(*, hidden: bool) -> Progress:
+def _progress_bar(*, hidden: bool) -> Progress:
     columns = (TextColumn("sweeping"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     return Progress(*columns, console=err, disable=hidden)

@@ -14,17 +14,18 @@ from murmur.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_
 if TYPE_CHECKING:
     from murmur.tables.read import Table
     from murmur.tables.study import Mapping
+    from murmur.tables.suggest import Suggestion
     from murmur.tables.values import Value
 
 table = typer.Typer(help="Show, map and check tables.", no_args_is_help=True, suggest_commands=False)
-SHOWN = 3  # values per column
+SAMPLE_VALUES = 3  # shown per column
 Sheet = Annotated[str, typer.Option(help="sheet of an Excel or OpenDocument file")]
 Encoding = Annotated[str, typer.Option(help="encoding of a text file, for example cp1251")]
 
 
 @table.callback()
 def _group() -> None:
-    """Makes `show` a separate command."""
+    """Make `table` a group, so that `show` is a separate command."""
 
 
 @table.command()
@@ -40,24 +41,36 @@ def show(
 ) -> None:
     """Show how Murmur reads a table: columns, rows and ambiguities. Nothing leaves this machine."""
     with exit_on_error():
-        read, columns = _read(file, map_, sheet, encoding)
+        source_table, columns = _read_columns(file, map_, sheet, encoding)
     if csv_:
         _print_csv(columns)
         return
-    known = {name: [cell for cell in cells if cell not in (None, "")] for name, cells in columns.items()}
-    about = {name: {"known": len(cells), "distinct": len({*cells})} for name, cells in known.items()}
+
+    known_cells = {name: _without_missing(cells) for name, cells in columns.items()}
+    counts = {name: {"known": len(cells), "distinct": len(set(cells))} for name, cells in known_cells.items()}
     if json_:
-        facts = {"rows": len(read), "header": read.header, "read_as": read.described, "notes": read.notes}
-        print_json({**facts, "columns": about})
+        print_json(
+            {
+                "rows": len(source_table),
+                "header": source_table.header,
+                "read_as": source_table.described,
+                "notes": source_table.notes,
+                "columns": counts,
+            }
+        )
         return
-    where = f"column names in row {read.header}" if read.header else "no column names"
-    out.print(f"{plain(file.name)}: {len(read)} rows; {plain(read.described)}; {where}", highlight=False)
-    for note in read.notes:
+
+    header = f"column names in row {source_table.header}" if source_table.header else "no column names"
+    out.print(
+        f"{plain(file.name)}: {len(source_table)} rows; {plain(source_table.described)}; {header}", highlight=False
+    )
+    for note in source_table.notes:
         out.print(plain(note), highlight=False)
-    print_table(
-        "", ["column", "known", "distinct", "first values"],
-        [[name, str(found["known"]), str(found["distinct"]), _first(known[name])] for name, found in about.items()],
-    )  # fmt: skip
+    rows = [
+        [name, str(count["known"]), str(count["distinct"]), _format_first_values(known_cells[name])]
+        for name, count in counts.items()
+    ]
+    print_table("", ["column", "known", "distinct", "first values"], rows)
 
 
 @table.command("map")
@@ -74,20 +87,16 @@ def map_(
 
     if to.exists():
         fail(f"{to} exists: name another file with --to, or delete it")
+
     with exit_on_error():
         dictionary = load_study(study)
         mapping = Mapping(study=str(study.absolute()), table=str(file.absolute()), sheet=sheet, encoding=encoding)
-        mapping, _, found = propose(dictionary, mapping)
-        mapping = mapping.model_copy(update={"columns": found.columns})
-        to.write_text(mapping_text(mapping, found.doubts), encoding="utf-8")
-    print_table(
-        f"Proposal in {plain(str(to))}", ["column", "in the table", "unit", "to decide"],
-        [
-            [name, (found.columns[name].from_ or name) if name in found.columns else "",
-             found.columns[name].unit if name in found.columns else "", found.question(name)]
-            for name in dictionary.columns
-        ],
-    )  # fmt: skip
+        mapping, _, suggestion = propose(dictionary, mapping)
+        mapping = mapping.model_copy(update={"columns": suggestion.columns})
+        to.write_text(mapping_text(mapping, suggestion.doubts), encoding="utf-8")
+
+    rows = [_proposal_row(name, suggestion) for name in dictionary.columns]
+    print_table(f"Proposal in {plain(str(to))}", ["column", "in the table", "unit", "to decide"], rows)
     show_how_to_confirm(to, mapping)
     out.print(f"Next: review {plain(str(to))}, then murmur table check {plain(str(to))}")
 
@@ -125,53 +134,91 @@ def show_how_to_confirm(path: Path, mapping: Mapping) -> None:
 
 
 def show_check(mapping: Path, *, as_json: bool) -> bool:
-    """Print how a site's table fits its study. False if a column is red."""
+    """Print how each column of a site's table fits its study, and return whether none is red.
+
+    `mapping` is the map.toml that names the table and the study.
+    """
     from murmur.tables.check import Level, check_site
     from murmur.tables.study import load_mapping, load_study
 
-    found = load_mapping(mapping)
-    if not found.study or not found.table:
+    site_mapping = load_mapping(mapping)
+    if not site_mapping.study or not site_mapping.table:
         fail(f"{mapping} needs the paths study = … and table = …, above [columns]", USAGE)
-    study = load_study(Path(found.study))
-    read, columns = check_site(found, study)
+    study = load_study(Path(site_mapping.study))
+    site_table, columns = check_site(site_mapping, study)
+
     if as_json:
-        levels = {c.name: [c.level, c.said] for c in columns}
-        changes = {c.name: c.changes for c in columns if c.changes}
-        about = {"study": study.sha256, "rows": len(read), "columns": levels, "changes": changes, "notes": read.notes}
-        print_json(about | {"private": [c.name for c in columns if c.private]})
+        print_json(
+            {
+                "study": study.sha256,
+                "rows": len(site_table),
+                "columns": {column.name: [column.level, column.said] for column in columns},
+                "changes": {column.name: column.changes for column in columns if column.changes},
+                "notes": site_table.notes,
+                "private": [column.name for column in columns if column.private],
+            }
+        )
     else:
-        for note in read.notes:
+        for note in site_table.notes:
             out.print(plain(note))
-        rows = [[c.name, c.level, c.said, "; ".join(f"{rule}: {n}" for rule, n in c.changes.items())] for c in columns]
-        print_table(f"{len(read)} rows", ["column", "", "what to do", "values changed"], rows)
-        show_how_to_confirm(mapping, found)
+        rows: list[list[str]] = []
+        for column in columns:
+            changes = "; ".join(f"{rule}: {count}" for rule, count in column.changes.items())
+            rows.append([column.name, column.level, column.said, changes])
+        print_table(f"{len(site_table)} rows", ["column", "", "what to do", "values changed"], rows)
+        show_how_to_confirm(mapping, site_mapping)
     return all(column.level != Level.RED for column in columns)
 
 
-def _read(file: Path, map_: Path | None, sheet: str, encoding: str) -> tuple[Table, dict[str, list[Value]]]:
+def _proposal_row(name: str, suggestion: Suggestion) -> list[str]:
+    """Return a study's column, its name and unit in the table if it was found there, and what is left to decide."""
+    if name not in suggestion.columns:
+        return [name, "", "", suggestion.question(name)]
+    source = suggestion.columns[name]
+    return [name, source.from_ or name, source.unit, suggestion.question(name)]
+
+
+def _read_columns(file: Path, map_: Path | None, sheet: str, encoding: str) -> tuple[Table, dict[str, list[Value]]]:
+    """Read a table, and return it with the cells of the columns to show.
+
+    Without a map.toml, these are all columns, and with one that names no study, the mapped columns, both as text.
+    Otherwise they are the study's columns, in its units and codes. `sheet` and `encoding` override the map.toml.
+    """
     from murmur.tables.read import Format, read_table
     from murmur.tables.study import load_mapping, load_study, read_columns, values
 
     if map_ is None:
-        read = read_table(file, (), Format(sheet=sheet, encoding=encoding))
-        return read, {name: [*cells] for name, cells in read.columns.items()}
+        source_table = read_table(file, (), Format(sheet=sheet, encoding=encoding))
+        return source_table, {name: [*cells] for name, cells in source_table.columns.items()}
+
     mapping = load_mapping(map_)
     mapping = mapping.model_copy(update={"sheet": sheet or mapping.sheet, "encoding": encoding or mapping.encoding})
     if not mapping.study:
-        read = read_columns(file, mapping, [*mapping.columns])
-        return read, {name: [*cells] for name, cells in read.columns.items()}
+        source_table = read_columns(file, mapping, [*mapping.columns])
+        return source_table, {name: [*cells] for name, cells in source_table.columns.items()}
+
     study = load_study(Path(mapping.study))
-    read = read_columns(file, mapping, [*study.columns])
-    return read, values(read, study, mapping)
+    source_table = read_columns(file, mapping, [*study.columns])
+    return source_table, values(source_table, study, mapping)
 
 
-def _first(cells: Sequence[Value]) -> str:
-    found = dict.fromkeys(map(_text, cells))
-    return ", ".join([*found][:SHOWN]) + (" …" if len(found) > SHOWN else "")
+def _without_missing(cells: Sequence[Value]) -> list[Value]:
+    return [cell for cell in cells if cell not in (None, "")]
 
 
-def _text(cell: Value) -> str:
-    return "" if cell is None else cell if isinstance(cell, str) else f"{cell:.15g}"
+def _format_first_values(cells: Sequence[Value]) -> str:
+    """Return a column's first distinct values, with an ellipsis if there are more."""
+    distinct = list(dict.fromkeys(map(_format_cell, cells)))
+    text = ", ".join(distinct[:SAMPLE_VALUES])
+    if len(distinct) > SAMPLE_VALUES:
+        text += " …"
+    return text
+
+
+def _format_cell(cell: Value) -> str:
+    if cell is None:
+        return ""
+    return cell if isinstance(cell, str) else f"{cell:.15g}"
 
 
 def _print_csv(columns: dict[str, list[Value]]) -> None:
@@ -182,4 +229,4 @@ def _print_csv(columns: dict[str, list[Value]]) -> None:
 
     text = io.StringIO()
     write_rows(text, [[*columns], *zip(*columns.values(), strict=True)])
-    sys.stdout.buffer.write(text.getvalue().encode())  # whatever encoding the terminal names
+    sys.stdout.buffer.write(text.getvalue().encode())  # as UTF-8, whatever the terminal's encoding

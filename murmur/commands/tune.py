@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,10 +17,11 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
+    from murmur.protocol.recipe import Recipe
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
 
-BEST = "best.toml"
+BEST_RECIPE_FILE = "best.toml"
 
 
 @exit_on_error()
@@ -66,8 +67,9 @@ def tune(
 
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
+
     options = parse_values(option)
-    given: dict[str, Any] = {
+    search_settings: dict[str, Any] = {
         "trials": trials,
         "metric": metric,
         "seed": seed,
@@ -76,79 +78,112 @@ def tune(
         "clients": clients,
         "space": parse_values(set_),
     }
+
+    def first_model_of_trial(trial_recipe: Recipe) -> AbstractContextManager[Path]:
+        return first_model(task, options, trial_recipe, init)
+
     with ExitStack() as stack:
-        on: dict[str, Any] = {"federation": target or None, "options": options or None}
+        # Trials run on the coordinator that --federation names, or else as simulations.
+        where_to_run: dict[str, Any]
         if federation:
-            client = stack.enter_context(Client(federation if "://" in federation else find_access(Path(federation))))
-            on = {"coordinator": client, "first_model": lambda r: first_model(task, options, r, init)}
+            access = federation if "://" in federation else find_access(Path(federation))
+            client = stack.enter_context(Client(access))
+            where_to_run = {"coordinator": client, "first_model": first_model_of_trial}
         elif task or init:
             raise OperatorError("--task and --init need --federation")
-        columns = (
-            TextColumn("{task.description}"),
-            BarColumn(),
-            MofNCompleteColumn(),
-            TimeElapsedColumn(),
-            TextColumn("[dim]{task.fields[said]}"),
-        )
-        screen = Console(stderr=True, highlight=False)
-        bar = stack.enter_context(Progress(*columns, console=screen, disable=json_ or not screen.is_terminal))
-        shown = bar.add_task("searching", total=trials, said="")
+        else:
+            where_to_run = {"federation": target or None, "options": options or None}
+
+        bar = stack.enter_context(_progress_bar(hidden=json_))
+        bar_task = bar.add_task("searching", total=trials, current_trial="")
 
         def on_start(n: int, params: Mapping[str, Value]) -> None:
-            bar.update(shown, said=plain(f"trial {n}: {_params(params)}"))
+            bar.update(bar_task, current_trial=plain(f"trial {n}: {_format_params(params)}"))
 
         def on_trial(trial: Trial) -> None:
-            bar.update(shown, completed=trial.n)
+            bar.update(bar_task, completed=trial.n)
             if not json_:
-                said = f"trial {trial.n:>3}  {trial.state:<8}  {_value(trial)}  {_params(trial.params)}"
-                bar.console.print(plain(said), soft_wrap=True)
+                line = f"trial {trial.n:>3}  {trial.state:<8}  {_format_value(trial)}  {_format_params(trial.params)}"
+                bar.console.print(plain(line), soft_wrap=True)
 
-        found = tuning.tune(recipe, folder=folder, on_start=on_start, on_trial=on_trial, **on, **given)
-    if found.best:
-        about = f"# Trial {found.best.n} of {len(found.trials)}: {found.metric} = {found.best.value:.6g}\n"
-        (folder / BEST).write_text(about + toml.document(found.recipe))
+        search = tuning.tune(
+            recipe, folder=folder, on_start=on_start, on_trial=on_trial, **where_to_run, **search_settings
+        )
+
+    if search.best:
+        heading = f"# Trial {search.best.n} of {len(search.trials)}: {search.metric} = {search.best.value:.6g}\n"
+        (folder / BEST_RECIPE_FILE).write_text(heading + toml.document(search.recipe))
     if json_:
-        print_json(found.to_json() | {"file": str(folder / BEST) if found.best else None})
+        print_json(search.to_json() | {"file": str(folder / BEST_RECIPE_FILE) if search.best else None})
     else:
-        _show(found, folder)
-    raise typer.Exit(0 if found.best else FAILED)
+        _show_search(search, folder)
+    raise typer.Exit(0 if search.best else FAILED)
 
 
-def _show(found: Search, folder: Path) -> None:
+def _progress_bar(*, hidden: bool) -> Progress:
+    """Return a bar on standard error that names the current trial. Without a terminal, it is always hidden."""
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        MofNCompleteColumn(),
+        TimeElapsedColumn(),
+        TextColumn("[dim]{task.fields[current_trial]}"),
+    )
+    screen = Console(stderr=True, highlight=False)
+    return Progress(*columns, console=screen, disable=hidden or not screen.is_terminal)
+
+
+def _show_search(search: Search, folder: Path) -> None:
+    """Print the trials, the privacy that they spent together, and where the best recipe is."""
     from murmur.simulation.search.privacy_cost import ALL_CLIENTS
 
-    names = sorted({name for trial in found.trials for name in trial.params})
-    best = found.best.n if found.best else 0
-    rows = (
-        ("*" if t.n == best else "", t.n, *(t.params.get(name) for name in names), t.value, t.state, t.version,
-         f"{t.seconds:.1f}", t.run, t.reason)
-        for t in found.trials
-    )  # fmt: skip
-    columns = ("", "trial", *names, found.metric, "state", "version", "seconds", "run", "why")
-    shown = list(rows)
-    keep = [i for i, _ in enumerate(columns) if i == 0 or any(row[i] not in ("", None) for row in shown)]
-    kept = [[row[i] for i in keep] for row in shown]
-    print_table(f"{found.metric}, {found.direction}d", [columns[i] for i in keep], kept)
-    if found.epsilons:
-        worst = max(found.epsilons.values(), key=lambda e: e.value)
-        whose = "for all clients" if ALL_CLIENTS in found.epsilons else f"the highest of {len(found.epsilons)} clients"
+    _show_trials(search)
+
+    if search.epsilons:
+        worst = max(search.epsilons.values(), key=lambda epsilon: epsilon.value)
+        whose = (
+            "for all clients" if ALL_CLIENTS in search.epsilons else f"the highest of {len(search.epsilons)} clients"
+        )
         out.print(
             f"[bold]epsilon {worst.value:.3g} at delta {worst.delta:g}[/], {worst.unit}-level, {whose}, of all trials "
             f"together, pruned ones too, by {worst.accountant.upper()}",
             soft_wrap=True,
         )
         out.print(plain("assumed: " + "; ".join(worst.assumptions)), soft_wrap=True)
-    if found.stopped:
-        out.print(f"[yellow]stopped[/] before its last trial: {plain(found.stopped)}", soft_wrap=True)
-    if found.best:
-        out.print(f"the best recipe is in [bold]{plain(str(folder / BEST))}[/]", soft_wrap=True)
+
+    if search.stopped:
+        out.print(f"[yellow]stopped[/] before its last trial: {plain(search.stopped)}", soft_wrap=True)
+    if search.best:
+        out.print(f"the best recipe is in [bold]{plain(str(folder / BEST_RECIPE_FILE))}[/]", soft_wrap=True)
     else:
         out.print("[bold red]no trial finished[/]: see the reasons above")
 
 
-def _value(trial: Trial) -> str:
+def _show_trials(search: Search) -> None:
+    """Print a table of the trials, with a star for the best. Empty columns are left out, except that of the star."""
+    param_names = sorted({name for trial in search.trials for name in trial.params})
+    best_n = search.best.n if search.best else 0
+    columns = ("", "trial", *param_names, search.metric, "state", "version", "seconds", "run", "why")
+    rows: list[tuple[Any, ...]] = []
+    for trial in search.trials:
+        star = "*" if trial.n == best_n else ""
+        params = [trial.params.get(name) for name in param_names]
+        seconds = f"{trial.seconds:.1f}"
+        rows.append((star, trial.n, *params, trial.value, trial.state, trial.version, seconds, trial.run, trial.reason))
+
+    def has_values(column: int) -> bool:
+        return any(row[column] not in ("", None) for row in rows)
+
+    visible = [column for column in range(len(columns)) if column == 0 or has_values(column)]
+    visible_rows = [[row[column] for column in visible] for row in rows]
+    print_table(f"{search.metric}, {search.direction}d", [columns[column] for column in visible], visible_rows)
+
+
+def _format_value(trial: Trial) -> str:
     return "–" if trial.value is None else f"{trial.value:.4g}"
 
 
-def _params(params: Mapping[str, Value]) -> str:
-    return "  ".join(f"{k}={v:.4g}" if isinstance(v, float) else f"{k}={v}" for k, v in params.items())
+def _format_params(params: Mapping[str, Value]) -> str:
+    return "  ".join(
+        f"{name}={value:.4g}" if isinstance(value, float) else f"{name}={value}" for name, value in params.items()
+    )

@@ -21,11 +21,10 @@ from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
     from murmur.client import Client
-
-if TYPE_CHECKING:
     from murmur.clients.settings import TaskEntry
 
-NAME, TASK = "local", "my-task"  # names of the client, and of the task in a new recipe
+CLIENT_NAME = "local"
+TASK_NAME = "my-task"  # as in a new recipe
 
 
 @exit_on_error()
@@ -46,49 +45,56 @@ def up(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
     folder = folder.resolve()
     logs = folder / "logs"
-    place = folder / "client"
-    known = (place / "client.toml").exists()
-    if known == bool(task):
-        raise OperatorError(
-            f"{place} already has a client with tasks in its client.toml: omit the task"
-            if known
-            else "name a task: murmur up task.py:Class"
-        )
-    tasks = {TASK: task_entry(task, parse_values(option))} if task else {}
+    client_folder = folder / "client"
+
+    # The first `up` needs a task. Later ones use the task in client.toml.
+    is_enrolled = (client_folder / "client.toml").exists()
+    if is_enrolled and task:
+        raise OperatorError(f"{client_folder} already has a client with tasks in its client.toml: omit the task")
+    if not is_enrolled and not task:
+        raise OperatorError("name a task: murmur up task.py:Class")
+    tasks = {TASK_NAME: task_entry(task, parse_values(option))} if task else {}
+
     with Children(logs) as children:
         client, login = start_coordinator(children, folder / "coordinator", logs / "coordinator.log", port=port)
-        _client(client, place, tasks)
-        start_agent(children, NAME, place)
-        until(
-            lambda: any(v.online for v in client.clients()) or children.dead() or None, "the client did not come online"
-        )
+        _prepare_client(client, client_folder, tasks)
+        start_agent(children, CLIENT_NAME, client_folder)
+
+        def online_or_dead() -> bool | None:
+            if any(view.online for view in client.clients()) or children.dead():
+                return True
+            return None  # `until` keeps waiting only for None
+
+        until(online_or_dead, "the client did not come online")
+
         if not children.dead():
             out.print(f"dashboard: [bold]{login}[/]  (the link works once)", soft_wrap=True)
-            data = shell_command(folder / "coordinator")
-            out.print(f"[bold]export MURMUR_DATA={data}[/], and in that shell:", soft_wrap=True)
-            out.print(shlex.join(_start(place)), soft_wrap=True, markup=False, highlight=False)
+            data_folder = shell_command(folder / "coordinator")
+            out.print(f"[bold]export MURMUR_DATA={data_folder}[/], and in that shell:", soft_wrap=True)
+            out.print(shlex.join(_start_run_command(client_folder)), soft_wrap=True, markup=False, highlight=False)
             wait(children)
-        if dead := children.dead():
-            raise OperatorError(f"a process ended with code {dead[0]}; see {logs}")
+        if exit_codes := children.dead():
+            raise OperatorError(f"a process ended with code {exit_codes[0]}; see {logs}")
 
 
-def _client(client: Client, place: Path, tasks: dict[str, TaskEntry]) -> None:
-    """Enroll the client, or update an existing one with this coordinator's address."""
+def _prepare_client(client: Client, client_folder: Path, tasks: dict[str, TaskEntry]) -> None:
+    """Enroll a client with these tasks. Without tasks, check that the existing one has this coordinator's address."""
     from murmur.clients.settings import SitePolicy, load_settings
     from murmur.local_federation import admit
 
     if not tasks:
-        if (before := load_settings(place).coordinator) != client.url:
-            raise OperatorError(f"the client's coordinator was at {before}: use the same --port")
+        enrolled_url = load_settings(client_folder).coordinator
+        if enrolled_url != client.url:
+            raise OperatorError(f"the client's coordinator was at {enrolled_url}: use the same --port")
         return
-    admit(client, place, name=NAME, tasks=tasks, policy=SitePolicy(require_secure=False), processes=1)
+    admit(client, client_folder, name=CLIENT_NAME, tasks=tasks, policy=SitePolicy(require_secure=False), processes=1)
 
 
-def _start(place: Path) -> Iterator[str]:
-    """The command that starts a run of the client's first task."""
+def _start_run_command(client_folder: Path) -> Iterator[str]:
+    """Yield the words of the command that starts a run of the client's first task."""
     from murmur.clients.settings import load_settings
 
-    (name, entry), *_ = load_settings(place).tasks.items()
+    (name, entry), *_ = load_settings(client_folder).tasks.items()
     yield from ("murmur", "run", "start", "recipe.toml", "--watch", "--task", entry.reference)
     for key, value in entry.options.items():
         yield from ("--option", f"{key}={value}")
