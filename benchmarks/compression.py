@@ -25,7 +25,7 @@ from murmur.clients.engine import compression
 from murmur.clients.engine.compression import Shaping, quantized, read_tensors, rounded
 from murmur.clients.engine.loss.distillation import divergence
 from murmur.clients.engine.state import write_tensors
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 from .report import Figure, document, note, print_report
 

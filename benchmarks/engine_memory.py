@@ -22,7 +22,7 @@ from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import initial_model, write_update
 from murmur.clients.job import Job
-from murmur.protocol.recipe_sections import Parallel, Train
+from murmur.protocol.recipe_training import Parallel, Train
 
 from .report import Figure
 

@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 from murmur.clients.settings import VARIABLES, Settings
 from murmur.coordinator.settings import Settings as CoordinatorSettings
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_sections import Parallel
+from murmur.protocol.recipe_training import Parallel
 from murmur.protocol.system import toml
 
 RECIPE = """# Recipe settings

@@ -38,7 +38,8 @@ from murmur.protocol.algorithms import CustomAlgorithm, RoundPlan, bits_for
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_sections import Strategy, changed_train
+from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipe_training import changed_train
 from murmur.protocol.tensors import Layout, check_file, map_file, read_layout
 
 from .steps import ClientUpdate, Mean

@@ -14,7 +14,7 @@ from murmur.privacy.fixed_point import mean, rounding_error
 from murmur.privacy.masks import Array
 from murmur.privacy.terms import context_of, float_spans, statistics_of
 from murmur.protocol.messages import Assignment
-from murmur.protocol.recipe_sections import CLIPPED_IN
+from murmur.protocol.recipe_privacy import CLIPPED_IN
 from murmur.protocol.tensors import Layout
 
 

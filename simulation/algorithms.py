@@ -10,7 +10,7 @@ from murmur.aggregation.algorithm.installed import digest, included_name, instal
 from murmur.aggregation.algorithm.revisions import identity
 from murmur.aggregation.strategies import fast_version
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import BUILT_IN, Strategy
+from murmur.protocol.recipe_rounds import BUILT_IN, Strategy
 from murmur.rounds.algorithms import resolve_installed, with_weighting
 
 from .algorithm_identity import fingerprint

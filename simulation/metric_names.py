@@ -16,7 +16,7 @@ from murmur.clients.engine.loss.whole_batch import joined
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.engine.state import built
 from murmur.clients.task import Task, optional, task_imports
-from murmur.protocol.recipe_sections import Name
+from murmur.protocol.recipe_base import Name
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,8 @@ from typing import Any, Literal
 from murmur.clients.task import recipe_defaults
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_sections import SMALLEST_SUM, Dp, Strategy
+from murmur.protocol.recipe_privacy import SMALLEST_SUM, Dp
+from murmur.protocol.recipe_rounds import Strategy
 
 from .federation import Federation
 from .metric_names import metric_names

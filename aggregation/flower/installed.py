@@ -15,7 +15,7 @@ from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Strategy
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.protocol.system.flower import quiet, set_task_identity, telemetry_off
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import numpy as np
 
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_sections import Strategy
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, map_file
 
 from .installed import build

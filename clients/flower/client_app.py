@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.system.flower import telemetry_off
 from murmur.protocol.tensors import Layout, write_file
 

@@ -8,7 +8,7 @@ from typing import Any
 from flwr.app import ConfigRecord
 from pydantic import ValidationError
 
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 # The names that apps use for these settings of [train].
 APP_NAMES = {

@@ -24,7 +24,8 @@ from murmur.privacy.dp.accounting import Epsilon, PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 
 from ..settings import SitePolicy
 

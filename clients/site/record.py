@@ -25,7 +25,7 @@ from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull, Unavailable
 from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipe_sections import MAX_WEIGHT, NARROW_MAX_WEIGHT
+from murmur.protocol.recipe_rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 
 from ..job import Result
 from .message_kinds import MODEL, PIECE, UPDATE, Outgoing, describe, info_of

@@ -348,7 +348,7 @@ def _show_versions(history: History, *, ideal: bool) -> None:
 
 def _show_warnings(history: History) -> None:
     """Warn if the simulation ended early, clipped many values for masking, or had rounds that changed no weight."""
-    from murmur.protocol.recipe_sections import CLIPPED
+    from murmur.protocol.recipe_privacy import CLIPPED
 
     if history.ended:
         err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)

@@ -12,7 +12,7 @@ import torch
 from murmur.algorithms.fedavgm import FedAvgM
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Strategy
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import Federation, History, Round, from_arrays, interrupted_history, simulate
 from murmur.simulation.algorithm_identity import fingerprint
 from murmur.simulation.algorithms import named, resolve, resumed

@@ -51,7 +51,7 @@ from murmur.protocol.messages import (
     UploadState,
     Work,
 )
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.signatures import verify
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file, map_file, masked_layout, write_file
 

@@ -12,7 +12,8 @@ from murmur.clients.settings import SitePolicy, write_settings
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.record import terms_of
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 
 from .scripted import A
 

@@ -14,7 +14,7 @@ from murmur.clients.job import Job, Result
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import ContractViolated
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.simulation import simulate
 
 from .broken_tasks import SECRET

@@ -25,7 +25,7 @@ from murmur.clients.settings import parse_settings, write_settings
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.protocol.errors import TooLate, Unavailable
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 from ..waiting import wait_until
 from .coordinator_double import CoordinatorDouble

@@ -167,7 +167,7 @@ def test_a_task_can_import_files_of_its_folder_whenever_it_runs(folder, tmp_path
     from murmur.clients.engine.loop import run_job
     from murmur.clients.engine.state import initial_model
     from murmur.clients.job import Job
-    from murmur.protocol.recipe_sections import Train
+    from murmur.protocol.recipe_training import Train
 
     before = [*sys.path]
     one = load_task(f"{folder('one', LATE, HELPERS)}:Task", {})

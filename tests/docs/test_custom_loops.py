@@ -9,7 +9,7 @@ import pytest
 
 from murmur.clients.task import load_task
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.simulation import simulate
 
 from ..command import murmur

@@ -15,7 +15,7 @@ from murmur.coordinator.store import Store
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import lower_is_better, may_show_counts
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_sections import Stop
+from murmur.protocol.recipe_rounds import Stop
 from murmur.rounds.early_stop import why_stop
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.central_test import CentralTest

@@ -8,7 +8,7 @@ from fractions import Fraction
 import pytest
 
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_sections import Secure
+from murmur.protocol.recipe_privacy import Secure
 from murmur.protocol.thresholds import (
     CORRECTNESS,
     PRIVACY,

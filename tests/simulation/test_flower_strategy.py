@@ -16,7 +16,8 @@ from flwr.serverapp.strategy import FedYogi
 from murmur.aggregation.strategies import fedavg, fedavgm, flower, krum, median, trimmed_mean
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_sections import Dp, Strategy
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import History, simulate
 
 RECIPE = parse_recipe({"name": "t", "task": "t", "rounds": 3, "cohort": {"min": 5}, "train": {"lr": 0.05}})

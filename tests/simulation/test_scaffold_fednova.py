@@ -23,7 +23,7 @@ from murmur.coordinator.service.service import Service
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.messages import Total
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_sections import Strategy
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, simulate
 from tests.coordinator.harness import Agent, World

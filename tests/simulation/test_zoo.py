@@ -17,7 +17,7 @@ from murmur.clients.engine import evaluation
 from murmur.clients.engine.model import side_effects
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_sections import Strategy
+from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import simulate
 
 from .zoo import (

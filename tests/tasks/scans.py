@@ -13,7 +13,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 PLAN = {
     "classes": ["left", "right"], "channels": ["MRI"], "spacing": [1, 1, 2], "size": [8, 16, 16],

@@ -13,7 +13,7 @@ from murmur.clients.engine.state import initial_model, map_tensors
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 from murmur.tasks.bases import register
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from murmur.protocol.reasons import EXCUSES, Why
-from murmur.protocol.recipe_sections import CLIPPED, Dp, clipped_tensors
+from murmur.protocol.recipe_privacy import CLIPPED, Dp, clipped_tensors
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 

@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.parallel import parallelize_module
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Parallel
+from murmur.protocol.recipe_training import Parallel
 from murmur.protocol.tensors import Layout
 
 from ...task import Task, optional

@@ -20,7 +20,7 @@ from murmur.aggregation.algorithm.installed import load
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import changed_train
+from murmur.protocol.recipe_training import changed_train
 from murmur.protocol.run_kinds import RunKind
 
 from ...job import Job, Result

@@ -19,7 +19,7 @@ from torch import nn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
-from murmur.protocol.recipe_sections import OPTIMIZER_SETTINGS, Train
+from murmur.protocol.recipe_training import OPTIMIZER_SETTINGS, Train
 
 from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 from ...job import Job
 

@@ -247,7 +247,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     from murmur.clients.job import Job
     from murmur.clients.task import load_task
     from murmur.protocol.errors import OperatorError
-    from murmur.protocol.recipe_sections import Train
+    from murmur.protocol.recipe_training import Train
     from murmur.protocol.tensors import read_layout
 
     loaded_task = load_task(task, options)

@@ -18,7 +18,7 @@ from murmur.client import Client
 from murmur.output import FAILED, out, plain, print_json
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.messages import OF_TRAINING
-from murmur.protocol.recipe_sections import CLIPPED, clipped_tensors
+from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors
 from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView
 from murmur.web.run.attention import NAMES_STATE, failure, standing
 from murmur.web.text.reasons import told

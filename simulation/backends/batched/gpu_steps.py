@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.func import vmap
 from torch.nn import functional
 
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 from .client_parameters import REPLAYED, ClientParameters, Sums
 from .cuda_graph import GraphedWork

@@ -13,7 +13,7 @@ from murmur.clients.engine.training import checkpoint as module
 from murmur.clients.job import Job, Result
 from murmur.clients.task import Task, load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 
 TASKS = Path(__file__).with_name("sample_tasks.py")

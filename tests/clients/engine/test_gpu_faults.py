@@ -12,7 +12,7 @@ from murmur.clients.engine.float32 import caller_keeps_tf32
 from murmur.clients.engine.parallel.ranks import Ranks, out_of_memory
 from murmur.clients.engine.training.gradient_hooks import FedAvg
 from murmur.clients.engine.training.optimizer_step import Stepper
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 
 @pytest.mark.parametrize(

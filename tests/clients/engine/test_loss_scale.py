@@ -16,7 +16,8 @@ from torch.utils.data import TensorDataset
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.state import initial_model, map_tensors
 from murmur.clients.job import Job
-from murmur.protocol.recipe_sections import Algorithm, Train
+from murmur.protocol.recipe_rounds import Algorithm
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 from murmur.simulation import simulate
 

@@ -15,7 +15,8 @@ from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Parallel, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 
 TASKS = Path(__file__).with_name("plan_tasks.py")

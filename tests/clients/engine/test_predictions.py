@@ -17,7 +17,7 @@ from murmur.clients.error_text import public_text
 from murmur.clients.job import Job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 LOGITS = torch.randn(10, 3, 2, 2, generator=torch.Generator().manual_seed(0))
 ROWS, CLASSES = LOGITS[:, :, 0, 0], torch.arange(10) % 3

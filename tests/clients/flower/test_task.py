@@ -26,7 +26,8 @@ from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 
 APPS = Path(__file__).parents[1] / "flower_apps.py"
 APP = f"flower:{APPS}:app"

@@ -17,7 +17,7 @@ from murmur.clients.task import load_task
 from murmur.protocol.evaluation.comparison import SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.messages import Kind
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.web.paper.comparison import site_section
 
 from ...command import murmur

@@ -25,7 +25,8 @@ from murmur.clients.site.stop_switch import refusal
 from murmur.privacy.dp.accounting import epsilon
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 from murmur.web.text.language import LANGUAGES
 
 from ...waiting import wait_until

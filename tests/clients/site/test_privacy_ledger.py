@@ -16,7 +16,8 @@ from murmur.clients.site.privacy_ledger import FILE, SiteLedger, best, spent, tr
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 
 from ...command import murmur
 

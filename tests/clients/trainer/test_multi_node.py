@@ -25,7 +25,7 @@ from murmur.clients.trainer.multi_node import Nodes
 from murmur.clients.trainer.processes import PRELOAD
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Parallel, Train
+from murmur.protocol.recipe_training import Parallel, Train
 
 from ..conftest import patiently
 

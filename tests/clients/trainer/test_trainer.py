@@ -17,7 +17,7 @@ from murmur.clients.job import Cancelled, Job, JobProgress, Result
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed, gpu_count
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Parallel, Train
+from murmur.protocol.recipe_training import Parallel, Train
 
 from ...waiting import slowness
 from ..conftest import patiently

@@ -13,7 +13,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 FILE = Path(__file__).parents[1] / "loader_tasks.py"
 TASKS = pytest.mark.parametrize("name", ["Workers", "OwnLoader"])

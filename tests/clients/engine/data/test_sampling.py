@@ -14,7 +14,7 @@ from murmur.clients.engine.data.sources import Sets, classes
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_sections import Mixture
+from murmur.protocol.recipe_training import Mixture
 
 
 def rows(n):

@@ -23,7 +23,7 @@ from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Parallel, Train
+from murmur.protocol.recipe_training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 
 FILE = Path(__file__).parents[1] / "criterion_tasks.py"

@@ -14,7 +14,7 @@ import torch
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.session import Session
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Dp
+from murmur.protocol.recipe_privacy import Dp
 
 from ..conftest import tensors
 
@@ -103,7 +103,7 @@ SECOND = """
     from murmur.clients.engine.state import initial_model
     from murmur.clients.job import Job
     from murmur.clients.task import load_task
-    from murmur.protocol.recipe_sections import Train
+    from murmur.protocol.recipe_training import Train
 
     task, folder = load_task(sys.argv[1], {}), Path(sys.argv[2])
     initial_model(task, 7, folder / "model")

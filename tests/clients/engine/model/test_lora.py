@@ -17,7 +17,7 @@ from murmur.clients.engine.model.lora import LoRALinear
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import initial_model, layout_of, parts_of
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp
+from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.tensors import read_layout
 
 from ..comparing import HARD, apart, size

@@ -13,7 +13,8 @@ from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.state import read_model
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Parallel
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Parallel
 
 from ..conftest import tensors
 

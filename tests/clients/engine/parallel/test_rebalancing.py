@@ -15,7 +15,7 @@ from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_sections import Parallel, Train
+from murmur.protocol.recipe_training import Parallel, Train
 
 from ..conftest import tensors
 

@@ -17,7 +17,7 @@ from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.parallel.splitting import balanced, blocks, rows, stages, tensor_plan
 from murmur.clients.engine.state import built, layout_of
 from murmur.clients.task import load_task
-from murmur.protocol.recipe_sections import Parallel
+from murmur.protocol.recipe_training import Parallel
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
 

@@ -18,7 +18,8 @@ from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_sections import Dp, Parallel, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 from murmur.simulation import simulate
 

@@ -20,7 +20,8 @@ from murmur.clients.engine.state import map_tensors, read_model
 from murmur.clients.engine.training.checkpoint import Checkpoints
 from murmur.clients.job import Cancelled, Job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 
 ALL = {"batch_size": 64, "epochs": 3, "lr": 0.1}  # of 63 examples: each is in every batch, with probability 1

@@ -18,7 +18,7 @@ from murmur.clients.job import Job
 from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Scores
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.studies.evaluation import Evaluation
 

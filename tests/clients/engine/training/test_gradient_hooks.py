@@ -16,7 +16,9 @@ from murmur.clients.engine.state import map_tensors, read_model, write_tensors
 from murmur.clients.engine.training.gradient_hooks import Proximal, effective_steps
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Dp, Strategy, Train
+from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout, write_file
 
 TASKS = Path(__file__).parents[1] / "sample_tasks.py"

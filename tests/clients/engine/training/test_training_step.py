@@ -15,7 +15,7 @@ from murmur.clients.engine.training.optimizer_step import Stepper
 from murmur.clients.engine.training.rank_training import train_model, training_data
 from murmur.clients.engine.training.training_step import Piece, TrainingStep
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipe_training import Train
 
 
 def test_a_batch_in_two_pieces_is_one_step_of_its_mean() -> None:
