@@ -14,7 +14,7 @@ from murmur.protocol.recipe import Recipe
 from .selection import select
 
 
-def place(ids: Iterable[str], known: Mapping[str, int], groups: int, seed: int) -> dict[str, int]:
+def assign_groups(ids: Iterable[str], known: Mapping[str, int], groups: int, seed: int) -> dict[str, int]:
     """Return the group of each available client, numbered from 1. A client without one joins the smallest group.
 
     The smallest group is the one with the fewest available clients, so that new clients replace those that left. The

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.optimizers import REFUSED, near, why_unusable
+from murmur.protocol.optimizers import REFUSED, suggest_names, why_unusable
 from murmur.protocol.system.kernels import settle
 
 settle()
@@ -84,7 +84,7 @@ def _keywords(name: str, options: Mapping[str, float | bool], defaults: Mapping[
     keywords: dict[str, Any] = {}
     for option, value in options.items():
         if option not in slots:
-            raise OperatorError(f"torch.optim.{name} has no option {option!r}{near(option, sorted(slots))}")
+            raise OperatorError(f"torch.optim.{name} has no option {option!r}{suggest_names(option, sorted(slots))}")
         parameter, position = slots[option]
         if position is None:
             keywords[parameter] = _convert_option(name, option, value, defaults[parameter])

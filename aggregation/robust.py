@@ -25,10 +25,10 @@ from .weighted_sum import CHUNK, Contribution, Files, round_half_even, weighted_
 # K = updates, P = elements of a part of the model
 
 Array = np.ndarray[Any, Any]
-VALUES = 1 << 22  # values of all updates' parts together, 8 bytes each; so parts are small in large cohorts
+MAX_STACKED_VALUES = 1 << 22  # values of all updates' parts together, 8 bytes each; so parts are small in large cohorts
 
 
-def combined(updates: Iterable[Contribution], layout: Layout, strategy: Strategy) -> dict[str, Array]:
+def combine_updates(updates: Iterable[Contribution], layout: Layout, strategy: Strategy) -> dict[str, Array]:
     """Combine plain updates with a strategy's rule: the weighted mean, Krum, the median or the trimmed mean.
 
     Args:
@@ -82,13 +82,13 @@ def median(sorted_KP: Array) -> Array:
 def trimmed_by(share: float) -> Callable[[Array], Array]:
     """Return a rule that removes this share of each sorted column's values at each end, and averages the others.
 
-    Of K values, `cut_of(K, share)` are removed at each end. For integers, the exact mean is rounded half to even.
+    Of K values, `trim_count(K, share)` are removed at each end. For integers, the exact mean is rounded half to even.
 
     Source: Yin et al. 2018, "Byzantine-Robust Distributed Learning", Definition 2, arXiv:1803.01498.
     """
 
     def trimmed_mean(sorted_KP: Array) -> Array:
-        cut = cut_of(len(sorted_KP), share)
+        cut = trim_count(len(sorted_KP), share)
         middle_rows = sorted_KP[cut : len(sorted_KP) - cut]
         if middle_rows.dtype.kind != "f":
             return round_half_even(middle_rows.astype(object).sum(axis=0), len(middle_rows)).astype(np.int64)
@@ -100,7 +100,7 @@ def trimmed_by(share: float) -> Callable[[Array], Array]:
     return trimmed_mean
 
 
-def cut_of(count: int, share: float) -> int:
+def trim_count(count: int, share: float) -> int:
     """Return how many of `count` values are removed at each end: the share rounded up, as long as one value is left."""
     return min(math.ceil(round(share * count, 9)), (count - 1) // 2)
 
@@ -147,17 +147,17 @@ def krum(updates: Sequence[Contribution], layout: Layout, *, byzantine: int, sel
 
 
 def write_group_mean(path: Path, mean: Mapping[str, Array], layout: Layout) -> None:
-    """Write a group's mean update (from `weighted_mean` or `unflatten`) for `combined_groups`."""
+    """Write a group's mean update (from `weighted_mean` or `unflatten`) for `combine_groups`."""
     write_file(path, mean, _mean_layout(layout))
 
 
-def combined_groups(means: Mapping[int, Path], layout: Layout, strategy: Strategy) -> dict[str, Array]:
+def combine_groups(means: Mapping[int, Path], layout: Layout, strategy: Strategy) -> dict[str, Array]:
     """Combine the groups' means with a strategy's rule and equal weights.
 
     `means` has the files from `write_group_mean`, by group number, and `layout` is that of an update.
     """
     updates = [Contribution(client=f"{group:06}", path=path, weight=1.0) for group, path in means.items()]
-    return combined(updates, _mean_layout(layout), strategy)
+    return combine_updates(updates, _mean_layout(layout), strategy)
 
 
 def _mean_layout(layout: Layout) -> Layout:
@@ -176,7 +176,7 @@ def _stacked_parts(updates: Sequence[Contribution], layout: Layout) -> Iterator[
         check_file(update.path, layout)
 
     float_names = {spec.name for spec in layout.tensors if spec.dtype in FLOATS}
-    chunk = min(CHUNK, max(1, VALUES // len(updates)))
+    chunk = min(CHUNK, max(1, MAX_STACKED_VALUES // len(updates)))
     float_rows = np.empty((len(updates), chunk), np.float64)
     integer_rows = np.empty((len(updates), chunk), np.int64)
     with Files([update.path for update in updates], layout) as files:

@@ -28,7 +28,7 @@ from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, load_recipe
 from murmur.simulation.baselines import Weights, predictions, train_alone, train_pooled
-from murmur.web.paper.evaluation import METRICS, text
+from murmur.web.paper.evaluation import METRICS, estimate_text
 
 REPEATS = 3
 
@@ -45,8 +45,8 @@ def compare(tasks: dict[str, Any], recipe: Recipe, federated: Path, folder: Path
         print(f"\n| Model | {METRICS[metric]} | Federated minus this |\n|---|---|---|")
         for name, one in together.items():
             scores = measure(together[FEDERATED], one)
-            difference = text(by_name(scores.differences)[metric]) * (name != FEDERATED)
-            print(f"| {name} | {text(by_name(scores.against)[metric])} | {difference} |")
+            difference = estimate_text(by_name(scores.differences)[metric]) * (name != FEDERATED)
+            print(f"| {name} | {estimate_text(by_name(scores.against)[metric])} | {difference} |")
 
 
 def cost(task: Any, recipe: Recipe, folder: Path) -> None:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from murmur.clients.engine import compression
-from murmur.clients.engine.compression import Shaping, quantized, read_tensors, rounded
+from murmur.clients.engine.compression import Shaping, quantize_weights, read_tensors, round_to_int8
 from murmur.clients.engine.loss.distillation import divergence
 from murmur.clients.engine.state import write_tensors
 from murmur.protocol.recipe_training import Train
@@ -131,7 +131,7 @@ def as_rounded(model: nn.Module) -> nn.Module:
     found = copy.deepcopy(model)
     for p in found.parameters():
         if p.ndim > 1:
-            p.data = rounded(p.data)
+            p.data = round_to_int8(p.data)
     return found
 
 
@@ -154,7 +154,7 @@ def in_bits(bits: int) -> Callable[[Bench], list[Figure]]:
             weights = dict(plain.state_dict())
             found += [
                 Figure(name="original_bytes", value=size(weights) / 1e3, unit="KB"),
-                Figure(name="int8_bytes", value=size(quantized(weights, frozenset())) / 1e3, unit="KB"),
+                Figure(name="int8_bytes", value=size(quantize_weights(weights, frozenset())) / 1e3, unit="KB"),
             ]
         return found
 

@@ -9,7 +9,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from murmur.clients.agent.peer_journal import KEPT, PeerJournal
+from murmur.clients.agent.peer_journal import MAX_ENTRIES, PeerJournal
 from murmur.clients.site.record import FILE, Record
 
 from .federation import federation, round_times, wait_for_round
@@ -46,7 +46,7 @@ def _sent(site: Path) -> tuple[int, int]:
 
 def _journal_ms(folder: Path) -> float:
     """The median time to add an entry to a full journal."""
-    sums = {os.urandom(32).hex(): f"10 {'0' * 64}" for _ in range(KEPT)}
+    sums = {os.urandom(32).hex(): f"10 {'0' * 64}" for _ in range(MAX_ENTRIES)}
     (folder / "journal.json").write_text(json.dumps({"joined": [*sums], "summed": sums, "computed": sums}))
     journal, took_s = PeerJournal(folder), list[float]()
     for _ in range(21):

@@ -27,7 +27,7 @@ from murmur.aggregation.selection import select
 from murmur.clients.engine.state import initial_model
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import Round, simulate
-from murmur.simulation.federation import numbered
+from murmur.simulation.federation import numbered_client_names
 
 from .report import PACKAGES, Figure, document, median, note, print_report
 from .simulated_work import BATCH, CLIENTS, IMAGES, RATE, WORKS, Images, Work, bare_round, read
@@ -198,7 +198,7 @@ def _bare(
     work: Work, tasks: list[Images], cohort: int, rounds: int, device: str
 ) -> tuple[nn.Module, list[float], list[float]]:
     """The trained module, seconds of each round, and the CPU seconds at the start and after each."""
-    names = numbered(len(tasks))
+    names = numbered_client_names(len(tasks))
     tasks = [Images(work.model, *(t.to(device) for t in task.dataset.tensors)) for task in tasks]
     by_name, module, seconds = dict(zip(names, tasks, strict=True)), work.model().to(device), list[float]()
     cpu = [time.process_time()]

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import save_file
 
 from murmur.clients.engine.data.sampling import order_of
-from murmur.simulation.federation import numbered
+from murmur.simulation.federation import numbered_client_names
 
 from .report import Figure, median, note
 from .simulated_work import BATCH, CLIENTS, IMAGES, RATE, Work, read
@@ -61,7 +61,7 @@ def peers(work: Work, ours_s: float, *, data: str, cohort: int, rounds: int) -> 
 def _write(folder: Path, work: Work, data: str, rounds: int) -> None:
     """Write the input for other simulators: images and classes, each client's order of images, initial weights."""
     x, y = (t[: CLIENTS * IMAGES] for t in read(data).train)
-    orders = [order_of(0, n, name, 0, IMAGES) for n in range(1, rounds + 1) for name in numbered(CLIENTS)]
+    orders = [order_of(0, n, name, 0, IMAGES) for n in range(1, rounds + 1) for name in numbered_client_names(CLIENTS)]
     torch.manual_seed(0)
     held = {"x": x.reshape(CLIENTS, IMAGES, *x.shape[1:]), "y": y.reshape(CLIENTS, IMAGES)}
     held["orders"] = torch.stack(orders).reshape(rounds, CLIENTS, IMAGES)

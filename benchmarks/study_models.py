@@ -22,7 +22,7 @@ from scipy.stats import rankdata
 
 from murmur.protocol.export import write_rows
 from murmur.simulation import simulate
-from murmur.studies.design import Array, encoded
+from murmur.studies.design import Array, encode_column
 from murmur.studies.plan import RISK_MODELS, most_sums, risk_model
 from murmur.studies.predict import load_model
 from murmur.studies.site import StudySite
@@ -103,7 +103,9 @@ def _check_file(text: str, rows: Any, risk: Array) -> None:
 
 def _pooled(study: Study, tables: Sequence[Array]) -> dict[str, Array]:
     rows = np.vstack(tables)
-    return {name: encoded(column, rows[:, at].tolist()) for at, (name, column) in enumerate(study.columns.items())}
+    return {
+        name: encode_column(column, rows[:, at].tolist()) for at, (name, column) in enumerate(study.columns.items())
+    }
 
 
 def _site(study: Study, rows: Array, folder: Path) -> StudySite:

@@ -37,7 +37,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     from safetensors.torch import load_file
 
     from murmur.clients.engine.model.tensor_roles import local_of
-    from murmur.clients.engine.state import built, named_tensors, parts_of, tied_names, write_model, write_tensors
+    from murmur.clients.engine.state import build_model, named_tensors, roles_of, tied_names, write_model, write_tensors
 
     try:
         weights = load_file(given)
@@ -48,8 +48,8 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
         return converted
 
     # Load the weights into the task's model, which then writes them with the right roles.
-    module = built(task)
-    roles = parts_of(module, local_of(task))
+    module = build_model(task)
+    roles = roles_of(module, local_of(task))
     tensors = named_tensors(module)  # these share the model's memory
     first_names = tied_names(module)
     weights = {first_names.get(name, name): tensor for name, tensor in weights.items()}

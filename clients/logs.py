@@ -32,13 +32,13 @@ def _format_field(value: object) -> str:
     return repr(text) if needs_quotes else text
 
 
-def by_lines() -> None:
+def buffer_stdout_by_line() -> None:
     """Write each printed line immediately, because ranks may be killed without a final flush."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
 
 
-def of_service(level: int = logging.INFO) -> None:
+def start_service_log(level: int = logging.INFO) -> None:
     """Start the log of a coordinator or an agent: to standard error, or to standard output with MURMUR_LOG=stdout."""
     to_stderr(level, sys.stdout if environment.variable("MURMUR_LOG") == "stdout" else None)
 

@@ -23,7 +23,7 @@ from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import is_empty
 
 from .blobs import Blobs, FolderBlobs, open_blobs
-from .blobs.disk import FULL, Disk, in_words
+from .blobs.disk import FULL, Disk, format_bytes
 from .blobs.folder import blob_file
 from .data_folder import LOCK, lock_data_folder
 from .settings import FILE, TABLE, Settings
@@ -190,7 +190,7 @@ def _staging_folder(folder: Path) -> Generator[Path]:
         yield folder
     except Exception as error:
         if _is_disk_full(error):
-            free = in_words(shutil.disk_usage(folder).free)
+            free = format_bytes(shutil.disk_usage(folder).free)
             raise OperatorError(f"the disk of {folder.parent} is full ({free} free): nothing was copied") from error
         raise
     finally:
@@ -247,7 +247,7 @@ def _referenced_blobs(database: Path) -> tuple[set[str], dict[str, str]]:
     with tempfile.TemporaryDirectory(dir=database.parent) as folder:
         copy = shutil.copy(database, folder)
         with closing(Store(f"sqlite:///{copy}", clock=time.time)) as store:
-            return store.rounds.named_blobs(), store.rounds.kept_blobs()
+            return store.rounds.referenced_blobs(), store.rounds.kept_blobs()
 
 
 def _copy_blobs(path_of: Callable[[str], Path], to: Blobs, hashes: Collection[str]) -> None:

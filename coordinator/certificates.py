@@ -20,7 +20,7 @@ CHECK_INTERVAL_S = 30.0  # between checks of the files
 WARN_DAYS = 30  # before an operator's certificate expires
 
 
-class Keeper:
+class CertificateKeeper:
     """A thread that reloads a server's certificate when its files change, and renews the coordinator's own."""
 
     def __init__(self, chain: Path, key: Path, *, renew: Callable[[dt.datetime], object] | None = None) -> None:
@@ -48,7 +48,7 @@ class Keeper:
     def close(self) -> None:
         self._closed.set()
 
-    def look(self, now: dt.datetime) -> None:
+    def refresh(self, now: dt.datetime) -> None:
         """Renew the certificate if it is due, and load its files if they have changed.
 
         If the files can't be loaded, for example because only one of them was replaced so far, the error is raised, the
@@ -89,7 +89,7 @@ class Keeper:
         last_error = ""
         while not self._closed.wait(CHECK_INTERVAL_S):
             try:
-                self.look(dt.datetime.now(dt.UTC))
+                self.refresh(dt.datetime.now(dt.UTC))
                 last_error = ""
             except (OSError, ValueError, OperatorError) as error:  # an SSLError is an OSError
                 if str(error) != last_error:

@@ -20,13 +20,13 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import SYSTEM
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_shared_memory
-from murmur.protocol.system.host_names import valid
+from murmur.protocol.system.host_names import valid_host_names
 
 from . import tls
 from .api.http import Parts
 from .app import Studies, create_app
 from .backup import record_settings
-from .certificates import Keeper
+from .certificates import CertificateKeeper
 from .data_folder import lock_data_folder
 from .settings import Settings
 from .store.access.credentials import MACHINE_TOKEN
@@ -80,7 +80,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     _raise_open_file_limit()
     listener = _bind(settings)
     port = listener.getsockname()[1]  # the system chooses it if the setting is 0
-    hosts = _hosts(settings)
+    hosts = _certificate_hosts(settings)
     invitation_host = hosts[0]
 
     # Unless the operator provides a certificate or turns TLS off, the coordinator's own CA issues one.
@@ -119,18 +119,20 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         proxy_headers=False,  # the app reads them, from trusted proxies only
     )
     if chain and key:  # renew and reload the certificate without a restart
-        keeper = Keeper(chain, key, renew=(lambda now: ensure_certificates(now=now)) if certificates else None)
-        keeper.look(dt.datetime.now(dt.UTC))
+        keeper = CertificateKeeper(
+            chain, key, renew=(lambda now: ensure_certificates(now=now)) if certificates else None
+        )
+        keeper.refresh(dt.datetime.now(dt.UTC))
         config.load()
         assert config.ssl is not None
         keeper.start(config.ssl)
-        parts.service.watched = lambda: keeper.warning(dt.datetime.now(dt.UTC))
+        parts.service.certificate_warning = lambda: keeper.warning(dt.datetime.now(dt.UTC))
 
     scheme = "http" if settings.insecure_http else "https"
     url = str(public_url) if public_url else f"{scheme}://{_netloc(invitation_host, port)}"
     local_url = f"{scheme}://{_netloc(_local_host(settings.host), port)}"
     ca_file = str(certificates.ca.absolute()) if certificates else ""
-    server = _Server(config, parts, lambda: started(_introduce(parts, settings, url, ca_file, local_url)))
+    server = _Server(config, parts, lambda: started(_grant_operator_access(parts, settings, url, ca_file, local_url)))
 
     gc.collect()
     gc.freeze()  # existing objects are permanent; scanning them, and thousands of waiting requests, would cost time
@@ -160,13 +162,13 @@ def _raise_open_file_limit() -> None:
         log.warning("too few connections allowed: raise the limit of open files", extra={"limit": hard})
 
 
-def _hosts(settings: Settings) -> tuple[str, ...]:
+def _certificate_hosts(settings: Settings) -> tuple[str, ...]:
     """Return this machine's names for its certificate. Invitations contain the first one."""
     public_hosts = settings.public_hosts
     if not public_hosts and settings.host in LOOPBACK_OF_WILDCARD:
-        public_hosts = valid([socket.gethostname()])
+        public_hosts = valid_host_names([socket.gethostname()])
         log.warning("no --public-host: invitations have this machine's name", extra={"host": ", ".join(public_hosts)})
-    return valid((*public_hosts, settings.host, "localhost", "127.0.0.1", socket.gethostname()))
+    return valid_host_names((*public_hosts, settings.host, "localhost", "127.0.0.1", socket.gethostname()))
 
 
 def _local_host(host: str) -> str:
@@ -174,7 +176,7 @@ def _local_host(host: str) -> str:
     return LOOPBACK_OF_WILDCARD.get(host, host)
 
 
-def _introduce(parts: Parts, settings: Settings, url: str, ca_file: str, local_url: str = "") -> Address:
+def _grant_operator_access(parts: Parts, settings: Settings, url: str, ca_file: str, local_url: str = "") -> Address:
     """Give the operator access to a coordinator that has just started, and return its address.
 
     Creates an admin's account if there is none. Writes `operator.json`, from which commands on this machine read the

@@ -41,7 +41,7 @@ class Children:
         self._processes.append(child)
         return child
 
-    def dead(self) -> list[int]:
+    def exit_codes(self) -> list[int]:
         """Return the exit codes of the children that have ended."""
         exit_codes = [child.poll() for child in self._processes]
         return [code for code in exit_codes if code is not None]

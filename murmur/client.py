@@ -26,7 +26,7 @@ from murmur.notebook import Run, overview
 from murmur.protocol.errors import BadRequest, MurmurError, NotAuthenticated, NotFound, OperatorError, Unavailable
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.recipe import Recipe, changed, parse_recipe
+from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
 from murmur.protocol.studies import StudyView
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.views import (
@@ -45,7 +45,7 @@ from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.budgets import RunBudget
 from murmur.protocol.views.registry import AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Role
-from murmur.protocol.views.run_lists import MOST, PAGE, RunPage, RunQuery, State
+from murmur.protocol.views.run_lists import MAX_RUNS, PAGE, RunPage, RunQuery, State
 from murmur.study import PublishedStudy
 
 __all__ = ["Access", "Client", "Pruned", "find_access"]
@@ -138,7 +138,7 @@ class Client(Transport):
         query |= dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
         runs: list[RunView] = []
         while True:
-            page = self.run_page(**query, after=after, limit=MOST if limit is None else limit)
+            page = self.run_page(**query, after=after, limit=MAX_RUNS if limit is None else limit)
             runs += page.runs
             if not page.after or limit is not None:
                 return runs
@@ -240,7 +240,7 @@ class Client(Transport):
         excluded = {"seed"} if original.recipe.secure.on else set[str]()
         values = original.recipe.model_dump(mode="json", exclude=excluded)
         values |= original.model_dump(include={"description", "tags"})
-        recipe = parse_recipe(changed(values, changes), where=f"run {run}")
+        recipe = parse_recipe(apply_changes(values, changes), where=f"run {run}")
 
         first_sha256 = next((version.sha256 for version in self.versions(run, n=0) if version.n == 0), None)
         return self._start(recipe, first_sha256)
@@ -634,7 +634,7 @@ class Client(Transport):
             OperatorError: The evaluation failed or was stopped.
             TimeoutError: It has not ended in time. It continues.
         """
-        from murmur.web.run.attention import failure, standing
+        from murmur.web.run.attention import describe_failure, describe_run_state
 
         if self._request_json("GET", f"/evaluations/{run}")["state"] == "running":
             for _ in self.watch(run, timeout_s=timeout_s):
@@ -643,7 +643,11 @@ class Client(Transport):
         evaluation = Evaluation.model_validate(self._request_json("GET", f"/evaluations/{run}"))
         if evaluation.state != "finished":
             view = self.run(run, rounds=0).run
-            raise OperatorError(f"{run} failed. {failure(view)}" if failure(view) else f"{run} {standing(view)}")
+            raise OperatorError(
+                f"{run} failed. {describe_failure(view)}"
+                if describe_failure(view)
+                else f"{run} {describe_run_state(view)}"
+            )
         return evaluation
 
     def evaluations(self, sha256: str) -> list[Evaluation]:

@@ -29,7 +29,7 @@ INSTALLER_FILES = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json"}  # wha
 RUNTIME_LIBRARY = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|util|pthread|resolv|z|gcc_s|stdc\+\+))\.so")
 
 
-def required(*names: str) -> list[Distribution]:
+def with_dependencies(*names: str) -> list[Distribution]:
     """Return these installed distributions and all their direct and indirect dependencies, sorted by name.
 
     Args:
@@ -69,7 +69,7 @@ def installed_extras(name: str, extras: Collection[str]) -> list[str]:
 
     def is_installed(extra: str) -> bool:
         try:
-            return bool(required(f"{name}[{extra}]"))
+            return bool(with_dependencies(f"{name}[{extra}]"))
         except OperatorError:
             return False
 

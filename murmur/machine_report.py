@@ -30,7 +30,7 @@ MIN_DISK_BYTES = 5 << 30
 NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "9p", "fuse.sshfs", "glusterfs", "ceph", "lustre", "beegfs", "afs")
 
 
-def machine() -> Iterator[CheckResult]:
+def check_machine() -> Iterator[CheckResult]:
     """Yield the results of all checks that need no coordinator or client set up on this machine."""
     yield green("murmur", f"{__version__}, Python {platform.python_version()}, {platform.platform(terse=True)}")
     yield from _check_torch()
@@ -41,7 +41,7 @@ def machine() -> Iterator[CheckResult]:
     else:
         yield green("extras", "all installed")
 
-    yield from memory(_read_meminfo())
+    yield from check_memory(_read_meminfo())
     shared_memory = Path("/dev/shm")
     if shared_memory.is_dir():
         shared_bytes = shutil.disk_usage(shared_memory).total
@@ -49,7 +49,7 @@ def machine() -> Iterator[CheckResult]:
             message = f"{shared_bytes >> 20} MB: simulations would write models to the disk instead"
             yield yellow("shared memory", message, "start the container with --shm-size=2g")
 
-    yield disk(Path.cwd())
+    yield check_disk(Path.cwd())
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -94,10 +94,10 @@ def _check_torch() -> Iterator[CheckResult]:
         names=gpu_names if available else (),
         warned=" ".join(str(warning.message) for warning in caught),
     )
-    yield gpus(cuda)
+    yield check_gpus(cuda)
 
 
-def gpus(cuda: Cuda) -> CheckResult:
+def check_gpus(cuda: Cuda) -> CheckResult:
     """Check whether torch can use the machine's GPUs, and give advice if not. A machine without a driver passes."""
     if cuda.names:
         return green("GPU", f"{len(cuda.names)} x {cuda.names[0]}, driver {cuda.driver or '?'}, CUDA {cuda.built_for}")
@@ -137,7 +137,7 @@ def _read_meminfo() -> dict[str, int]:
     return sizes
 
 
-def memory(meminfo: dict[str, int]) -> Iterator[CheckResult]:
+def check_memory(meminfo: dict[str, int]) -> Iterator[CheckResult]:
     """Check the free memory, given the bytes by their name in /proc/meminfo. Yield nothing if they are unknown."""
     if "MemAvailable" not in meminfo:
         return
@@ -151,7 +151,7 @@ def memory(meminfo: dict[str, int]) -> Iterator[CheckResult]:
         yield green("memory", message)
 
 
-def disk(folder: Path, subject: str = "disk") -> CheckResult:
+def check_disk(folder: Path, subject: str = "disk") -> CheckResult:
     """Check the free space on a folder's disk. `subject` is the label of the result."""
     free_bytes = shutil.disk_usage(folder).free
     message = f"{free_bytes / 1e9:.1f} GB free at {folder}"
@@ -160,7 +160,7 @@ def disk(folder: Path, subject: str = "disk") -> CheckResult:
     return green(subject, message)
 
 
-def network_disk(folder: Path, mounts: str | None = None) -> str:
+def network_file_system(folder: Path, mounts: str | None = None) -> str:
     """Return the type of a folder's network file system; empty for a local disk, or if the mounts are unknown.
 
     Args:

@@ -30,15 +30,15 @@ class Run(RunDetail):
         return frame(self.values())
 
     def _repr_html_(self) -> str:
-        from murmur.web.charts.notebook import shown
-        from murmur.web.run.attention import standing
+        from murmur.web.charts.notebook import run_html
+        from murmur.web.run.attention import describe_run_state
 
         run = self.run
         kind = "masked" if run.recipe.secure.on else "plain"
-        summary = f"{run.recipe.strategy.name}, {kind}, {run.round} of {run.rounds} rounds, {standing(run)}"
+        summary = f"{run.recipe.strategy.name}, {kind}, {run.round} of {run.rounds} rounds, {describe_run_state(run)}"
         if run.privacy:
             summary += f", {run.privacy.text}"
-        return shown(run.id, summary, self.values())
+        return run_html(run.id, summary, self.values())
 
 
 def overview(url: str, page: RunPage) -> str:

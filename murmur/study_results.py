@@ -57,11 +57,11 @@ class SavedResult(Result):
         return data_frame(section(self).records, "to_dict()")
 
     def _repr_html_(self) -> str:
-        from murmur.web.charts.notebook import titled
+        from murmur.web.charts.notebook import titled_html
         from murmur.web.paper.report import result_html
         from murmur.web.paper.sections import section
 
-        return titled(section(self).title, result_html(self))
+        return titled_html(section(self).title, result_html(self))
 
 
 class SavedModel(SavedResult, Model):

@@ -41,7 +41,7 @@ class Plan(NamedTuple):
         from murmur.aggregation.algorithm.declared import options_of
         from murmur.studies.plan import most_sums
 
-        return cls(analysis.kind, [*analysis.about.columns], most_sums(analysis), options_of(analysis))
+        return cls(analysis.kind, [*analysis.parsed_dictionary.columns], most_sums(analysis), options_of(analysis))
 
 
 def plan_question(study: Study, question: Question, unfit_columns: Collection[str]) -> Plan:

@@ -13,7 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.system import toml
 from murmur.protocol.views import OVER, RunDetail
-from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, joined
+from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, merge_equal_events
 from murmur.simulation.search.search import Pruned, Pruner, RunningTrial, Search, Trial, search
 from murmur.simulation.search.space import Value, parse_space
 
@@ -202,7 +202,7 @@ class SimulatedTrials:
                 round_cost = {ALL_CLIENTS: (event_of(recipe.dp),)}
             for ledger, events in round_cost.items():
                 earlier_events = total_cost.get(ledger, ())
-                total_cost[ledger] = joined((*earlier_events, *events))
+                total_cost[ledger] = merge_equal_events((*earlier_events, *events))
             if round_cost:
                 attempt.spend(total_cost)
 
@@ -254,8 +254,8 @@ class CoordinatorTrials:
             Pruned: The reported metrics show that the trial should end early. Its run has been stopped.
             OperatorError: The run failed, or someone else stopped it.
         """
-        run = attempt.kept("run") or self._start(attempt)
-        attempt.keep("run", run)  # stored with the trial, so that a resumed search finds the run
+        run = attempt.get_attribute("run") or self._start(attempt)
+        attempt.set_attribute("run", run)  # stored with the trial, so that a resumed search finds the run
 
         try:
             for event in self._client.watch(run):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from murmur.output import out, print_table
 from murmur.simulation.worlds.timeline import AttemptSummary, Timeline
-from murmur.web.text.labels import many, size, took
+from murmur.web.text.labels import format_duration, many, size
 
 MAX_ROWS = 20  # attempts in the table
 
@@ -16,7 +16,8 @@ def show_world(timeline: Timeline) -> None:
     _print_attempts(timeline.attempts)
     down_bytes, up_bytes = timeline.bytes
     out.print(
-        f"{took(timeline.seconds)} of simulated time, {size(down_bytes)} to the clients, {size(up_bytes)} from them"
+        f"{format_duration(timeline.seconds)} of simulated time, "
+        f"{size(down_bytes)} to the clients, {size(up_bytes)} from them"
     )
     _print_fairness(timeline)
 
@@ -41,7 +42,13 @@ def _print_attempts(attempts: Sequence[AttemptSummary]) -> None:
     for attempt in attempts:
         label = attempt.n if attempt.attempt == 1 else f"{attempt.n}, attempt {attempt.attempt}"
         duration_s = attempt.ends_s - attempt.begins_s
-        row: list[object] = [label, took(attempt.ends_s), took(duration_s), attempt.asked, attempt.heard]
+        row: list[object] = [
+            label,
+            format_duration(attempt.ends_s),
+            format_duration(duration_s),
+            attempt.asked,
+            attempt.heard,
+        ]
         if has_partial:
             row.append(attempt.partial)
         row += [attempt.lost, attempt.late]

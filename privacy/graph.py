@@ -13,11 +13,11 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 
-Near = Mapping[str, frozenset[str]]
+Neighbours = Mapping[str, frozenset[str]]
 """The graph of masks: the neighbours of each client."""
 
 
-def neighbours(session: bytes, clients: Iterable[str], degree: int) -> Near:
+def neighbours(session: bytes, clients: Iterable[str], degree: int) -> Neighbours:
     """Return the neighbours of each client.
 
     Args:
@@ -29,7 +29,7 @@ def neighbours(session: bytes, clients: Iterable[str], degree: int) -> Near:
 
 
 @lru_cache(maxsize=2)  # needed again for every message of a round
-def _neighbours(session: bytes, clients: tuple[str, ...], degree: int) -> Near:
+def _neighbours(session: bytes, clients: tuple[str, ...], degree: int) -> Neighbours:
     if not degree or degree >= len(clients) - 1:
         everyone = frozenset(clients)
         return {u: everyone - {u} for u in clients}
@@ -40,13 +40,15 @@ def _neighbours(session: bytes, clients: tuple[str, ...], degree: int) -> Near:
     return {u: frozenset(ring[(i + offset) % n] for offset in offsets) for i, u in enumerate(ring)}
 
 
-def standing(graph: Near, u2: Collection[str], u3: Collection[str]) -> list[str]:
+def select_clients_to_unmask(graph: Neighbours, u2: Collection[str], u3: Collection[str]) -> list[str]:
     """Return the clients of U2 that need a secret reconstructed: survivors, and their neighbours that dropped out."""
     survivors = set(u3)
     return [u for u in u2 if u in survivors or not survivors.isdisjoint(graph[u])]
 
 
-def short(graph: Near, dealers: Iterable[str], holders: Iterable[str], threshold: int) -> list[str]:
+def dealers_below_threshold(
+    graph: Neighbours, dealers: Iterable[str], holders: Iterable[str], threshold: int
+) -> list[str]:
     """Return the dealers of whose shares fewer than `threshold` are held by `holders`. A dealer holds one itself."""
     present = frozenset(holders)
     return [u for u in dealers if len(graph[u] & present) + (u in present) < threshold]

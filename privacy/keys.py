@@ -92,11 +92,11 @@ def _derive_mask(secret: bytes, session: bytes, info: bytes) -> MaskKeys:
     return MaskKeys(ring=key_material[:KEY_BYTES], aux=key_material[KEY_BYTES:])
 
 
-def seal(secret: bytes, plain: bytes, session: bytes, sender: str, receiver: str, deal: bytes) -> bytes:
+def seal(secret: bytes, plaintext: bytes, session: bytes, sender: str, receiver: str, deal: bytes) -> bytes:
     """Encrypt two shares for one receiver; `deal` (all of the sender's commitments) is authenticated with them."""
     key = hkdf(secret, salt=session, info=_label("shares", sender, receiver))
     associated_data = _label("shares", session.hex(), sender, receiver, deal.hex())
-    return ChaCha20Poly1305(key).encrypt(_NONCE, plain, associated_data)
+    return ChaCha20Poly1305(key).encrypt(_NONCE, plaintext, associated_data)
 
 
 def unseal(secret: bytes, sealed: bytes, session: bytes, sender: str, receiver: str, deal: bytes) -> bytes:

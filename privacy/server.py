@@ -24,7 +24,7 @@ from murmur.protocol.wire import ring_dtype
 from . import bodies, keys, shamir
 from .bodies import Advert, RevealedShares, Shares, Survivors
 from .context import Context, refusal
-from .graph import Near, neighbours, short, standing
+from .graph import Neighbours, dealers_below_threshold, neighbours, select_clients_to_unmask
 from .masks import AUX, Array, apply
 
 
@@ -53,7 +53,7 @@ class _Transcript:
 
     adverts: Mapping[str, Advert]
     deals: Mapping[str, Shares]
-    graph: Near
+    graph: Neighbours
     session: bytes
     shared: bytes
     u3: tuple[str, ...]
@@ -62,7 +62,7 @@ class _Transcript:
     @property
     def clients_to_unmask(self) -> list[str]:
         """Clients that need a secret reconstructed: of survivors the self mask's, of dropped clients the seed."""
-        return standing(self.graph, self.deals, self.u3)
+        return select_clients_to_unmask(self.graph, self.deals, self.u3)
 
     def dealers_of(self, holder: str) -> tuple[set[str], set[str]]:
         """Return the clients whose shares this one holds: the survivors, and those that dropped out."""
@@ -153,7 +153,7 @@ class ServerSession:
 
         session, graph = self._session_and_graph(adverts)
         shared = self._shared_digest(session, shares)
-        self._require_threshold(graph, standing(graph, shares, clients), clients)
+        self._require_threshold(graph, select_clients_to_unmask(graph, shares, clients), clients)
         return bodies.dump("survivors", {"session": session.hex(), "shared": shared.hex(), "survivors": clients})
 
     def check_agree(self, client: str, body: str, survivors: str) -> None:
@@ -238,7 +238,7 @@ class ServerSession:
         self._require_threshold(transcript.graph, transcript.clients_to_unmask, revealed, faulty=faulty)
         return self._reconstruct_masks(transcript, revealed), faults
 
-    def listed(self, survivors: str) -> tuple[str, ...]:
+    def survivor_ids(self, survivors: str) -> tuple[str, ...]:
         """Return U3, the clients in a list of survivors."""
         return bodies.load_survivors(survivors, self._cohort_size).clients
 
@@ -341,10 +341,10 @@ class ServerSession:
             raise refusal("too_few", f"{count} {description}, at least {self._context.fewest} are needed")
 
     def _require_threshold(
-        self, graph: Near, dealers: list[str], holders: Iterable[str], *, faulty: Sequence[str] = ()
+        self, graph: Neighbours, dealers: list[str], holders: Iterable[str], *, faulty: Sequence[str] = ()
     ) -> None:
         """Raise unless `holders` includes t holders of each dealer's secrets. The refusal blames the `faulty`."""
-        lost = short(graph, dealers, holders, self._context.threshold)
+        lost = dealers_below_threshold(graph, dealers, holders, self._context.threshold)
         if lost:
             names = ", ".join(lost[:5])
             if len(lost) > 5:
@@ -381,7 +381,7 @@ class ServerSession:
     def _parse_deals(self, shares: Mapping[str, str]) -> dict[str, Shares]:
         return {u: bodies.load_shares(shares[u], self._context.holders) for u in sorted(shares)}
 
-    def _session_and_graph(self, adverts: Mapping[str, str]) -> tuple[bytes, Near]:
+    def _session_and_graph(self, adverts: Mapping[str, str]) -> tuple[bytes, Neighbours]:
         """Return the session's digest, and each client's neighbours in that session."""
         session = _session_digest(self._context, tuple(adverts[u] for u in sorted(adverts)))
         return session, neighbours(session, adverts, self._context.degree)

@@ -13,7 +13,7 @@ _NUMBER = re.compile(
 )
 
 
-def safe(cell: Any) -> str:
+def escape_cell(cell: Any) -> str:
     """Return a cell as text, with an apostrophe in front if a spreadsheet would compute it. Numbers get none."""
     if cell is None:
         return ""
@@ -27,4 +27,4 @@ def safe(cell: Any) -> str:
 def write_rows(file: TextIO, rows: Iterable[Sequence[Any]], separator: str = ",") -> None:
     """Write rows to an open file as CSV, with every cell escaped so that spreadsheets don't compute it."""
     writer = csv.writer(file, delimiter=separator, lineterminator="\n")
-    writer.writerows([safe(cell) for cell in row] for row in rows)
+    writer.writerows([escape_cell(cell) for cell in row] for row in rows)

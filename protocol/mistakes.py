@@ -29,18 +29,18 @@ class Mistake:
 
     Attributes:
         path: The tables and the key that it concerns; empty if it concerns the whole.
-        said: The message.
+        message: The message.
     """
 
     path: tuple[str, ...]
-    said: str
+    message: str
 
     @property
     def key(self) -> str:
         return ".".join(self.path)
 
     def __str__(self) -> str:
-        return f"{self.key}: {self.said}" if self.path else self.said
+        return f"{self.key}: {self.message}" if self.path else self.message
 
 
 def mistakes(error: ValidationError, model: type[BaseModel]) -> list[Mistake]:

@@ -50,7 +50,7 @@ def check_optimizer(name: str, options: Iterable[str], key: str) -> None:
     if name not in OPTIMIZERS:
         raise OperatorError(f"{key}: {why_unusable(name, OPTIMIZERS)}")
     if unknown := sorted({*options} - {*OPTIMIZERS[name]}):
-        hint = near(unknown[0], sorted(OPTIMIZERS[name]))
+        hint = suggest_names(unknown[0], sorted(OPTIMIZERS[name]))
         raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{hint}")
 
 
@@ -58,10 +58,10 @@ def why_unusable(name: str, known: Iterable[str]) -> str:
     """Return the message for an optimizer that is not among the known ones, with the remedy."""
     if name in REFUSED:
         return f"a recipe can't use torch.optim.{name}: {REFUSED[name]}"
-    return f"torch.optim has no {name!r} that can be used here{near(name, known)}"
+    return f"torch.optim has no {name!r} that can be used here{suggest_names(name, known)}"
 
 
-def near(word: str, known: Iterable[str]) -> str:
+def suggest_names(word: str, known: Iterable[str]) -> str:
     """Return the end of a message about an unknown word: up to three similar known words, or else all of them."""
     known = list(known)
     if not known:

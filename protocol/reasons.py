@@ -338,7 +338,7 @@ def fill(template: str, values: Mapping[str, Value]) -> str:
     return template.format_map(texts)
 
 
-def stored(text: str) -> dict[str, Any]:
+def reason_fields(text: str) -> dict[str, Any]:
     """Return the two fields that store a reason in a row, an event or a view."""
     return {"reason": text, "reason_data": read(text).data}
 

@@ -49,7 +49,7 @@ def holders(n: int, degree: int) -> int:
     return min(degree + 1, n) if degree else n
 
 
-def fewest(n: int, degree: int, threshold: int, min_clients: int) -> int:
+def min_remaining_clients(n: int, degree: int, threshold: int, min_clients: int) -> int:
     """Return how many of n clients must remain for a round to continue.
 
     They are the same share of the cohort as the threshold is of one client's holders, and at least `min_clients`.
@@ -84,12 +84,12 @@ def _lowest_usable_threshold(n: int, degree: int, corrupt: float, dropout: float
     A higher threshold makes a round more private and more likely to fail, so bisection finds both limits.
     """
     thresholds = range(degree // 2 + 1, degree + 2)  # from a majority of a secret's holders to all of them
-    first_private = bisect_left(thresholds, True, key=lambda t: exposure(n, degree, t, corrupt) <= PRIVACY)
-    first_failing = bisect_left(thresholds, True, key=lambda t: failure(n, degree, t, dropout) > CORRECTNESS)
+    first_private = bisect_left(thresholds, True, key=lambda t: exposure_bound(n, degree, t, corrupt) <= PRIVACY)
+    first_failing = bisect_left(thresholds, True, key=lambda t: failure_bound(n, degree, t, dropout) > CORRECTNESS)
     return thresholds[first_private] if first_private < first_failing else None
 
 
-def exposure(n: int, degree: int, threshold: int, corrupt: float) -> float:
+def exposure_bound(n: int, degree: int, threshold: int, corrupt: float) -> float:
     """Return a bound on the probability that a malicious coordinator learns more than the sum of all honest clients.
 
     The clients are on a ring in random order. Each has k neighbours, h = k / 2 on either side, and t shares reconstruct
@@ -110,18 +110,18 @@ def exposure(n: int, degree: int, threshold: int, corrupt: float) -> float:
     """
     colluders = _share_as_count(n, corrupt)
     per_side = degree // 2
-    roster_size = fewest(n, degree, threshold, 0)
+    roster_size = min_remaining_clients(n, degree, threshold, 0)
     if roster_size <= degree + 1:  # the roster is a complete graph
         return float(2 * threshold <= degree + 1 + colluders)
 
     # Union bounds: over the honest clients, and over the places where a row can start.
     honest = roster_size - colluders
-    both_secrets = honest * tail(roster_size - 1, colluders, degree, 2 * threshold - degree - 1)
-    one_cut = roster_size * tail(roster_size, colluders, per_side, threshold - per_side - 1)
+    both_secrets = honest * hypergeometric_tail(roster_size - 1, colluders, degree, 2 * threshold - degree - 1)
+    one_cut = roster_size * hypergeometric_tail(roster_size, colluders, per_side, threshold - per_side - 1)
     return both_secrets + one_cut * one_cut / 2  # the numbers of corrupt clients in two rows are negatively associated
 
 
-def failure(n: int, degree: int, threshold: int, dropout: float) -> float:
+def failure_bound(n: int, degree: int, threshold: int, dropout: float) -> float:
     """Return a bound on the probability that some client's secret can't be reconstructed, and therefore the sum.
 
     It is a union bound over the n clients, of which the share `dropout` drop out. A secret is lost if fewer than
@@ -130,13 +130,13 @@ def failure(n: int, degree: int, threshold: int, dropout: float) -> float:
     dropped = _share_as_count(n, dropout)
 
     # A client that stays holds one share itself, so it can lose one more neighbour than a client that drops out.
-    bound = (n - dropped) * tail(n - 1, dropped, degree, degree + 2 - threshold)
+    bound = (n - dropped) * hypergeometric_tail(n - 1, dropped, degree, degree + 2 - threshold)
     if dropped:
-        bound += dropped * tail(n - 1, dropped - 1, degree, degree + 1 - threshold)
+        bound += dropped * hypergeometric_tail(n - 1, dropped - 1, degree, degree + 1 - threshold)
     return bound
 
 
-def tail(n: int, marked: int, drawn: int, least: int) -> float:
+def hypergeometric_tail(n: int, marked: int, drawn: int, least: int) -> float:
     """Return P(X >= least), where X counts the marked items among `drawn` of n items, drawn without replacement.
 
     This is the upper tail of the hypergeometric distribution. Its terms are summed from the first one, because scipy's
@@ -149,7 +149,7 @@ def tail(n: int, marked: int, drawn: int, least: int) -> float:
 
     mode = (drawn + 1) * (marked + 1) // (n + 2)
     if x < mode:  # the other tail is the smaller one, so count the unmarked items instead
-        return 1.0 - tail(n, n - marked, drawn, drawn - x + 1)
+        return 1.0 - hypergeometric_tail(n, n - marked, drawn, drawn - x + 1)
 
     # `term` is P(X = x). Each term follows from the previous one, until they are too small to change the total.
     term = math.exp(_log_choose(marked, x) + _log_choose(n - marked, drawn - x) - _log_choose(n, drawn))

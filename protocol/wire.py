@@ -36,7 +36,7 @@ def from_bf16(bits: Array) -> Array:
     return (bits.astype("<u4") << 16).view("<f4")
 
 
-def narrow(update: Path, model: Layout, to: Path) -> None:
+def write_bf16_update(update: Path, model: Layout, to: Path) -> None:
     """Write a copy of a plain update with its float32 tensors as bfloat16, piece by piece to save memory.
 
     Args:

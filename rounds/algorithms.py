@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from murmur.aggregation.algorithm.base import Algorithm, Ask, Server, overrides, works_at_sites
-from murmur.aggregation.algorithm.declared import declared, from_sums
+from murmur.aggregation.algorithm.declared import declaration_of, from_sums
 from murmur.aggregation.algorithm.files import (
     ServerState,
     Version,
@@ -52,7 +52,7 @@ MAX_REPEATED_VALUES = 10_000_000  # up to this many values, the first step runs 
 
 
 @dataclass(kw_only=True)
-class Seen:
+class VisibleResults:
     """What an algorithm may see of individual clients, as its `sees` says. It is filled while updates are summed.
 
     Attributes:
@@ -65,7 +65,9 @@ class Seen:
     reports: dict[str, dict[str, float]] = field(default_factory=dict[str, dict[str, float]])
     updates: dict[str, Tensors] = field(default_factory=dict[str, Tensors])
 
-    def passing(self, results: Iterable[ClientUpdate], clients: Iterable[str], wire: Layout) -> Iterator[ClientUpdate]:
+    def record_each(
+        self, results: Iterable[ClientUpdate], clients: Iterable[str], wire: Layout
+    ) -> Iterator[ClientUpdate]:
         """Yield the clients' results unchanged, and record of each what the algorithm may see.
 
         Args:
@@ -150,7 +152,7 @@ class AlgorithmServer:
         *,
         round: int,
         asked: tuple[str, ...],
-        seen: Seen | None = None,
+        seen: VisibleResults | None = None,
     ) -> RoundPlan:
         """Create the next version from a round's mean, write it and the server's state, and plan the next round.
 
@@ -206,7 +208,7 @@ class AlgorithmServer:
         state: ServerState,
         layout: Layout,
         round: int,
-        seen: Seen | None,
+        seen: VisibleResults | None,
     ) -> None:
         """Call the algorithm's `step` with a round's mean, and update `version` and `state` in place.
 
@@ -308,7 +310,7 @@ class AlgorithmServer:
         """Return the declaration of what sites send with this version; None if they train as usual."""
         if not works_at_sites(self.algorithm):
             return None
-        return declared(
+        return declaration_of(
             self.algorithm,
             version,
             name=self.name,

@@ -12,7 +12,7 @@ import numpy as np
 from murmur.privacy.auxiliary import Totals
 from murmur.privacy.fixed_point import mean, rounding_error
 from murmur.privacy.masks import Array
-from murmur.privacy.terms import context_of, float_spans, statistics_of
+from murmur.privacy.terms import context_of, find_statistic_spans, float_spans
 from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe_privacy import CLIPPED_IN
 from murmur.protocol.tensors import Layout
@@ -39,7 +39,7 @@ def decode_mean(
     spans = float_spans(layout)
     assert terms is not None, "a plain round has no terms"
     bounds = context_of(assignment, layout, terms).bounds
-    statistic_spans = statistics_of(layout).values() if terms.long_block else ()
+    statistic_spans = find_statistic_spans(layout).values() if terms.long_block else ()
     # A short block has only the total number of clipped values. Then values that reach the bound show the tensor.
     clipped_T = totals.clipped_T / totals.clients if terms.long_block else np.zeros(len(spans))
 

@@ -63,7 +63,7 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
     return with_weighting(algorithm, strategy), algorithm
 
 
-def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
+def load_included_algorithm(strategy: Strategy) -> tuple[Strategy, Algorithm]:
     """Load the included algorithm that a strategy names, and return the completed strategy with it.
 
     Raises:
@@ -78,7 +78,7 @@ def named(strategy: Strategy) -> tuple[Strategy, Algorithm]:
     return resolve_installed(files[strategy.name], strategy)
 
 
-def resumed(strategy: Strategy, passed: Algorithm | None) -> Algorithm | None:
+def algorithm_for_resume(strategy: Strategy, passed: Algorithm | None) -> Algorithm | None:
     """Return the algorithm with which a run resumes, or None if it is built into the engine.
 
     An included algorithm is loaded again. The caller's own has to be passed again, and is recognized by its hash.
@@ -101,7 +101,7 @@ def resumed(strategy: Strategy, passed: Algorithm | None) -> Algorithm | None:
     files = installed({})
     began_with_included = strategy.name in files and digest(files[strategy.name]) == strategy.sha256
     if began_with_included:
-        _, original = named(strategy)
+        _, original = load_included_algorithm(strategy)
         if passed is None or (_included_name(passed) == strategy.name and vars(passed) == vars(original)):
             return original
     elif passed is None:

@@ -13,12 +13,12 @@ import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
 from murmur.aggregation.algorithm.base import Algorithm, overrides
-from murmur.clients.engine.data.sources import Sets, Stream, classes, read, rows_of
+from murmur.clients.engine.data.sources import Sets, Stream, classes, read, row_reader
 from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.predictions import predict
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.engine.session import Session
-from murmur.clients.engine.training.custom_loop import trains_by_itself
+from murmur.clients.engine.training.custom_loop import defines_custom_loop
 from murmur.clients.job import Job
 from murmur.clients.local_state import LocalState
 from murmur.clients.task import Task, member, optional, task_imports
@@ -233,7 +233,7 @@ def _recipe_for_one_client(recipe: Recipe) -> Recipe:
 
 def _can_pool(tasks: Sequence[Task]) -> bool:
     """Return whether the tasks' training data can be joined: no custom loop, no streams, no mixed data sets."""
-    if trains_by_itself(tasks[0]):
+    if defines_custom_loop(tasks[0]):
         return False
     return not any(isinstance(_read_split(task, "train"), Stream | Sets) for task in tasks)
 
@@ -266,7 +266,7 @@ class _Pooled:
             return None
 
         # If all data sets consist of tensors with rows of equal shapes, join the tensors, which are read much faster.
-        readers = [read_rows for dataset in datasets if (read_rows := rows_of(dataset))]
+        readers = [read_rows for dataset in datasets if (read_rows := row_reader(dataset))]
         if len(readers) == len(datasets):
             tensors_by_task = [
                 read_rows(torch.arange(len(dataset))) for read_rows, dataset in zip(readers, datasets, strict=True)

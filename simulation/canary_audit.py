@@ -23,7 +23,7 @@ from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from murmur.clients.engine.loss.objective import Objective
 from murmur.clients.engine.randomness import derive_seed
-from murmur.clients.engine.state import built, uncompiled
+from murmur.clients.engine.state import build_model, remove_compile_wrappers
 from murmur.clients.task import Task, optional, task_imports
 from murmur.privacy.audit import Array, EpsilonBound, audit
 from murmur.protocol.errors import OperatorError
@@ -98,7 +98,7 @@ def audit_run(
     rng = np.random.default_rng(seed)
     included_M = rng.random(canaries) < 0.5
     if unit == "example":
-        experiment: _Examples | _CanaryClients = _Examples(real_clients, included_M, rng, examples)
+        experiment: _CanaryExamples | _CanaryClients = _CanaryExamples(real_clients, included_M, rng, examples)
     else:
         uniform_strategy = recipe.strategy.model_copy(update={"weighting": "uniform"})
         recipe = recipe.model_copy(update={"strategy": uniform_strategy})
@@ -123,7 +123,7 @@ def audit_run(
     return Audit(unit=unit, included=int(included_M.sum()), finding=finding, history=history)
 
 
-class _Examples:
+class _CanaryExamples:
     """Canary examples, equally many at each client. Those excluded by the coins are not used in training."""
 
     def __init__(self, federation: Federation, included_M: Array, rng: np.random.Generator, examples: int) -> None:
@@ -147,7 +147,7 @@ class _Examples:
             # A canary is a random example with shuffled inputs and the target of another one.
             order = rng.permutation(len(train)).tolist()
             originals = [train[row] for row in order[:count]]
-            new_targets = _dealt_anew([target for _, target in originals])
+            new_targets = _permute_targets([target for _, target in originals])
             for number, (inputs, _), target in zip(numbers, originals, new_targets, strict=True):
                 self._canaries[number] = (_shuffle_elements(inputs, rng), target)
 
@@ -158,7 +158,7 @@ class _Examples:
     @torch.no_grad()
     def scores(self, first: Tensors, last: Tensors) -> Array:
         """Return each canary's negative loss in the final model, (M,): the higher, the more likely it took part."""
-        model = built(self._task)
+        model = build_model(self._task)
         objective = Objective(self._task)
         model.load_state_dict(last)
         model.eval()
@@ -194,7 +194,7 @@ class _CanaryClients:
             self.clients[f"zz-canary-{number:06d}"] = _Canary(self._make_model, number, gradient_norm)
 
     def _make_model(self) -> nn.Module:
-        return _Pushed(uncompiled(self._model()), self._seed)
+        return _Pushed(remove_compile_wrappers(self._model()), self._seed)
 
     def scores(self, first: Tensors, last: Tensors) -> Array:
         """Return how far the model moved along each canary's direction, (M,); far suggests that it took part."""
@@ -301,7 +301,7 @@ def _shuffle_elements(value: Any, rng: np.random.Generator) -> Any:
     return value.flatten()[order].reshape(value.shape)
 
 
-def _dealt_anew(targets: list[Any]) -> list[Any]:
+def _permute_targets(targets: list[Any]) -> list[Any]:
     """Return the targets permuted so that every example gets another class, if each class is small enough.
 
     In sorted order, each example takes the target half the list away. Targets other than numbers are not sorted.

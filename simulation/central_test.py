@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from murmur.clients.engine.state import built
+from murmur.clients.engine.state import build_model
 from murmur.clients.task import Task, load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals, parse_metric
@@ -74,7 +74,7 @@ class CentralTestRunner:
         else:
             tasks = {"the test task": load_task(test.task, {}) if isinstance(test.task, str) else test.task}
         self._test_sets = [load_test_set(task, "test", name) for name, task in tasks.items()]
-        self._module = built(self._test_sets[0].task)
+        self._module = build_model(self._test_sets[0].task)
 
     def is_due(self, n: int) -> bool:
         """Return whether version n is tested."""
@@ -88,7 +88,7 @@ class CentralTestRunner:
             raise OperatorError(f"the test measures no {self._stop_metric!r} to wait for: name one of {metric_list}")
         return totals
 
-    def enough(self, tests: Sequence[tuple[int, Totals]]) -> str:
+    def why_stop(self, tests: Sequence[tuple[int, Totals]]) -> str:
         """Return why the run ends now, or "" if it continues.
 
         Args:

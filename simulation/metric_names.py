@@ -12,9 +12,9 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.data.sources import Sets, Stream, read
-from murmur.clients.engine.loss.whole_batch import joined
+from murmur.clients.engine.loss.whole_batch import join_pairs
 from murmur.clients.engine.randomness import seeded
-from murmur.clients.engine.state import built
+from murmur.clients.engine.state import build_model
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.recipe_base import Name
 
@@ -58,13 +58,13 @@ def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) 
             rows = torch.arange(size)[::stride]
 
             # Run the model on one example at a time. Scalars get a dimension, along which they can be joined.
-            model = built(task).eval()
+            model = build_model(task).eval()
             batches = load(dataset, rows.split(1), collate=optional(task, "collate"))
             pairs = [
                 _pytree.tree_map_only(torch.Tensor, torch.atleast_1d, (model(inputs), target))
                 for inputs, target in batches
             ]
-            measured: Any = measure(*joined(pairs))
+            measured: Any = measure(*join_pairs(pairs))
     except Exception as error:
         log.debug("the task's metrics are not known before its first round", extra={"why": str(error)})
         return ()

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from murmur.tables.columns import Column
 
-from .design import Array, scaled
+from .design import Array, scale_column
 
 # N = rows, K = columns
 
@@ -68,7 +68,7 @@ def cells_of(column: Column, values: Array, shares: Array | None = None) -> Tens
         return torch.zeros(CELLS)
 
     known = ~np.isnan(values)
-    positions = (scaled(column, values[known]) + 1) / 2  # from 0 to 1
+    positions = (scale_column(column, values[known]) + 1) / 2  # from 0 to 1
     weights = None if shares is None else shares[known]
     return count_cells(BORDERS, positions, weights)
 
@@ -86,12 +86,12 @@ def edges_of(column: Column, cells: Tensor, fewest: int = FEWEST_PEOPLE) -> Tens
     return torch.tensor(padded[: BINS - 2], dtype=torch.float32)
 
 
-def sizes(edges: Tensor) -> list[int]:
+def count_bins(edges: Tensor) -> list[int]:
     """Return the number of each column's bins, without the one for missing values, from (K, BINS - 2) edges."""
     return ((edges < NEVER).sum(1) + 1).tolist()
 
 
-def binned(model: Mapping[str, Tensor], columns: Sequence[Array]) -> Tensor:
+def assign_bins(model: Mapping[str, Tensor], columns: Sequence[Array]) -> Tensor:
     """Return the (N, K) bin of each value. All values of a column that the model does not use count as missing.
 
     Values are compared with the model's edges in float32, as xgboost does.
@@ -103,13 +103,13 @@ def binned(model: Mapping[str, Tensor], columns: Sequence[Array]) -> Tensor:
     return torch.where(is_missing_KN, MISSING, bins_KN).T.contiguous()
 
 
-def rounded(rows: Tensor) -> Tensor:
+def round_counts(rows: Tensor) -> Tensor:
     """Round counts as a model may show them: to multiples of ten with two significant digits, and to at least ten."""
     step = 10 ** (rows.clamp(min=100).log10().floor() - 1)
     return ((rows / step).round() * step).clamp(min=10)
 
 
-def blurred(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
+def blur_log_odds(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
     """Round the log-odds of groups, because with all digits they would reveal a group's rows and events.
 
     One more event moves a group's log-odds by about 1 / hessian. They are rounded to the power of two that is nearest

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from murmur import Server, Tensors
-from murmur.studies.bins import BINS, MISSING, NEVER, blurred, rounded, sizes
+from murmur.studies.bins import BINS, MISSING, NEVER, blur_log_odds, count_bins, round_counts
 from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 from murmur.tables.columns import Column
@@ -67,7 +67,7 @@ class Curves(RiskModel):
         model = server.model
         state = server.state
         _, hessian_KB, people_KB = total["sums"].unbind(2)
-        penalty_KBB = torch.stack([*map(self._penalty, self.columns.values(), sizes(model["edges"]))])
+        penalty_KBB = torch.stack([*map(self._penalty, self.columns.values(), count_bins(model["edges"]))])
         penalty_gradient_KB = torch.einsum("kab,kb->ka", penalty_KBB, model["curve"])
 
         loss = float(total["loss"] + (model["curve"] * penalty_gradient_KB).sum() / 2)
@@ -82,12 +82,12 @@ class Curves(RiskModel):
         is_last_step = step + 1 == self.steps
         rate = 0 if is_last_step else state["rate"]
         model |= state["best"] + state["direction"] * rate
-        model["cover"] = rounded(people_KB)
+        model["cover"] = round_counts(people_KB)
 
         if is_last_step:
             # With all digits, a bin's value would give away its rows and events. A number's neighbouring bins blur
             # each other, so two decimals are coarse enough for them.
-            blurred_KB = blurred(model["curve"], hessian_KB + self.ridge, limit_of(model))
+            blurred_KB = blur_log_odds(model["curve"], hessian_KB + self.ridge, limit_of(model))
             curve_KB = torch.where(_untied_bins(penalty_KBB), blurred_KB, model["curve"].round(decimals=2))
             model["curve"] = curve_KB + 0.0  # turns -0.0 into 0.0
 

@@ -13,7 +13,7 @@ from murmur.tables.columns import Column
 from murmur.tables.study import Study
 
 
-def described(
+def summarize_columns(
     study: Study, published: Mapping[str, Tensor], by_outcome: Mapping[str, Tensor], lacking: Collection[str], bars: int
 ) -> dict[str, ColumnSummary]:
     """Return the summary of each of the study's columns, from the tensors that `Statistics` has computed.

@@ -24,7 +24,7 @@ from murmur.tables.values import Value
 
 from .families import Family
 from .formulas.expressions import Array as Array
-from .formulas.expressions import Columns, Variable, require_number, variable
+from .formulas.expressions import Columns, Variable, parse_variable, require_number
 from .formulas.formula import MOST_TERMS, Effect, Formula, parse_formula
 from .likelihood import Sample
 from .result import modelled_event
@@ -104,7 +104,7 @@ class Term:
         """Whether all its factors are indicators of categories, so that it is 0 or 1."""
         return all(factor.category for factor in self.factors)
 
-    def of(self, columns: Columns, rows: int) -> Array:
+    def scaled_values(self, columns: Columns, rows: int) -> Array:
         """Return the term's (N,) scaled values for a table with this number of rows. Missing values are NaN."""
         factor_values = (factor.transform(factor.variable.values(columns)) for factor in self.factors)
         return (math.prod(factor_values, start=np.ones(rows)) - self.centre) / self.width
@@ -133,7 +133,7 @@ class Design:
     @property
     def variables(self) -> tuple[Variable, ...]:
         """All variables that a complete row has."""
-        return tuple(filter(None, (self.row_weights, *self.formula.everything)))
+        return tuple(filter(None, (self.row_weights, *self.formula.all_variables)))
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -162,7 +162,7 @@ class Design:
 
     def inputs(self, columns: Columns, rows: int) -> Array:
         """Return the (N, P) design matrix for encoded columns with this number of rows. Missing values are NaN."""
-        return np.stack([term.of(columns, rows) for term in self.terms], axis=1)
+        return np.stack([term.scaled_values(columns, rows) for term in self.terms], axis=1)
 
     @property
     def baseline(self) -> str:
@@ -170,7 +170,7 @@ class Design:
 
         Each of its categories has a term, so their coefficients are levels of the outcome and not comparisons.
         """
-        if self.formula.constant:
+        if self.formula.has_intercept:
             return ""
         return next((term.column for term in self.terms[1:] if term.categorical), "")
 
@@ -195,16 +195,16 @@ class Design:
 
         return Sample(
             x=torch.from_numpy(self.inputs(columns, rows)),
-            y=torch.from_numpy(self.outcome.of(columns, rows)),
+            y=torch.from_numpy(self.outcome.scaled_values(columns, rows)),
             offset=torch.from_numpy(self.offset(columns, rows)),
-            share=values_or(1.0, self.row_weights),
+            row_weight=values_or(1.0, self.row_weights),
             time=values_or(0.0, self.formula.time),
             entry=values_or(-np.inf, self.formula.entry),
             people=torch.from_numpy(people[complete_rows]),
         )
 
 
-def parse(text: str, study: Study, family: Family, row_weights: str = "") -> Design:
+def parse_design(text: str, study: Study, family: Family, row_weights: str = "") -> Design:
     """Return the design of a regression.
 
     Args:
@@ -221,14 +221,14 @@ def parse(text: str, study: Study, family: Family, row_weights: str = "") -> Des
     _check_outcome(formula, family)
     outcome = _outcome_term(formula, study, family)
 
-    if family.timed and not (formula.constant and formula.effects):
+    if family.timed and not (formula.has_intercept and formula.effects):
         raise OperatorError("a Cox regression has no constant to fit or to remove: list its terms with +")
     if family.timed and not formula.time:
         formula = replace(formula, time=_study_time(study, formula))
-    if not formula.constant and not formula.effects:
+    if not formula.has_intercept and not formula.effects:
         raise OperatorError(f"{text!r} has nothing to estimate: add a term")
 
-    weights = require_number(variable(row_weights, study)) if row_weights else None
+    weights = require_number(parse_variable(row_weights, study)) if row_weights else None
     return Design(family, formula, outcome, _build_terms(formula, {}), weights)
 
 
@@ -242,8 +242,8 @@ def formula_columns(text: str, study: Study) -> tuple[str, list[str]]:
     predictors = [variable.name for variable in formula.variables]
 
     has_only_main_effects = all(len(effect) == 1 for effect in formula.effects)
-    has_offset_or_time = len(formula.everything) != len(predictors) + 1
-    has_derived = any(variable.derived for variable in formula.everything)
+    has_offset_or_time = len(formula.all_variables) != len(predictors) + 1
+    has_derived = any(variable.derived for variable in formula.all_variables)
     if not has_only_main_effects or has_offset_or_time or formula.knots or has_derived:
         raise OperatorError("curves, trees and networks find shapes themselves: list columns with + between them")
 
@@ -251,7 +251,7 @@ def formula_columns(text: str, study: Study) -> tuple[str, list[str]]:
     return formula.outcome.name, predictors
 
 
-def encoded(column: Column, values: Sequence[Value]) -> Array:
+def encode_column(column: Column, values: Sequence[Value]) -> Array:
     """Return a column's values as (N,) numbers.
 
     A category becomes its position in the dictionary, from 0, a date its ordinal day, and a missing value NaN.
@@ -267,7 +267,7 @@ def encoded(column: Column, values: Sequence[Value]) -> Array:
     return np.array(numbers, np.float64)
 
 
-def scaled(column: Column, encoded: Array) -> Array:
+def scale_column(column: Column, encoded: Array) -> Array:
     """Return a number's encoded values scaled so that its range is -1 to 1. Categories stay as they are."""
     if column.categories:
         return encoded
@@ -300,14 +300,14 @@ def _outcome_term(formula: Formula, study: Study, family: Family) -> Term:
         return Term((Factor(outcome, event),))
 
     factors = (Factor(require_number(outcome)),)
-    return _scaled_term(factors, has_intercept=formula.constant) if family.gaussian else Term(factors)
+    return _scaled_term(factors, has_intercept=formula.has_intercept) if family.gaussian else Term(factors)
 
 
 def _study_time(study: Study, formula: Formula) -> Variable:
     """Return the dictionary's follow-up time for a formula that names none, or raise OperatorError."""
     if not study.time:
         raise OperatorError(f"{study.name} has no time column: set time = … in study.toml, or use --time")
-    time = variable(study.time, study)
+    time = parse_variable(study.time, study)
     if time.column.type not in ("number", "whole") or time in formula.variables:
         raise OperatorError(f"{study.time} has to be a number that is not among the terms")
     return time
@@ -331,7 +331,7 @@ def _build_terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple
     """
     terms = [Term()]
     earlier_effects: list[set[Variable]] = []  # the empty set stands for the intercept
-    if formula.constant:
+    if formula.has_intercept:
         earlier_effects.append(set())
 
     def factors_of(variable: Variable, effect: Effect) -> list[Factor]:
@@ -352,7 +352,7 @@ def _build_terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple
 
         # Reversing twice makes the first variable vary fastest, as in R.
         for reversed_factors in product(*choices[::-1]):
-            terms.append(_scaled_term(reversed_factors[::-1], has_intercept=formula.constant))
+            terms.append(_scaled_term(reversed_factors[::-1], has_intercept=formula.has_intercept))
 
         earlier_effects.append(set(effect))
         if len(effect) == 1 and terms[-1].categorical:

@@ -23,16 +23,16 @@ def spread(information: Tensor) -> Tensor:
     return centred_squares.clamp(min=0).sqrt()
 
 
-def check_terms(design: Design, information: Tensor, *, within: bool) -> None:
+def check_terms(design: Design, information: Tensor, *, site_intercepts: bool) -> None:
     """Raise OperatorError for the first term that is constant, or is a linear combination of the terms before it.
 
     Args:
         design: The design, whose terms are in the order of the matrix.
         information: The (P, P) information matrix X'WX of all sites, with the intercept first.
-        within: Whether each site has its own intercept or baseline hazard, so that the matrix only has the variation
-            within sites. This only changes the messages.
+        site_intercepts: Whether each site has its own intercept or baseline hazard, so that the matrix only has the
+            variation within sites. This only changes the messages.
     """
-    if design.formula.constant:
+    if design.formula.has_intercept:
         first_estimated = 0
         variation = spread(information).square()
     else:
@@ -44,7 +44,7 @@ def check_terms(design: Design, information: Tensor, *, within: bool) -> None:
         # A term that is not centred can have small values although it varies, so its floor is lower.
         floor = 1 if term.categorical or term.centre else 1e-2
         if variation[index] <= DISTINCT * squares.clamp(min=floor):
-            raise _constant_term_error(term, within)
+            raise _constant_term_error(term, site_intercepts)
 
         # The sum of squares that remains after a regression of this term on the earlier ones.
         earlier = slice(first_estimated, index)

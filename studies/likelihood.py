@@ -28,7 +28,7 @@ class Sample(NamedTuple):
         x: The (N, P) design matrix, with the intercept first. All other fields are (N,).
         y: The outcome, which is 1 for an event.
         offset: What is added to the linear predictor without a coefficient.
-        share: The row's weight.
+        row_weight: The row's weight.
         time: In a Cox regression, the row is at risk up to and including this time.
         entry: In a Cox regression, the row is at risk after this time.
         people: The number of the row's person.
@@ -37,7 +37,7 @@ class Sample(NamedTuple):
     x: Tensor
     y: Tensor
     offset: Tensor
-    share: Tensor
+    row_weight: Tensor
     time: Tensor
     entry: Tensor
     people: Tensor
@@ -84,7 +84,7 @@ def linear(rows: Sample, coefficients: Tensor, site_intercept: bool) -> Evaluati
     """Evaluate a linear regression, as if the variance of its residuals were 1."""
     eta = rows.x @ coefficients + rows.offset
     if site_intercept:
-        mean_residual = rows.share @ (rows.y - eta) / rows.share.sum()
+        mean_residual = rows.row_weight @ (rows.y - eta) / rows.row_weight.sum()
         eta = eta + mean_residual
 
     squared_residuals = (rows.y - eta).square()
@@ -115,8 +115,8 @@ def poisson(rows: Sample, coefficients: Tensor, site_intercept: bool) -> Evaluat
     eta = rows.x @ coefficients + rows.offset
     if site_intercept:
         # The site's intercept makes the expected counts add up to the observed ones, which may be 0.
-        log_observed = (rows.share @ counts).log()
-        log_expected = (eta + rows.share.log()).logsumexp(0)
+        log_observed = (rows.row_weight @ counts).log()
+        log_expected = (eta + rows.row_weight.log()).logsumexp(0)
         eta = (eta + log_observed - log_expected).clamp(min=-CERTAIN)
 
     extreme = int((eta > MOST_LOG_RATE).sum())
@@ -149,12 +149,12 @@ def cox(rows: Sample, coefficients: Tensor, site_intercept: bool) -> Evaluation:
     eta = eta - (eta.max() if len(eta) else 0)  # a common factor of the risks cancels
     extreme = (eta < LEAST_LOG_RISK).sum()
     eta = eta.clamp(min=LEAST_LOG_RISK)
-    risk_N1 = (rows.share * eta.exp())[:, None]
+    risk_N1 = (rows.row_weight * eta.exp())[:, None]
 
     risk_sets = _RiskSets(rows)
     events = risk_sets.events
     total_risk_E1, mean_x_EP = risk_sets.total_risk_and_mean(risk_N1, x)
-    event_weight_E = rows.share[events]
+    event_weight_E = rows.row_weight[events]
     tied_weight_E1 = risk_sets.mean_over_ties(event_weight_E[:, None])
 
     # The baseline hazard rises by w / S0 at each event. Each row accumulates these steps while it is at risk, both
@@ -168,7 +168,7 @@ def cox(rows: Sample, coefficients: Tensor, site_intercept: bool) -> Evaluation:
     # which needs no (P, P) matrix for each event.
     second_moments = (x * risk_N1 * hazard_N1).T @ x
     information = second_moments - (tied_weight_E1 * mean_x_EP).T @ mean_x_EP
-    information[0, 0] = rows.share.sum()  # the baseline hazard replaces the intercept, whose coefficient stays 0
+    information[0, 0] = rows.row_weight.sum()  # the baseline hazard replaces the intercept, whose coefficient stays 0
 
     # A row's score residual has a part for its time at risk, and a part for its event if it has one.
     schoenfeld_EP = x[events] - risk_sets.mean_over_ties(mean_x_EP)
@@ -263,7 +263,7 @@ def _evaluate_glm(
         extreme: The number of rows whose prediction was limited.
     """
     x = rows.x
-    working_weights = rows.share * variance
+    working_weights = rows.row_weight * variance
     residuals = rows.y - mean
     if site_intercept:
         # Centring gives the score and the information of the profile likelihood.
@@ -275,11 +275,11 @@ def _evaluate_glm(
         # The common intercept is not estimated. A positive entry on the diagonal keeps the matrix invertible.
         information[0] = 0
         information[:, 0] = 0
-        information[0, 0] = rows.share.sum()
+        information[0, 0] = rows.row_weight.sum()
 
-    scores = x * (rows.share * residuals)[:, None]
-    likelihood = Likelihood(rows.share @ deviances, scores.sum(0), information, torch.tensor(extreme))
-    pearson_residuals = (residuals * (rows.share / variance).sqrt()).nan_to_num()
+    scores = x * (rows.row_weight * residuals)[:, None]
+    likelihood = Likelihood(rows.row_weight @ deviances, scores.sum(0), information, torch.tensor(extreme))
+    pearson_residuals = (residuals * (rows.row_weight / variance).sqrt()).nan_to_num()
     return Evaluation(likelihood, scores, mean, pearson_residuals)
 
 
@@ -289,16 +289,16 @@ def _fit_logistic_intercept(rows: Sample, eta: Tensor) -> float:
     This is Newton's method inside a shrinking interval. A step that would leave the interval is replaced by bisection.
     The site must have both outcomes.
     """
-    events = rows.share @ rows.y
-    overall_log_odds = (events / rows.share.sum()).logit()
+    events = rows.row_weight @ rows.y
+    overall_log_odds = (events / rows.row_weight.sum()).logit()
     low = float(overall_log_odds - eta.max())  # here no row's risk is above the share of events
     high = float(overall_log_odds - eta.min())  # and here none is below it
     intercept = float(overall_log_odds - eta.mean())
 
     for _ in range(200):
         risk = (eta + intercept).sigmoid()
-        score = events - rows.share @ risk
-        information = rows.share @ (risk * (1 - risk))
+        score = events - rows.row_weight @ risk
+        information = rows.row_weight @ (risk * (1 - risk))
         step = float(score / information)
         if abs(step) < 1e-9:
             return intercept + step

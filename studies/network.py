@@ -17,7 +17,7 @@ from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.state import write_model
 from murmur.clients.job import Job
 from murmur.protocol.sections import Train
-from murmur.studies.bins import MISSING, sizes
+from murmur.studies.bins import MISSING, count_bins
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 
 # N = rows, K = columns, F = inputs of the network
@@ -92,7 +92,7 @@ class Network(RiskModel):
         """Return the (N, F) inputs: flags for missing values and categories, and ranks of numbers to tame outliers."""
         inputs = [(bins == MISSING).float()]
         bins_KN1 = bins.T[:, :, None]
-        for column, bin_count, bins_N1 in zip(self.columns.values(), sizes(model["edges"]), bins_KN1, strict=True):
+        for column, bin_count, bins_N1 in zip(self.columns.values(), count_bins(model["edges"]), bins_KN1, strict=True):
             if column.categories:
                 inputs.append((bins_N1 == torch.arange(bin_count)).float())
             else:

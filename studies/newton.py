@@ -35,7 +35,7 @@ class Newton:
 
     Args:
         state: What the caller keeps between rounds; empty at first. It is updated in place with the last accepted
-            coefficients (`weights`), their `deviance` and `decrement`, and the step from them (`move`).
+            coefficients (`coefficients`), their `deviance` and `decrement`, and the step from them (`move`).
     """
 
     def __init__(self, state: dict[str, Tensor]) -> None:
@@ -47,7 +47,7 @@ class Newton:
         return self._state["move"]
 
     @property
-    def weights(self) -> Tensor:
+    def coefficients(self) -> Tensor:
         """The coefficients to try next, or the estimate after the verdict CONVERGED."""
         return self._state["weights"] + self.move
 

@@ -22,8 +22,8 @@ from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_labels, check_units, read_study
 from murmur.tables.values import Value, convert
 
-from .bins import binned
-from .design import Array, Design, encoded, parse
+from .bins import assign_bins
+from .design import Array, Design, encode_column, parse_design
 from .families import family_named
 from .plan import RISK_MODELS
 from .result import dictionary_text
@@ -90,7 +90,7 @@ class BinnedModel:
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         all_missing = np.full(len(columns[self.columns[0]]), np.nan)  # for the columns that the fit left out
-        bins = binned(self.version, [columns.get(name, all_missing) for name in self.analysis.columns])
+        bins = assign_bins(self.version, [columns.get(name, all_missing) for name in self.analysis.columns])
         return self.analysis.log_odds(self.version, bins).sigmoid().numpy()
 
 
@@ -142,12 +142,12 @@ def write_predictions(
 
         for block in table.blocks:
             columns: dict[str, Array] = {}
-            for name, position in table.places.items():
+            for name, position in table.positions.items():
                 cells = [row[position] for row in block.rows]
                 values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
                 if unused := model.unused.get(name):
                     values = [None if value in unused else value for value in values]
-                columns[name] = encoded(study.columns[name], values)
+                columns[name] = encode_column(study.columns[name], values)
 
             if not row_count:  # the first block decides the file's format
                 uses_comma = separator == ";" and all(source.decimal != "." for source in sources.values())
@@ -180,7 +180,7 @@ def _load_regression(result: Fit, study: Study, version: Mapping[str, Tensor]) -
     if not family.inverse_link:
         raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
 
-    design = parse(result.formula, study, family)
+    design = parse_design(result.formula, study, family)
     inputs = (*design.formula.variables, *design.formula.offsets)
     needed_columns = tuple(dict.fromkeys(name for variable in inputs for name in variable.columns))
     if result.site_effects or not needed_columns:
@@ -200,10 +200,10 @@ def _upgrade_trees(version: Mapping[str, Tensor], analysis: RiskModel) -> dict[s
 
 def _check_units_and_labels(table: Blocks, study: Study, sources: Mapping[str, Source]) -> None:
     """Raise OperatorError if the table's file states units or labels that contradict the study or the mapping."""
-    units = {name: table.units.get(position, "") for name, position in table.places.items()}
+    units = {name: table.units.get(position, "") for name, position in table.positions.items()}
     for name, source in sources.items():
         check_units(units, name, study.columns[name], source)
-        check_labels(table.labels.get(table.places[name], {}), name, study.columns[name], source)
+        check_labels(table.labels.get(table.positions[name], {}), name, study.columns[name], source)
 
 
 def _output_rows(

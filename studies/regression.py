@@ -42,7 +42,7 @@ from murmur.protocol.fit_checks import Heterogeneity
 from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.study_results import Estimate, Fit
 from murmur.studies import precise_sums, report
-from murmur.studies.design import Array, Design, parse
+from murmur.studies.design import Array, Design, parse_design
 from murmur.studies.disclosure.analysis import Census, limit_of
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.estimable import check_terms, spread
@@ -152,7 +152,7 @@ class Regression(Filtered):
 
         # A site with an invalid value counts all its rows, so that the count does not single out the invalid ones.
         sample = self._sample(data)
-        invalid = {"weights": sample.share <= 0, "times": sample.time < 0, "entries": sample.entry >= sample.time}
+        invalid = {"weights": sample.row_weight <= 0, "times": sample.time < 0, "entries": sample.entry >= sample.time}
         cells: dict[Hashable, list[Array]] = {key: [complete_rows & bool(mask.any())] for key, mask in invalid.items()}
 
         cells["missing"] = missing
@@ -191,18 +191,18 @@ class Regression(Filtered):
             _check_variation_within_sites(design, varying)
 
         server.model |= self._first_model(state, complete, census.cells["missing"])
-        has_intercept_and_terms = design.formula.constant and design.formula.effects
+        has_intercept_and_terms = design.formula.has_intercept and design.formula.effects
         can_adjust = has_intercept_and_terms and (varying.sites >= FEWEST_SITES).all()
         if can_adjust and not self._has_site_intercepts(MAIN):
             server.model[ADJUSTED] = torch.zeros_like(server.model[MAIN])
 
     def _complete_rows(self, data: SiteData) -> Array:
         has_value = (~np.isnan(variable.values(data.columns)) for variable in self.design.variables)
-        return np.logical_and.reduce([self.selected(data), *has_value])
+        return np.logical_and.reduce([self.selected_rows(data), *has_value])
 
     def _missing_cells(self, data: SiteData) -> list[Array]:
         """Return the selected rows that lack each column, then those in which each derived variable is not defined."""
-        incomplete_rows = self.selected(data) & ~self._complete_rows(data)
+        incomplete_rows = self.selected_rows(data) & ~self._complete_rows(data)
         cells = [incomplete_rows & ~data.known(name) for name in self.design.columns]
         for variable in self.design.variables:
             if variable.derived:
@@ -298,8 +298,8 @@ class Regression(Filtered):
         """Return a site's totals, its likelihoods at zero coefficients, and the counts for the last two guards."""
         complete_rows = data.rows[COMPLETE]
         sample = self._sample(data)
-        weight_sum = sample.share.sum()
-        outcome_sum = sample.share @ sample.y
+        weight_sum = sample.row_weight.sum()
+        outcome_sum = sample.row_weight @ sample.y
 
         crossed = guards.crossed_cells(self.design, data, complete_rows)
         counts = Tensors(
@@ -372,9 +372,9 @@ class Regression(Filtered):
 
         is_first_step = "spread" not in fit_state
         if is_first_step:
-            check_terms(design, full_likelihood.of_terms(state["places"]).information, within=site_intercepts)
+            check_terms(design, full_likelihood.of_terms(state["places"]).information, site_intercepts=site_intercepts)
             fit_state["spread"] = spread(full_likelihood.information)
-            if design.family.start and design.formula.constant and not site_intercepts:
+            if design.family.start and design.formula.has_intercept and not site_intercepts:
                 # With a log link, a step from 0 could be far too long. Start from the mean outcome instead.
                 _, outcome_sum = total["totals"]
                 coefficients[0] = design.family.start(outcome_sum / full_likelihood.information[0, 0])
@@ -399,7 +399,7 @@ class Regression(Filtered):
                 "out, or merge categories"
             )
 
-        coefficients[terms] = newton.weights
+        coefficients[terms] = newton.coefficients
         if verdict is Verdict.CONVERGED:
             fit_state["information"] = likelihood.information
         elif state["steps"] >= MOST_STEPS:
@@ -580,12 +580,12 @@ class Regression(Filtered):
         return Fit(
             kind=self.kind,
             study=self.study,
-            dictionary=self.about.values,
+            dictionary=self.parsed_dictionary.values,
             derived=derived_columns(design.variables),
             formula=self.formula,
             family=self.family,
             effect=design.family.effect,
-            method=report.method(design, state["errors"], site_effects=self.site_effects),
+            method=report.methods_text(design, state["errors"], site_effects=self.site_effects),
             **self._outcome_fields(design),
             **state["facts"],
             **state["selection"],
@@ -637,7 +637,7 @@ class Regression(Filtered):
 
     def _outcome_fields(self, design: Design) -> dict[str, Any]:
         """Return the result's fields about the outcome, which may be a derived variable."""
-        study = self.about
+        study = self.parsed_dictionary
         derived = {variable.name: variable.column for variable in design.variables if variable.derived}
         with_derived = study.model_copy(update={"columns": study.columns | derived})
         return outcome_fields(with_derived, design.formula.outcome.name)
@@ -656,7 +656,7 @@ class Regression(Filtered):
 
     def _estimated_terms(self, state: Mapping[str, Any], fit: str) -> list[int]:
         """Return the indices of the terms that have an estimate in this fit."""
-        has_common_intercept = self.design.formula.constant and not self._has_site_intercepts(fit)
+        has_common_intercept = self.design.formula.has_intercept and not self._has_site_intercepts(fit)
         return state["places"] if has_common_intercept else state["places"][1:]
 
     def _residual_freedom(self, state: Mapping[str, Any], fit: str) -> int:
@@ -669,7 +669,7 @@ class Regression(Filtered):
 
 @lru_cache(maxsize=16)
 def _parse_design(formula: str, dictionary: str, family: str, weights: str) -> Design:
-    return parse(formula, read_dictionary(dictionary), family_named(family), weights)
+    return parse_design(formula, read_dictionary(dictionary), family_named(family), weights)
 
 
 def _active_fits(model: Tensors) -> list[str]:

@@ -19,7 +19,9 @@ from .families import family_named
 # P = terms
 
 LEVEL = 0.95  # of confidence intervals
-NORMAL_REACH = 1.959963984540054  # the standard errors on each side of such an interval, for a normal distribution
+NORMAL_CRITICAL_VALUE = (
+    1.959963984540054  # the standard errors on each side of such an interval, for a normal distribution
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,7 @@ class Fitted:
             critical_value = float(special.stdtrit(self.freedom, (1 + LEVEL) / 2))
         else:
             cdf = special.ndtr
-            critical_value = NORMAL_REACH
+            critical_value = NORMAL_CRITICAL_VALUE
 
         estimates = list[Estimate]()
         for term, coefficient, standard_error in zip(self.design.terms, coefficients, standard_errors, strict=True):
@@ -184,7 +186,7 @@ def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]
     return [before.label for before, after in pairs if conclusion(before) != conclusion(after)]
 
 
-def method(design: Design, errors: str, *, site_effects: bool) -> str:
+def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
     """Return sentences for a paper's methods about what is special in a regression; empty if nothing is.
 
     Args:

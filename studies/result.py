@@ -43,7 +43,7 @@ def outcome_fields(study: Study, outcome: str) -> dict[str, Any]:
     return {"outcome": outcome, "event": event, "event_label": event_label}
 
 
-def written(result: Result) -> dict[str, Tensor]:
+def result_tensors(result: Result) -> dict[str, Tensor]:
     """Return a result and its dictionary as the tensors that `read_result` reads."""
     return {RESULT: _json_tensor(result.to_dict()), DICTIONARY: _json_tensor(result.dictionary)}
 

@@ -32,7 +32,7 @@ from murmur.protocol.studies import ENOUGH_PEOPLE, FEWEST_SITES
 from murmur.protocol.study_results import RiskFit
 from murmur.tables.columns import Column
 
-from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, binned, cells_of, edges_of, sizes
+from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, assign_bins, cells_of, count_bins, edges_of
 from .design import Array
 from .disclosure.analysis import Analysis, Census, limit_of
 from .disclosure.cells import Counts, SiteData
@@ -111,7 +111,11 @@ class RiskModel(Analysis):
     @property
     def columns(self) -> dict[str, Column]:
         """The columns that predict."""
-        return {name: column for name, column in self.about.columns.items() if name != self.about.outcome}
+        return {
+            name: column
+            for name, column in self.parsed_dictionary.columns.items()
+            if name != self.parsed_dictionary.outcome
+        }
 
     @property
     @abstractmethod
@@ -163,7 +167,7 @@ class RiskModel(Analysis):
             raise OperatorError(message).without_data()
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        known = data.known(self.about.outcome)
+        known = data.known(self.parsed_dictionary.outcome)
         person_is_held_out = random_mask(len(known), HELD_OUT if self.hold_out else 0.0, data.seed)
         held_out = person_is_held_out[data.people]
         return {TRAINING: known & ~held_out, TEST: known & held_out}
@@ -186,7 +190,7 @@ class RiskModel(Analysis):
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse a rare outcome. Otherwise decide which columns are used, which bins merge, and whether to test."""
-        training = census.require(TRAINING, f"a value of {self.about.outcome}", "use another outcome")
+        training = census.require(TRAINING, f"a value of {self.parsed_dictionary.outcome}", "use another outcome")
         used_K = torch.cat([census.cells["known", name].widespread for name in self.columns])
         if not used_K.any():
             raise OperatorError(
@@ -261,7 +265,7 @@ class RiskModel(Analysis):
         histograms = zip(self.columns.values(), total["cells"], strict=True)
         model["edges"] = torch.stack([edges_of(column, histogram, fewest) for column, histogram in histograms])
 
-        middle_bins = torch.tensor(sizes(model["edges"]))[:, None] // 2
+        middle_bins = torch.tensor(count_bins(model["edges"]))[:, None] // 2
         model["merged"] = torch.where(model["merged"] == MIDDLE_BIN, middle_bins, model["merged"])
         server.model |= self.initial(server)
 
@@ -312,7 +316,7 @@ class RiskModel(Analysis):
         return RiskFit(
             kind=self.kind,
             study=self.study,
-            dictionary=self.about.values,
+            dictionary=self.parsed_dictionary.values,
             **{name: server.state[name] for name in ("rows", "events", "people", "sites")},
             empty_sites=len(server.asked) - server.state["sites"],
             auc=test and test.auc,
@@ -321,20 +325,20 @@ class RiskModel(Analysis):
             untested=self.hold_out and not tested_rows,
             left_out=left_out,
             merged=merged,
-            **outcome_fields(self.about, self.about.outcome),
+            **outcome_fields(self.parsed_dictionary, self.parsed_dictionary.outcome),
             **self.findings(server),
         )
 
     # Used in several phases
 
     def _event_mask(self, data: SiteData) -> Array:
-        outcome = self.about.outcome
-        event = modelled_event(self.about, outcome)
-        return data.columns[outcome] == self.about.columns[outcome].categories.index(event)
+        outcome = self.parsed_dictionary.outcome
+        event = modelled_event(self.parsed_dictionary, outcome)
+        return data.columns[outcome] == self.parsed_dictionary.columns[outcome].categories.index(event)
 
     def _binned_rows(self, model: Tensors, data: SiteData, mask: Array) -> Rows:
         return Rows(
-            bins=binned(model, [data.columns[name][mask] for name in self.columns]),
+            bins=assign_bins(model, [data.columns[name][mask] for name in self.columns]),
             outcomes=torch.from_numpy(self._event_mask(data)[mask]).double(),
             shares=torch.from_numpy(data.shares(mask)),
             seed=data.seed,

@@ -21,7 +21,7 @@ from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, load_mapping, load_study, read_columns
 from murmur.tables.values import Value
 
-from .design import Array, encoded
+from .design import Array, encode_column
 
 
 class StudySite:
@@ -106,7 +106,7 @@ class StudyTable(Dataset[Any]):
         _check_dictionary(run_dictionary, sha256, dictionary)
         keys = {name: _column_key(name, dictionary, mapping) for name in run_dictionary.columns}
 
-        table = self.memory.frozen() if self.memory else self._latest
+        table = self.memory.frozen_table() if self.memory else self._latest
         is_first_sum = renew is None
         has_all_columns = {*keys.values()} <= table.keys()
         is_new_release = table.get(RELEASE, release) != release
@@ -141,7 +141,7 @@ class StudyTable(Dataset[Any]):
             checks = check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
 
         failed = [check for check in checks if check.level == Level.RED and check.name in needed]
-        refuse_data({f"{check.name}: does not fit the study": f"{self._path}: {check.said}" for check in failed})
+        refuse_data({f"{check.name}: does not fit the study": f"{self._path}: {check.message}" for check in failed})
 
         values_by_column = {check.name: check.values for check in checks if check.level != Level.RED}
         identifiers = values_by_column.pop(dictionary.person, None)
@@ -152,7 +152,7 @@ class StudyTable(Dataset[Any]):
         for name, values in values_by_column.items():
             column = dictionary.columns[name]
             if column.type != "text":
-                table[_column_key(name, dictionary, mapping)] = encoded(column, values)
+                table[_column_key(name, dictionary, mapping)] = encode_column(column, values)
         return table
 
 

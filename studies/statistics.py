@@ -26,8 +26,8 @@ from murmur import Sent, Server, Tensors
 from murmur.protocol.study_results import Summary
 from murmur.studies import precise_sums
 from murmur.studies.bins import cell_borders, count_cells
-from murmur.studies.describe import described
-from murmur.studies.design import Array, scaled
+from murmur.studies.describe import summarize_columns
+from murmur.studies.design import Array, scale_column
 from murmur.studies.disclosure.analysis import Analysis, Census
 from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_dominated, pairs
 
@@ -83,8 +83,8 @@ class Statistics(Analysis):
     @property
     def crossed(self) -> list[str]:
         """The columns that are counted by outcome."""
-        columns = self.about.columns
-        outcome = self.about.outcome
+        columns = self.parsed_dictionary.columns
+        outcome = self.parsed_dictionary.outcome
         if not outcome or not columns[outcome].categories:
             return []
         return [name for name, column in columns.items() if column.categories and name != outcome]
@@ -92,8 +92,8 @@ class Statistics(Analysis):
     # Disclosure control, before the first phase
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        known = {f"known {name}": data.known(name) for name in self.about.columns}
-        crossed = {f"crossed {name}": data.known(name, self.about.outcome) for name in self.crossed}
+        known = {f"known {name}": data.known(name) for name in self.parsed_dictionary.columns}
+        crossed = {f"crossed {name}": data.known(name, self.parsed_dictionary.outcome) for name in self.crossed}
         return {ALL: data.known(), **known, **crossed}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
@@ -103,7 +103,7 @@ class Statistics(Analysis):
         categories ("apart"), and a number's rows by their distance from the site's median ("far").
         """
         cells: dict[Hashable, list[Array]] = {}
-        for name, column in self.about.columns.items():
+        for name, column in self.parsed_dictionary.columns.items():
             known_rows = data.rows[f"known {name}"]
             line_of_row = data.columns[name] if column.categories else np.floor(self._positions(data, name) * BARS)
             lines = [known_rows & (line_of_row == line) for line in range(len(column.categories) or BARS)]
@@ -120,7 +120,7 @@ class Statistics(Analysis):
     def begin(self, server: Server, census: Census) -> None:
         """Decide for each column which counts, moments and quartiles are published, and keep the published counts."""
         all_rows = census.require(ALL, "a row", "wait for more rows")
-        columns = self.about.columns
+        columns = self.parsed_dictionary.columns
         lines_KC = torch.full((len(columns), CELLS + 1), HIDDEN, dtype=torch.float64)  # missing values come last
         known_K = torch.zeros(len(columns), dtype=torch.float64)
         moments_K = torch.zeros(len(columns), dtype=torch.float64)
@@ -178,11 +178,11 @@ class Statistics(Analysis):
     # Phase.TOTALS
 
     def _declare_totals(self) -> dict[str, Sent]:
-        columns = self.about.columns
+        columns = self.parsed_dictionary.columns
         declaration = precise_sums.declare({"sum": (len(columns),), "squares": (len(columns),)}, self.most)
         for index, name in enumerate(self.crossed):
             category_count = len(columns[name].categories)
-            outcome_count = len(columns[self.about.outcome].categories)
+            outcome_count = len(columns[self.parsed_dictionary.outcome].categories)
             declaration[f"crossed/{index}"] = Counts.sent(category_count + 1, outcome_count + 1)
         declaration["coarse"] = Sent((len(columns), len(BORDERS) - 1), self.most)
         return declaration
@@ -193,9 +193,9 @@ class Statistics(Analysis):
         A column whose moments are not published contributes no values.
         """
         scaled_columns: list[Tensor] = []
-        for index, (name, column) in enumerate(self.about.columns.items()):
+        for index, (name, column) in enumerate(self.parsed_dictionary.columns.items()):
             rows = data.rows[f"known {name}"] & bool(model["moments"][index])
-            scaled_columns.append(torch.from_numpy(scaled(column, data.columns[name])[rows]))
+            scaled_columns.append(torch.from_numpy(scale_column(column, data.columns[name])[rows]))
 
         sums = precise_sums.split(
             sum=torch.stack([values.sum() for values in scaled_columns]),
@@ -227,11 +227,11 @@ class Statistics(Analysis):
         The last line and the last column are what a reader gets by subtracting the table from its totals, which are
         the published counts of the outcome and of the column. They must not be small groups either.
         """
-        outcome = self.about.outcome
+        outcome = self.parsed_dictionary.outcome
         table_rows = data.rows[f"crossed {name}"] & self._has_tables(model)
         is_published = self._published_categories(model, name).tolist()
         categories = [(data.columns[name] == code) & published for code, published in enumerate(is_published)]
-        outcome_count = len(self.about.columns[outcome].categories)
+        outcome_count = len(self.parsed_dictionary.columns[outcome].categories)
         outcomes = [data.columns[outcome] == code for code in range(outcome_count)]
 
         lines: list[list[Array]] = []
@@ -248,18 +248,18 @@ class Statistics(Analysis):
 
     def _published_categories(self, model: Tensors, name: str) -> Tensor:
         """Return whether the count of each of a column's categories is published."""
-        index = [*self.about.columns].index(name)
-        category_count = len(self.about.columns[name].categories)
+        index = [*self.parsed_dictionary.columns].index(name)
+        category_count = len(self.parsed_dictionary.columns[name].categories)
         return model["shown"][index, :category_count] > 0
 
     def _has_tables(self, model: Tensors) -> bool:
         """Return whether there are tables by outcome. Their totals would reveal a suppressed count of the outcome."""
-        return bool(self._published_categories(model, self.about.outcome).all())
+        return bool(self._published_categories(model, self.parsed_dictionary.outcome).all())
 
     # Phase.QUARTILES
 
     def _declare_quartiles(self) -> dict[str, Sent]:
-        return {"fine": Sent((len(self.about.columns), len(QUARTILES), PARTS), self.most)}
+        return {"fine": Sent((len(self.parsed_dictionary.columns), len(QUARTILES), PARTS), self.most)}
 
     def _sum_quartiles(self, model: Tensors, data: SiteData) -> Tensors:
         columns = zip(self._positions_in_windows(model, data), model[QUARTILE_CELLS], strict=True)
@@ -310,10 +310,10 @@ class Statistics(Analysis):
         return Summary(
             kind=self.kind,
             study=self.study,
-            dictionary=self.about.values,
+            dictionary=self.parsed_dictionary.values,
             sites=len(server.asked),
             rows=state["rows"],
-            columns=described(self.about, published, state["by_outcome"], state["lacking"], BARS),
+            columns=summarize_columns(self.parsed_dictionary, published, state["by_outcome"], state["lacking"], BARS),
             quartile_type=7,
             quartile_steps=CELLS * PARTS,
         )
@@ -322,7 +322,7 @@ class Statistics(Analysis):
 
     def _positions(self, data: SiteData, name: str) -> Array:
         """Return the (N,) position of a number in its range, from 0 to below 1."""
-        centred = scaled(self.about.columns[name], data.columns[name])
+        centred = scale_column(self.parsed_dictionary.columns[name], data.columns[name])
         return ((centred + 1) / 2).clip(0, np.nextafter(1, 0))
 
     def _positions_in_windows(self, model: Tensors, data: SiteData) -> list[Array]:
@@ -331,7 +331,7 @@ class Statistics(Analysis):
         Only the bars that have a quartile are divided further, so the coordinator can't locate an extreme value.
         """
         columns: list[Array] = []
-        for index, name in enumerate(self.about.columns):
+        for index, name in enumerate(self.parsed_dictionary.columns):
             low, high = model["window"][index].tolist()
             rows = data.rows[f"known {name}"] & (high > 0)
             columns.append(self._positions(data, name)[rows].clip(low, np.nextafter(high, 0)))

@@ -61,7 +61,7 @@ class Survival(Filtered):
 
     @property
     def parsed(self) -> Formula:
-        return parse_formula(self.formula, self.about)
+        return parse_formula(self.formula, self.parsed_dictionary)
 
     @property
     def time(self) -> Variable:
@@ -78,8 +78,8 @@ class Survival(Filtered):
         return 1
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        has_value = [~np.isnan(variable.values(data.columns)) for variable in self.parsed.everything]
-        return {COMPLETE: np.logical_and.reduce([self.selected(data), *has_value])}
+        has_value = [~np.isnan(variable.values(data.columns)) for variable in self.parsed.all_variables]
+        return {COMPLETE: np.logical_and.reduce([self.selected_rows(data), *has_value])}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         groups = self._group_masks(data)
@@ -153,13 +153,13 @@ class Survival(Filtered):
         return SurvivalCurves(
             kind=self.kind,
             study=self.study,
-            dictionary=self.about.values,
+            dictionary=self.parsed_dictionary.values,
             **state["selection"],
             sites=state["sites"],
             empty_sites=len(server.asked) - state["sites"],
             rows=int(state["groups"].sum()),
             formula=self.formula,
-            derived=derived_columns(formula.everything),
+            derived=derived_columns(formula.all_variables),
             outcome=formula.outcome.name,
             event=self.event,
             event_label=formula.outcome.column.labels.get(self.event, self.event),

@@ -20,7 +20,7 @@ from murmur.protocol.study_results import HIDDEN_COLUMNS, ColumnSummary, Group, 
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census
 from murmur.studies.disclosure.cells import ONE_SITE, SiteData
-from murmur.studies.formulas.expressions import Variable, derived_columns, variable
+from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.result import dictionary_text
 from murmur.studies.statistics import ALL, HIDDEN, Statistics
@@ -42,7 +42,7 @@ class Table(Filtered):
 
     @property
     def grouping(self) -> Variable | None:
-        return variable(self.by, self.about) if self.by else None
+        return parse_variable(self.by, self.parsed_dictionary) if self.by else None
 
     @property
     def group_codes(self) -> dict[str, str]:
@@ -59,7 +59,7 @@ class Table(Filtered):
     @property
     def statistics(self) -> Statistics:
         """The analysis that describes one part. It has no outcome, so it makes no tables by outcome."""
-        dictionary = self.about.part(json.loads(self.columns)).model_copy(update={"outcome": ""})
+        dictionary = self.parsed_dictionary.part(json.loads(self.columns)).model_copy(update={"outcome": ""})
         return Statistics(study=self.study, dictionary=dictionary_text(dictionary))
 
     @property
@@ -68,7 +68,7 @@ class Table(Filtered):
 
     def rows(self, data: SiteData) -> dict[str, Array]:
         """Return the row sets of `Statistics` within each part. A row whose group is not known is in no part."""
-        selected = self.selected(data)
+        selected = self.selected_rows(data)
         part_rows = {TOTAL: selected}
         if grouping := self.grouping:
             group_of_row = grouping.values(data.columns)
@@ -88,7 +88,7 @@ class Table(Filtered):
         for part in self.parts:
             part_cells = self.statistics.cells(_data_of_part(data, part))
             cells |= {(part, key): masks for key, masks in part_cells.items()}
-        for name in self.statistics.about.columns:
+        for name in self.statistics.parsed_dictionary.columns:
             groups = [data.rows[f"{part}known {name}"] for part in self.group_codes]
             cells["apart", name] = data.differing(groups, data.columns[name])
         return cells
@@ -158,7 +158,7 @@ class Table(Filtered):
         return Summary(
             kind=self.kind,
             study=self.study,
-            dictionary=self.about.values,
+            dictionary=self.parsed_dictionary.values,
             sites=server.state["sites"],
             rows=overall.rows,
             **server.state["selection"],

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .bins import BINS, MISSING, blurred, rounded
+from .bins import BINS, MISSING, blur_log_odds, round_counts
 
 # N = rows, K = columns, M = nodes of a tree, L = nodes of a level, C = columns of a tree
 
@@ -26,7 +26,7 @@ from .bins import BINS, MISSING, blurred, rounded
 _GRADIENT, _HESSIAN, _PEOPLE = range(3)
 
 
-def score(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
+def predict_log_odds(model: Mapping[str, Tensor], bins: Tensor, trees: int) -> Tensor:
     """Return the (N,) log-odds of rows with (N, K) bins, from the model's base and the given number of first trees."""
     log_odds = model["base"].expand(len(bins)).clone()
     node_count = model["value"].shape[1]
@@ -104,10 +104,10 @@ class Splits:
                 model["left"][tree, node] = self.left[position]
                 children = slice(2 * node + 1, 2 * node + 3)
                 model["value"][tree, children] = rate * self.values[position]
-                model["cover"][tree, children] = rounded(self.people[position])
+                model["cover"][tree, children] = round_counts(self.people[position])
 
 
-def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
+def find_best_splits(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
     """Find the best split of each node of a level, among all columns, cuts, and both sides for missing values.
 
     A group whose gradients sum to G and whose Hessians sum to H has the value -G / (H + ridge) and the quality
@@ -133,7 +133,7 @@ def grown(sums: Tensor, ridge: float, fewest: int, limit: int = 0) -> Splits:
     def value(group: Tensor) -> Tensor:
         penalized_hessian = group[..., _HESSIAN] + ridge
         exact = -group[..., _GRADIENT] / penalized_hessian
-        return blurred(exact, penalized_hessian, limit) if limit else exact
+        return blur_log_odds(exact, penalized_hessian, limit) if limit else exact
 
     gain = quality(left) + quality(right) - quality(node_sums)[:, None, None, None]  # (L, 2, C, cuts)
     has_small_child = (left[..., _PEOPLE] < fewest) | (right[..., _PEOPLE] < fewest)

@@ -17,7 +17,7 @@ from murmur import Server, Tensors
 from murmur.studies.bins import BINS
 from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes, random_mask
-from murmur.studies.tree_tensors import descend, grown, score
+from murmur.studies.tree_tensors import descend, find_best_splits, predict_log_odds
 
 # N = rows, T = trees that grow together, L = nodes of a level, C = columns of a tree
 
@@ -63,7 +63,9 @@ class Trees(RiskModel):
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
         """Return a site's (T, L, C, BINS, 3) sums of gradients, Hessians and people for the level to split."""
         first_tree, level = self._first_tree_and_level(step)
-        derivatives_N3 = rows.derivatives(score(model, rows.bins, first_tree))  # after the earlier rounds' trees
+        derivatives_N3 = rows.derivatives(
+            predict_log_odds(model, rows.bins, first_tree)
+        )  # after the earlier rounds' trees
         sums = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
         for tree, tree_sums in enumerate(sums, first_tree):
             # Each row's node within the level. It is negative for a row that has reached a leaf higher up.
@@ -86,14 +88,14 @@ class Trees(RiskModel):
         limit = limit_of(server.model)
         first_tree, level = self._first_tree_and_level(step)
         for tree, tree_sums in enumerate(total["sums"], first_tree):
-            splits = grown(tree_sums, self.ridge, fewest, limit)
+            splits = find_best_splits(tree_sums, self.ridge, fewest, limit)
             columns = self._tree_columns(tree)
             splits.write(server.model, tree, level, columns, self.rate / self.together)
             split_columns = torch.tensor(columns)[splits.column]
             server.state["gain"].index_add_(0, split_columns, splits.gain.clamp(min=0))
 
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
-        return score(model, bins, len(model["value"]))
+        return predict_log_odds(model, bins, len(model["value"]))
 
     def findings(self, server: Server) -> dict[str, Any]:
         return {"importance": self.shares(server.state["gain"]), "depth": self.depth}

@@ -16,7 +16,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results import RiskFit, read_result
 
-from .bins import MISSING, NEVER, sizes
+from .bins import MISSING, NEVER, count_bins
 
 NO_PARENT = 2**31 - 1  # the parent of a root
 NO_CHILD = -1  # the children of a leaf
@@ -40,7 +40,7 @@ def xgboost_json(version: Mapping[str, Tensor]) -> str:
     if result.kind == "trees":
         roots = [_read_subtree(lists, tree, 0) for tree in range(len(lists["value"]))]
     else:
-        bin_counts = sizes(version["edges"])
+        bin_counts = count_bins(version["edges"])
         roots = [_curve_as_tree(lists, column, bin_count) for column, bin_count in enumerate(bin_counts)]
 
     model = {

@@ -25,8 +25,8 @@ from .redcap_export import find_records
 from .study import Mapping, Study, select_columns, values
 from .units import stated_unit
 
-FIRST = 4 << 20  # bytes at the start that decide how a file is read; smaller files are read at once
-BLOCK = 50_000  # rows in a block
+SAMPLE_BYTES = 4 << 20  # bytes at the start that decide how a file is read; smaller files are read at once
+BLOCK_ROWS = 50_000  # rows in a block
 _SAMPLE_ROWS = 1000  # rows on which dialects are compared
 
 
@@ -49,7 +49,7 @@ class Blocks:
 
     Attributes:
         header: The names of all columns.
-        places: The position of each requested column, by its name.
+        positions: The position of each requested column, by its name.
         blocks: The rows. They can be read once.
         units: By position, the unit that a row below the names states.
         labels: By position, the file's label for each code.
@@ -57,7 +57,7 @@ class Blocks:
     """
 
     header: Row
-    places: dict[str, int]
+    positions: dict[str, int]
     blocks: Iterator[RowBlock]
     units: dict[int, str] = field(default_factory=dict[int, str])
     labels: dict[int, dict[str, str]] = field(default_factory=dict[int, dict[str, str]])
@@ -81,7 +81,7 @@ def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]
 
     distinct_names = list(dict.fromkeys(table_names.values()))
     with open_blocks(path, distinct_names, mapping.format) as table:
-        positions = {name: table.places[table_name] for name, table_name in table_names.items()}
+        positions = {name: table.positions[table_name] for name, table_name in table_names.items()}
         yield replace(table, places=positions)
 
 
@@ -99,8 +99,8 @@ def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Gene
         with file_format.stream(path) as rows:
             header = next(rows)
             blocks = _read_blocks(path, chain([header], rows), 0, header, has_row_names=False)
-            yield Blocks(header=header, places=column_positions(path, header, names), blocks=blocks)
-    elif file_format or path.stat().st_size < FIRST or stated_format.header is False:
+            yield Blocks(header=header, positions=column_positions(path, header, names), blocks=blocks)
+    elif file_format or path.stat().st_size < SAMPLE_BYTES or stated_format.header is False:
         yield _read_at_once(path, names, stated_format)
     else:
         with _open_large_text(path, names, stated_format) as table:
@@ -109,10 +109,10 @@ def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Gene
 
 @contextmanager
 def _open_large_text(path: Path, names: Sequence[str], stated_format: Format) -> Generator[Blocks]:
-    """Open a text file for streaming. Its first `FIRST` bytes decide the encoding, the dialect and the header."""
+    """Open a text file for streaming. Its first `SAMPLE_BYTES` decide the encoding, the dialect and the header."""
     check_lines(path)
     with path.open("rb") as file:
-        text, encoding = decode(_complete_lines(file.read(FIRST)), stated_format.encoding)
+        text, encoding = decode(_complete_lines(file.read(SAMPLE_BYTES)), stated_format.encoding)
         text, declared_separator = normalize_lines(text)
         separator = stated_format.separator or declared_separator
         dialect, sample_rows, header_index = _choose_dialect(path, text, separator, names, stated_format)
@@ -136,7 +136,7 @@ def _open_large_text(path: Path, names: Sequence[str], stated_format: Format) ->
             units = {position: stated_unit(cell) for position, cell in enumerate(unit_cells)}
 
         positions = column_positions(path, header, names)
-        yield Blocks(header=header, places=positions, blocks=blocks, units=units, separator=dialect.separator)
+        yield Blocks(header=header, positions=positions, blocks=blocks, units=units, separator=dialect.separator)
 
 
 def _read_redcap_export(path: Path, study: Study, mapping: Mapping, table_names: dict[str, str]) -> Blocks:
@@ -153,7 +153,7 @@ def _read_redcap_export(path: Path, study: Study, mapping: Mapping, table_names:
         mapping = mapping.model_copy(update={"rows": "all"})
     selected = select_columns(whole, mapping, list(table_names))
     file_names = list(whole.columns)
-    file_positions = column_positions(path, whole.there, distinct_names)
+    file_positions = column_positions(path, whole.header_names, distinct_names)
     values(selected, study, mapping)  # refuses a wrong value here, where the row that it was picked from is known
 
     if selected.picked:  # rows were joined
@@ -170,7 +170,7 @@ def _read_redcap_export(path: Path, study: Study, mapping: Mapping, table_names:
     rows = [list(row) for row in zip(*columns.values(), strict=True)]
     block = RowBlock(rows=rows, numbers=selected.rows)
     positions = {name: header.index(output_name) for name, output_name in output_names.items()}
-    return Blocks(header=header, places=positions, blocks=iter([block]), separator=whole.separator)
+    return Blocks(header=header, positions=positions, blocks=iter([block]), separator=whole.separator)
 
 
 def _read_at_once(path: Path, names: Sequence[str], stated_format: Format) -> Blocks:
@@ -180,7 +180,7 @@ def _read_at_once(path: Path, names: Sequence[str], stated_format: Format) -> Bl
     rows = [list(row) for row in zip(*table.columns.values(), strict=True)]
     return Blocks(
         header=header,
-        places=column_positions(path, table.there, names),
+        positions=column_positions(path, table.header_names, names),
         blocks=iter([RowBlock(rows=rows, numbers=table.rows)]),
         units={header.index(name): unit for name, unit in table.units.items()},
         labels={header.index(name): labels for name, labels in table.labels.items()},
@@ -223,7 +223,7 @@ def _choose_dialect(
 def _read_blocks(
     path: Path, rows: Iterator[Row], header_index: int, header: Row, *, has_row_names: bool
 ) -> Iterator[RowBlock]:
-    """Yield the rows below the header in blocks of `BLOCK`, without empty rows and without a first row of units.
+    """Yield the rows below the header in blocks of `BLOCK_ROWS`, without empty rows and without a first row of units.
 
     Args:
         path: The file, for messages.
@@ -255,7 +255,7 @@ def _read_blocks(
                 if has_units(block[0], block[1]):
                     del block[0], numbers[0]
 
-            if len(block) >= BLOCK:
+            if len(block) >= BLOCK_ROWS:
                 yield _make_block(path, header, block, numbers)
                 block = []
                 numbers = []

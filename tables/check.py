@@ -39,7 +39,7 @@ class ColumnCheck:
     Attributes:
         name: The column's name in the study.
         level: How well it fits.
-        said: The problem and its remedy. It may quote the table, so it is only for people at the site.
+        message: The problem and its remedy. It may quote the table, so it is only for people at the site.
         values: The converted values, or none if the column is red.
         changes: How many values each rule changed. This is also only for the site.
         private: Whether the column is yellow only at the site, because the reason is a finding about its patients.
@@ -47,7 +47,7 @@ class ColumnCheck:
 
     name: str
     level: Level
-    said: str = ""
+    message: str = ""
     values: Sequence[Value] = ()
     changes: dict[str, int] = field(default_factory=dict[str, int])
     private: bool = False
@@ -82,7 +82,7 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
         return table, check_table(table, study, mapping)
     except OperatorError:
         # Continue only if some, but not all, columns are missing.
-        header = read_table(mapping.table, (), mapping.format).there
+        header = read_table(mapping.table, (), mapping.format).header_names
         present = [name for name in study.columns if find(header, mapping.name_in_table(name))]
         if not present or len(present) == len(study.columns):
             raise
@@ -95,7 +95,7 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
         message = f"no column {mapping.name_in_table(name)!r}: set from = …; the table has {listed_header}"
         if name == study.person:
             message += ". If each row is another person, add a column that numbers the rows"
-        checks[name] = ColumnCheck(name=name, level=Level.RED, said=message)
+        checks[name] = ColumnCheck(name=name, level=Level.RED, message=message)
     return table, [checks[name] for name in study.columns]
 
 
@@ -157,7 +157,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
         message = error.detail
         if column.range:
             message = _with_unit_hints(message, name, column, source, table)
-        return ColumnCheck(name=name, level=Level.RED, said=message)
+        return ColumnCheck(name=name, level=Level.RED, message=message)
 
     guess_doubt = ""
     if source.guess:
@@ -181,7 +181,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
     return ColumnCheck(
         name=name,
         level=Level.YELLOW if message else Level.GREEN,
-        said=message,
+        message=message,
         values=values,
         changes=_count_changes(name, column, source, cells, values),
         private=bool(private_doubt) and not any(doubts),
@@ -242,8 +242,13 @@ def _describe_conversion(conversion: Conversion, column: Column, source: Source)
 def _naming_doubt(name: str, column: Column, source: Source, table: Table) -> str:
     """Return the first way in which the table's own names and labels contradict the mapping, or ""."""
     # The mapping reads another column, although the table has one with the study's name.
-    same_name = find(table.there, name)
-    if source.from_ and same_name and same_name != find(table.there, source.from_) and not source.from_.isdigit():
+    same_name = find(table.header_names, name)
+    if (
+        source.from_
+        and same_name
+        and same_name != find(table.header_names, source.from_)
+        and not source.from_.isdigit()
+    ):
         return f"this is read from {source.from_!r}, but the table has a column {name!r}: remove from, or confirm it"
 
     # The table gives the mass of another substance, and no conversion accounts for that.

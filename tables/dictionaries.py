@@ -16,7 +16,7 @@ from murmur.protocol.errors import OperatorError
 from .calculations import Range, calculated_range
 from .columns import Column, event_of, means_not_known
 from .files.limits import DICTIONARY_BYTES, check_bytes
-from .grid import Written, find, loose
+from .grid import Written, find, loosen_name
 from .infer import IDENTIFIER, PERSONAL, declared_missing, infer_column, value_notes
 from .read import Table, read_table
 from .redcap_export import STRUCTURE_NAMES
@@ -100,7 +100,7 @@ def import_dictionary(path: Path) -> Imported:
     if path.suffix.lower() == ".json":
         return _import_table_schema(path)
     table = read_table(path)
-    is_redcap = any(find(table.there, name) for name in _REDCAP_HEADERS["name"])
+    is_redcap = any(find(table.header_names, name) for name in _REDCAP_HEADERS["name"])
     return _import_redcap(path, table) if is_redcap else _propose_columns(path, table)
 
 
@@ -108,7 +108,7 @@ def _propose_columns(path: Path, table: Table) -> Imported:
     """Guess a study's columns from a table of data. An identifier is kept only as the first column, for the person."""
     imported = Imported(notes=[f"types, units, ranges and categories are guessed from {path.name}: check each of them"])
     for position, name in enumerate(table.columns):
-        loose_name = loose(name)
+        loose_name = loosen_name(name)
         is_identifier = IDENTIFIER.search(loose_name)
         if position == 0 and is_identifier:
             imported.person = name
@@ -141,7 +141,7 @@ def _import_redcap(path: Path, table: Table) -> Imported:
     for index, redcap_field in enumerate(_redcap_fields(path, table)):
         name = redcap_field.name
         is_plain_text = redcap_field.kind == "text" and not redcap_field.validation and not redcap_field.identifier
-        if index == 0 and (is_plain_text or IDENTIFIER.search(loose(name))):
+        if index == 0 and (is_plain_text or IDENTIFIER.search(loosen_name(name))):
             imported.person = name
             imported.columns[name] = Column(type="text", label=_strip_html(redcap_field.label))
         elif redcap_field.identifier.casefold() == "y":
@@ -156,7 +156,7 @@ def _redcap_fields(path: Path, table: Table) -> list[_RedcapField]:
     all_columns = list(table.columns.values())
     columns: dict[str, list[str]] = {}
     for attribute, (download_name, api_name) in _REDCAP_HEADERS.items():
-        positions = find(table.there, download_name) or find(table.there, api_name)
+        positions = find(table.header_names, download_name) or find(table.header_names, api_name)
         if not positions:
             raise OperatorError(f"{path.name} is not a REDCap data dictionary: it has no column {download_name!r}")
         columns[attribute] = all_columns[positions[0]]

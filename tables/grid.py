@@ -64,7 +64,7 @@ def fold_name(name: str) -> str:
 
 
 @lru_cache(maxsize=1 << 16)
-def loose(name: str) -> str:
+def loosen_name(name: str) -> str:
     """Return a folded name in which `blood_pressure`, `blood-pressure` and `Blood.pressure` are `blood pressure`."""
     name = fold_name(name)
     if "___" in name:  # in REDCap, x___1 and x____1 are the choices 1 and -1
@@ -74,7 +74,7 @@ def loose(name: str) -> str:
 
 def find(cells: Sequence[str], name: str) -> list[int]:
     """Return the positions of a column name in a row: of the cells equal to it, or else of those spelled alike."""
-    for normalize in (clean, fold_name, loose):
+    for normalize in (clean, fold_name, loosen_name):
         normalized_name = normalize(name)
         positions = [position for position, cell in enumerate(cells) if normalize(cell) == normalized_name]
         if positions:

@@ -40,7 +40,7 @@ class Table:
         rows: Each row's number in the file, as spreadsheets show it.
         described: How the file was read, in words.
         header: The number of the row with the column names, if there is one.
-        there: All names in that row, also of columns that were not read.
+        header_names: All names in that row, also of columns that were not read.
         notes: What the person should know, such as rows that were left out.
         units: The units that a row below the names states.
         separator: The separator of a CSV file.
@@ -56,7 +56,7 @@ class Table:
     rows: list[int]
     described: str
     header: int | None = None
-    there: list[str] = field(default_factory=list[str])
+    header_names: list[str] = field(default_factory=list[str])
     notes: list[str] = field(default_factory=list[str])
     units: dict[str, str] = field(default_factory=dict[str, str])
     separator: str = ","
@@ -372,7 +372,7 @@ def _make_table(path: Path, grid: Grid, header_index: int | None, names: Sequenc
         rows=[number for number, _ in rows],
         described=grid.described,
         header=None if header_index is None else header_index + 1,
-        there=header,
+        header_names=header,
         notes=notes,
         units=units,
         separator=grid.separator,

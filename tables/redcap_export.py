@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from .columns import YES_NO, Source
-from .grid import fold_name, loose
+from .grid import fold_name, loosen_name
 from .read import Table
 
 # From REDCap's list of missing data codes.
@@ -100,7 +100,7 @@ def find_records(whole: Table) -> Records | None:
     if not any(structure):
         return None
     id_name = next(iter(whole.columns))
-    if loose(id_name) in STRUCTURE_NAMES:  # the export has no ids
+    if loosen_name(id_name) in STRUCTURE_NAMES:  # the export has no ids
         return None
 
     blank_column = [""] * len(whole)
@@ -230,7 +230,7 @@ def _join_rows(table: Table, whole: Table, sources: Mapping[str, tuple[str, Sour
 
 def _find_column(table: Table, loose_names: tuple[str, ...]) -> list[str] | None:
     """Return the cells of the first of these columns that the table has, in any spelling."""
-    cells_by_loose_name = {loose(name): cells for name, cells in table.columns.items()}
+    cells_by_loose_name = {loosen_name(name): cells for name, cells in table.columns.items()}
     return next((cells_by_loose_name[name] for name in loose_names if name in cells_by_loose_name), None)
 
 

@@ -156,12 +156,12 @@ def confirm(path: Path, names: Sequence[str] = ()) -> list[str]:
 
     names = list(names) or [name for name, source in sources.items() if source.guess]
     if names:
-        confirmed_sources = {name: confirmed(sources[name]) for name in names}
+        confirmed_sources = {name: mark_confirmed(sources[name]) for name in names}
         change_mapping(path, {"columns": sources | confirmed_sources})
     return names
 
 
-def confirmed(source: Source) -> Source:
+def mark_confirmed(source: Source) -> Source:
     """Return a copy of a column's settings that is marked as checked by a person, and no longer as a guess."""
     return source.model_copy(update={"guess": "", "confirmed": True})
 
@@ -192,7 +192,7 @@ def select_columns(whole: Table, mapping: Mapping, names: Sequence[str]) -> Tabl
     table_names = {name: mapping.name_in_table(name) for name in names}
     is_file = mapping.table and not is_database(mapping.table)
     path_in_messages = Path(mapping.table if is_file else "the table")
-    positions = column_positions(path_in_messages, whole.there, list(table_names.values()))
+    positions = column_positions(path_in_messages, whole.header_names, list(table_names.values()))
 
     keys = list(whole.columns)
     sources = {name: (keys[positions[table_name]], mapping.source(name)) for name, table_name in table_names.items()}

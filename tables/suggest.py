@@ -165,7 +165,7 @@ def _propose_for_sheet(study: Study, mapping: Mapping) -> _SheetProposal:
 
     table = _read_whole_table(study, mapping)
     headers = list(table.columns)
-    used = {headers[position] for header in mapped_headers for position in find(table.there, header)}
+    used = {headers[position] for header in mapped_headers for position in find(table.header_names, header)}
     if not mapping.rows and not mapped_headers and find_records(table):  # a newly mapped REDCap export
         mapping = mapping.model_copy(update={"rows": "joined"})
 
@@ -238,7 +238,7 @@ def _match_columns(
     chosen = dict[str, tuple[str, str]]()
     headers = list(table.columns)
     for name in columns:
-        positions = find(table.there, name)
+        positions = find(table.header_names, name)
         if len(positions) > 1:
             doubts[name] = f"the table has {len(positions)} columns of this name: rename or delete one"
         elif positions:

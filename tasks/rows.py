@@ -138,7 +138,7 @@ def read_rows(path: Path, columns: Sequence[str]) -> Rows:
         log.warning("%s: %s", path.name, note)
 
     # The requested columns get the caller's spelling. The others keep the table's.
-    requested_names = {position: name for name, position in column_positions(path, table.there, columns).items()}
+    requested_names = {position: name for name, position in column_positions(path, table.header_names, columns).items()}
     names = [requested_names.get(position, name) for position, name in enumerate(table.columns)]
     numbered_rows = zip(table.rows, *table.columns.values(), strict=True)
     return {number: dict(zip(names, cells, strict=True)) for number, *cells in numbered_rows}

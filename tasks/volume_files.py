@@ -210,7 +210,7 @@ def class_numbers(folder: Path, classes: Sequence[str], channels: Sequence[str])
     return {label: recipe_classes.index(name) for label, name in site_classes.items()}
 
 
-def slices(image_XYZ: Array, mask_XYZ: Array, spacing: Sequence[float]) -> list[Image.Image]:
+def draw_slices(image_XYZ: Array, mask_XYZ: Array, spacing: Sequence[float]) -> list[Image.Image]:
     """Draw the sagittal, coronal and axial slice with most of the mask, or the middle ones if the mask is empty.
 
     The slices are oriented as radiologists view them, with the mask in color and letters for the sides of the body.

@@ -28,7 +28,7 @@ from murmur.protocol.errors import OperatorError
 
 from .options import Options, library
 from .scan_files import Array, Case, Problems, Unusable, contact_sheet, store_on_disk
-from .volume_files import Volume, class_numbers, image_cases, labelled_cases, slices
+from .volume_files import Volume, class_numbers, draw_slices, image_cases, labelled_cases
 
 PLAN = ("spacing", "size", "intensity", "patch", "widths")
 MAX_TILT = 20  # degrees
@@ -321,7 +321,9 @@ class Volumes(Options):
         step = math.ceil(len(scans) / PREVIEW_CASES)
         for index in range(0, len(scans), step):
             image_CXYZ, mask_XYZ, _ = arrays[index]
-            tiles += [(scans[index].case.name, tile) for tile in slices(image_CXYZ[0], mask_XYZ, self._plan.spacing)]
+            tiles += [
+                (scans[index].case.name, tile) for tile in draw_slices(image_CXYZ[0], mask_XYZ, self._plan.spacing)
+            ]
         return contact_sheet(tiles, columns=6)
 
     def _deviations_from_plan(self, scans: list[Scan]) -> Problems:

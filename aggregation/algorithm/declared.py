@@ -21,7 +21,7 @@ from .tensors import Tensors
 Array = np.ndarray[Any, Any]
 
 
-def declared(algorithm: Algorithm, version: Version, **other_fields: Any) -> CustomAlgorithm:
+def declaration_of(algorithm: Algorithm, version: Version, **other_fields: Any) -> CustomAlgorithm:
     """Call the algorithm's `sends`, and return its declaration in the form that both sides of a run use.
 
     Args:

@@ -18,7 +18,7 @@ from murmur.protocol.tensors import Layout, TensorSpec, map_file, read_layout, w
 
 from .tensors import Tensors
 
-NAMES = {  # dtype names in files
+DTYPE_NAMES = {  # dtype names in files
     torch.float64: "F64",
     torch.float32: "F32",
     torch.bfloat16: "BF16",
@@ -30,7 +30,7 @@ NAMES = {  # dtype names in files
     torch.uint8: "U8",
     torch.bool: "BOOL",
 }
-TYPES = {name: dtype for dtype, name in NAMES.items()}
+TORCH_DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 _MOMENT_PREFIX = "optimizer/"  # prefix for the state of the recipe's own optimizer
 
 
@@ -160,7 +160,7 @@ def read_version(path: Path) -> Version:
 
 def write_version(path: Path, version: Version, previous: Layout) -> None:
     """Write a version with the dtypes of the previous one. The tensors of `version.sent` are stored as buffers."""
-    dtypes = {spec.name: TYPES[spec.dtype] for spec in previous.tensors}
+    dtypes = {spec.name: TORCH_DTYPES[spec.dtype] for spec in previous.tensors}
     sent = dict[str, Tensor]()
     for group, group_tensors in version.sent.items():
         sent |= {f"{SENT}{group}/{name}": tensor for name, tensor in group_tensors.items()}
@@ -188,14 +188,14 @@ def write_tensors(
     path: Path, tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset(), base: str = ""
 ) -> None:
     """Write tensors to a file, with `buffers` and `base` in its layout; raise OperatorError for an unknown dtype."""
-    unsupported = next((name for name, tensor in tensors.items() if tensor.dtype not in NAMES), None)
+    unsupported = next((name for name, tensor in tensors.items() if tensor.dtype not in DTYPE_NAMES), None)
     if unsupported:
-        supported = ", ".join(map(str, NAMES))
+        supported = ", ".join(map(str, DTYPE_NAMES))
         raise OperatorError(f"{unsupported!r} is {tensors[unsupported].dtype}; these can be kept: {supported}")
 
     on_cpu = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     arrays = {name: _as_array(tensor) for name, tensor in on_cpu.items()}
-    specs = tuple(TensorSpec(name, NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in on_cpu.items())
+    specs = tuple(TensorSpec(name, DTYPE_NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in on_cpu.items())
     write_file(path, arrays, Layout(specs, buffers, base))
 
 

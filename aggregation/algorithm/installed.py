@@ -23,7 +23,7 @@ from .revisions import REVISIONS, identity
 if TYPE_CHECKING:  # imports torch
     from .base import Algorithm
 
-PAGES = Path(__file__).parents[2] / "algorithms"  # included in Murmur
+INCLUDED_ALGORITHMS = Path(__file__).parents[2] / "algorithms"  # included in Murmur
 STUDIES = Path(__file__).parents[2] / "studies"
 
 
@@ -118,7 +118,7 @@ def _field_type(cls: type[Any], name: str) -> Any:
 def _included_file(name: str) -> Path:
     if "." in name:  # "study.table" and "model.evaluation" are both in studies/
         return STUDIES / f"{name.partition('.')[2]}.py"
-    return PAGES / f"{name}.py"
+    return INCLUDED_ALGORITHMS / f"{name}.py"
 
 
 def _path_of(reference: str) -> Path:

@@ -49,7 +49,7 @@ class ProbeResult:
     why: str = ""
 
 
-def find(recipe: Recipe, layout: Layout) -> ProbeResult:
+def probe_strategy(recipe: Recipe, layout: Layout) -> ProbeResult:
     """Test the recipe's Flower strategy with a model of this layout; cached per process.
 
     Raises OperatorError for a strategy that can't be created, fails, has state that can't be stored, or sends clients a
@@ -86,7 +86,7 @@ def check_flower(recipe: Recipe, layout: Layout, *, refresh: bool = False) -> No
     """
     if refresh:
         _probe.cache_clear()
-    probe = find(recipe, layout)
+    probe = probe_strategy(recipe, layout)
     strategy = recipe.strategy
     if probe.linear:
         return

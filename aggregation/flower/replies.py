@@ -34,7 +34,7 @@ class Reply:
     update: Callable[[str], Array]
 
 
-def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Totals) -> Reply:
+def reply_from_file(client: str, path: Path, wire: Layout, weight: float, metrics: Totals) -> Reply:
     """Return the reply for a plain update in a file; raise BadUpdate unless the file has the layout `wire`."""
     check_file(path, wire)
     mapped = map_file(path, wire)
@@ -46,7 +46,7 @@ def of_file(client: str, path: Path, wire: Layout, weight: float, metrics: Total
     return Reply(client=client, weight=weight, metrics=metrics, update=update)
 
 
-def of_all(mean: Mapping[str, Array], metrics: Totals) -> Reply:
+def reply_from_mean(mean: Mapping[str, Array], metrics: Totals) -> Reply:
     """Return a cohort's mean as one reply. Its weight is the number of training examples if known, otherwise 1."""
     weight = metrics.get(TRAIN_LOSS, (0.0, 0.0))[1] or 1.0
     return Reply(client="", weight=weight, metrics=metrics, update=lambda name: mean[name])

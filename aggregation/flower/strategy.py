@@ -20,13 +20,13 @@ from .replies import Array, Reply, widened
 from .state import read_state, write_state
 
 
-def looks_at_single(recipe: Recipe, layout: Layout) -> bool:
+def needs_individual_updates(recipe: Recipe, layout: Layout) -> bool:
     """Return whether the recipe has a Flower strategy that needs each update to this model, not only their mean."""
     if not recipe.strategy.flower:
         return False
-    from .probe import find
+    from .probe import probe_strategy
 
-    return not find(recipe, layout).linear
+    return not probe_strategy(recipe, layout).linear
 
 
 def flower_step(
@@ -51,7 +51,7 @@ def flower_step(
         mean: The cohort's mean update, for a strategy that needs only that. The strategy then receives just the
             parameters, while the mean is added to buffers and integers. Empty for a strategy that needs individual
             updates, which receives every tensor.
-        replies: The individual updates, or `of_all(mean, ...)` as the only reply.
+        replies: The individual updates, or `reply_from_mean(mean, ...)` as the only reply.
         strategy: The recipe's strategy, which names the Flower strategy.
         state: The Flower strategy's state from the last round, if it had any.
         out_version: Where to write the next version.

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import NamedTuple, Protocol
 
 from murmur.aggregation.algorithm.installed import digest, installed
-from murmur.protocol.algorithms import stated
+from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import (
     BadRequest,
     MurmurError,
@@ -112,7 +112,7 @@ class Agent:
         )
         self._link.before_sending = self._site.before_sending
         algorithm_files = installed(settings.algorithms)
-        self._link.algorithms = ",".join(stated(name, digest(file)) for name, file in algorithm_files.items())
+        self._link.algorithms = ",".join(header_entry(name, digest(file)) for name, file in algorithm_files.items())
         self._site.link = self._link
         self._site.use_policy(settings.policy)
 
@@ -261,7 +261,7 @@ class Agent:
 
     def _current_info(self) -> AgentInfo:
         """Return the agent's description for a poll, with the current state of its studies and its tasks' code."""
-        studies = self._site.studies.look()
+        studies = self._site.studies.summaries()
         tasks = self.settings.tasks if self._reports_code else {}
         codes = {name: code for name, entry in tasks.items() if (code := task_code(entry.reference))}
         return self._info.model_copy(update={"studies": studies, "code": codes})
@@ -352,7 +352,7 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
     parser.add_argument("--dir", type=Path, required=True, help="the client's directory, made by enrolment")
     parser.add_argument("--verbose", action="store_true", help="log more")
     options = parser.parse_args(argv)
-    logs.of_service(logging.DEBUG if options.verbose else logging.INFO)
+    logs.start_service_log(logging.DEBUG if options.verbose else logging.INFO)
 
     if options.dir.exists():
         require_writable(options.dir)

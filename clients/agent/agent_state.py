@@ -49,13 +49,13 @@ class AgentState:
     """The state that an agent's conversations and the site's page share.
 
     Attributes:
-        memory: The journal of other clients' keys, and of the sums that this client helped to unmask.
-        own: The state of each run that stays at this site between rounds.
+        journal: The journal of other clients' keys, and of the sums that this client helped to unmask.
+        local_state: The state of each run that stays at this site between rounds.
         ledger: What the site's data sets have spent on differential privacy.
         record: The site's record of requests, decisions and sent messages.
-        front: The progress of the job that is training. Waiting conversations repeat it for coordinators of earlier
-            releases.
-        trained: The trainer of the last job, which may still hold GPU memory.
+        current_progress: The progress of the job that is training. Waiting conversations repeat it for coordinators of
+            earlier releases.
+        last_trainer: The trainer of the last job, which may still hold GPU memory.
     """
 
     def __init__(self, settings: Settings, identity: Identity) -> None:
@@ -63,18 +63,18 @@ class AgentState:
         settings.workdir.mkdir(parents=True, exist_ok=True)
         self.settings = settings
         self.identity = identity
-        self.memory = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
+        self.journal = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
         self.models = ModelCache(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
-        self.own = LocalState(settings.workdir / "own")
+        self.local_state = LocalState(settings.workdir / "own")
         self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
         self.turns = Turns(settings.studies)
         self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns)
-        self.front = Progress(phase="waiting")
-        self.trained: JobRunner | None = None
+        self.current_progress = Progress(phase="waiting")
+        self.last_trainer: JobRunner | None = None
         self.steward = Steward(settings, self.record)
         self.link: Link | None = None  # set by the agent
 
@@ -83,7 +83,7 @@ class AgentState:
         unchanged = {name: getattr(self.settings.policy, name) for name in AT_START}
         policy = policy.model_copy(update=unchanged)
         self.settings = self.settings.model_copy(update={"policy": policy})
-        self.memory.require(policy.min_clients, policy.totals_agreed)
+        self.journal.require(policy.min_clients, policy.totals_agreed)
 
         if self.link:
             allowed = {COMPARE: policy.compare_metrics, CREATE: policy.create_models}
@@ -98,10 +98,10 @@ class AgentState:
         path = route(request.url.path)
         if self.switch.stopped() and path != ROUTE and describe(request).kind not in {"failure", "token"}:
             raise refusal()
-        self.record.leaves(request)
+        self.record.add_outgoing(request)
 
 
-def coarse(step: int, steps: int, took_s: float) -> tuple[int, int]:
+def coarse_progress(step: int, steps: int, took_s: float) -> tuple[int, int]:
     """Return a job's progress as (parts done, parts in all), in hundredths, or in thousandths for a long job.
 
     The exact number of steps would reveal how many examples the site has, which a masked round hides. If `steps` is 0,

@@ -88,7 +88,7 @@ class Reporter:
         run_waits = {
             run: wait for run, (wait, tried_at) in self._unfit.copy().items() if time.monotonic() - tried_at < UNFIT_S
         }
-        run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.behind())}
+        run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.waiting_runs())}
 
         decisions: dict[str, Decision] | None = None
         if self._policy().ask:

@@ -111,7 +111,7 @@ def enrol(
         transport=transport,
     )
     record = Record(directory / RECORD)
-    link.before_sending = record.leaves
+    link.before_sending = record.add_outgoing
     try:
         message = Enrol(
             token=invitation.token, name=settings.name, public_key=identity.public_b64, info=agent_info(settings)

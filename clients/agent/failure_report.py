@@ -42,7 +42,7 @@ def describe(error: Exception, *, share: bool | Literal["place"]) -> tuple[str, 
     return code, scrub(_error_type(error))
 
 
-def for_site(error: Exception) -> str:
+def full_error_text(error: Exception) -> str:
     """Return the complete error for the site's own page: a summary line, and the traceback if there is one."""
     if isinstance(error, TrainerFailed) and error.headline != error.detail:
         return f"{error.headline}\n{error.detail}"

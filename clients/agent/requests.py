@@ -175,13 +175,13 @@ class Channel:
         If the token is refused, it is renewed and the request is sent once more. Nothing else is retried: the
         coordinator's errors are raised. `read_s` is the timeout for reading.
         """
-        token = self._token or self._renewed("")
+        token = self._token or self._renew_token("")
         with ExitStack() as stack:
             try:
                 request = self._build_with_token(token, method, path, body, headers, read_s)
                 response = stack.enter_context(self._send(request))
             except NotAuthenticated:
-                token = self._renewed(token)
+                token = self._renew_token(token)
                 request = self._build_with_token(token, method, path, body, headers, read_s)
                 response = stack.enter_context(self._send(request))
             yield response
@@ -268,7 +268,7 @@ class Channel:
         with self._send(request) as response:
             return parse_answer(response, kind)
 
-    def _renewed(self, old: str) -> str:
+    def _renew_token(self, old: str) -> str:
         """Return a token other than `old`, asking the coordinator for one if necessary."""
         with self._token_lock:
             if self._token == old:  # another thread may have renewed it meanwhile

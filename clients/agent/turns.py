@@ -61,7 +61,7 @@ class Turns:
                 self._used_at[task] = time.monotonic()
                 self._changed.notify_all()
 
-    def behind(self) -> set[str]:
+    def waiting_runs(self) -> set[str]:
         """Return the runs that wait for another run's job."""
         waiting_runs = set[str]()
         with self._changed:

@@ -31,7 +31,7 @@ SHORTEST_S = 0.01  # minimum duration of a meaningful measurement
 PIECE = b"\x5a" * (64 << 10)
 
 
-def reach(
+def check_connection(
     settings: Settings, report: Report, *, bandwidth: bool = True, transport: httpx.BaseTransport | None = None
 ) -> None:
     """Check the connection to the coordinator. The check's requests are written to the site's record.
@@ -56,7 +56,7 @@ def reach(
         return
 
     record = Record(settings.directory / RECORD)
-    link.before_sending = record.leaves
+    link.before_sending = record.add_outgoing
     try:
         _check_certificate(settings, report)
         _check_coordinator(link, settings, report, bandwidth=bandwidth)

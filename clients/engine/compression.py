@@ -59,7 +59,7 @@ def _int8_scales(name: str, stored: Mapping[str, Tensor]) -> Tensor | None:
     return scale
 
 
-def weights(tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset()) -> list[str]:
+def weight_names(tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset()) -> list[str]:
     """Return the names of the tensors to prune and round."""
     return [
         name
@@ -68,7 +68,7 @@ def weights(tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset()
     ]
 
 
-def pruned(tensors: Mapping[str, Tensor], buffers: frozenset[str], share: float) -> Tensors:
+def prune_weights(tensors: Mapping[str, Tensor], buffers: frozenset[str], share: float) -> Tensors:
     """Return the tensors with this share of all their weights set to zero: the smallest in magnitude over all layers.
 
     Source: Han et al. 2015, "Learning both Weights and Connections for Efficient Neural Networks", arXiv:1506.02626.
@@ -76,7 +76,7 @@ def pruned(tensors: Mapping[str, Tensor], buffers: frozenset[str], share: float)
     Raises:
         OperatorError: The model has no weights.
     """
-    names = weights(tensors, buffers)
+    names = weight_names(tensors, buffers)
     if not names:
         raise OperatorError("the model has no weights of two or more dimensions: there is nothing to prune")
 
@@ -99,14 +99,14 @@ class _Holder(nn.Module):
         self.weight = nn.Parameter(weight.detach().clone())
 
 
-def quantized(tensors: Mapping[str, Tensor], buffers: frozenset[str]) -> Tensors:
+def quantize_weights(tensors: Mapping[str, Tensor], buffers: frozenset[str]) -> Tensors:
     """Return the tensors with each weight as int8, and its scale per channel under the name `<weight>.scale`.
 
     Raises:
         OperatorError: A weight is not finite, or the model already has a tensor with the name of its scales.
     """
     converted = dict(tensors)
-    for name in weights(tensors, buffers):
+    for name in weight_names(tensors, buffers):
         if name + SCALE in tensors:
             raise OperatorError(f"the model has a tensor {name + SCALE!r}, which int8 needs for the scales of {name!r}")
 
@@ -119,7 +119,7 @@ def quantized(tensors: Mapping[str, Tensor], buffers: frozenset[str]) -> Tensors
     return converted
 
 
-def narrowed(tensors: Mapping[str, Tensor]) -> Tensors:
+def to_bfloat16(tensors: Mapping[str, Tensor]) -> Tensors:
     """Return the tensors with F32 and F64 converted to BF16."""
     wide = (torch.float32, torch.float64)
     return {name: tensor.to(torch.bfloat16) if tensor.dtype in wide else tensor for name, tensor in tensors.items()}
@@ -136,7 +136,7 @@ def _by_channel(scale_C: Tensor, weight: Tensor) -> Tensor:
     return scale_C.view(-1, *[1] * (weight.ndim - 1))
 
 
-def rounded(weight: Tensor) -> Tensor:
+def round_to_int8(weight: Tensor) -> Tensor:
     """Return a weight after rounding to int8 and back, in its own dtype."""
     scale = _by_channel(_channel_scales(weight.float()), weight)
     return ((weight.float() / scale).round() * scale).to(weight.dtype)
@@ -164,7 +164,7 @@ class Shaping:
         if self.rounds_weights:
             self._exact = [weight.detach().clone() for weight in self.parameters]
             for weight in self.parameters:
-                weight.copy_(rounded(weight))
+                weight.copy_(round_to_int8(weight))
 
     @torch.no_grad()
     def end(self) -> None:

@@ -18,7 +18,7 @@ from ..job import Job
 from ..task import Task, member, optional
 from .data.batches import move
 from .data.sources import batches_in_order, sizes
-from .loss.criterion import KnownLoss, criterion_of, known
+from .loss.criterion import KnownLoss, criterion_of, recognize_torch_loss
 from .progress_watch import Watch
 from .session import Session
 from .training.optimizer_step import resolve_precision
@@ -90,7 +90,7 @@ def _needs_logits(kind: str, logits: Any, truth: Any) -> bool:
 
 
 def _loss_of(task: Task) -> KnownLoss | None:
-    return known(criterion_of(task) or member(task, "loss"))
+    return recognize_torch_loss(criterion_of(task) or member(task, "loss"))
 
 
 def _infer_predictions(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tensor, Tensor]:

@@ -58,7 +58,7 @@ class Watch:
         """Start after these batches, which an earlier process has completed."""
         self.step = batches
         self.first = batches + 1
-        self.stop = Vote(self.stop.ranks, self.stop.wished, batches)
+        self.stop = Vote(self.stop.ranks, self.stop.condition, batches)
 
     def before_batch(self) -> None:
         """Raise Cancelled if the job should stop. Every rank raises it before the same batch."""

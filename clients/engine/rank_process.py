@@ -23,7 +23,7 @@ from murmur.protocol.system.threads import processors
 
 from ..error_text import headline, public_text, traceback_text
 from ..job import Cancelled, Job, Result
-from ..logs import by_lines, to_stderr
+from ..logs import buffer_stdout_by_line, to_stderr
 from ..task import Task, load_task
 from .first_model import create_first_model
 from .loop import run_job
@@ -51,7 +51,7 @@ def main(
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of the terminal; the agent handles it
     faulthandler.enable()
-    by_lines()
+    buffer_stdout_by_line()
     to_stderr(logging.WARNING)
     logging.getLogger("murmur").setLevel(logging.INFO)
 
@@ -91,7 +91,7 @@ def main(
     except BaseException as error:
         # Sent before this rank's sockets close, so that the agent gets the cause before the resulting errors of other
         # ranks.
-        inbox.send({"failed": failure(error, world)})
+        inbox.send({"failed": describe_failure(error, world)})
         os._exit(1)  # a normal exit would wait for collectives without other ranks
 
 
@@ -135,7 +135,7 @@ class _Inbox:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def failure(error: BaseException, world: int) -> dict[str, Any]:
+def describe_failure(error: BaseException, world: int) -> dict[str, Any]:
     """Describe an error for the agent: completely if it is Murmur's, otherwise by type and the end of its traceback.
 
     Only the agent can refuse an assignment, so a PrivacyRefusal raised here is described as an ordinary error.

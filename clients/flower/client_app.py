@@ -122,9 +122,9 @@ class _Node:
     def _write_model(self, task: Task, arrays: ArrayRecord, path: Path) -> None:
         """Write a message's arrays as a file of the task's model. Raises OperatorError if one is missing."""
         if not self._layout.tensors:
-            from ..engine.state import built, layout_of
+            from ..engine.state import build_model, layout_of
 
-            self._layout = layout_of(built(task))
+            self._layout = layout_of(build_model(task))
 
         names = [tensor.name for tensor in self._layout.tensors]
         if missing := [name for name in names if name not in arrays]:

@@ -34,12 +34,12 @@ def sends_trees(job: Job) -> bool:
 
 def declaration(model: Path, strategy: Strategy) -> CustomAlgorithm:
     """Return what a run of fedxgb declares for this model, for trying an app without a coordinator."""
-    from murmur.aggregation.algorithm.declared import declared  # imports torch
+    from murmur.aggregation.algorithm.declared import declaration_of  # imports torch
     from murmur.aggregation.algorithm.files import read_version
 
     file = installed({})[ALGORITHM]
     algorithm = make(file, strategy.options)
-    return declared(algorithm, read_version(model), name=ALGORITHM, sha256=digest(file))
+    return declaration_of(algorithm, read_version(model), name=ALGORITHM, sha256=digest(file))
 
 
 def write_trees(reply: Message, job: Job, layout: Layout) -> None:

@@ -80,7 +80,7 @@ def mapping_form(path: Path) -> MappingForm:
     fields = list[ColumnField]()
     for name, column in study.columns.items():
         source = suggestion.columns.get(name) or mapping.source(name)
-        positions = find(table.there, source.from_ or name)
+        positions = find(table.header_names, source.from_ or name)
         name_in_table = names[positions[0]] if positions else ""
         distinct_cells = dict.fromkeys(table.columns.get(name_in_table, ()))
         distinct_values = [cell for cell in map(clean, distinct_cells) if cell]

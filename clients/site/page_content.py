@@ -12,18 +12,18 @@ from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, N
 from murmur.protocol.messages import Assignment
 from murmur.protocol.tensors import read_layout
 from murmur.web.text import labels
-from murmur.web.text.language import Spoken, _, many
-from murmur.web.text.reasons import told
+from murmur.web.text.language import TranslatedLabels, _, many
+from murmur.web.text.reasons import translate_reason
 
 from ..agent.agent_state import AgentState
 from .message_kinds import COUNTED, KINDS
-from .policy_text import in_words
+from .policy_text import describe_policy
 from .privacy_ledger import Charge, spent
-from .record import Consent, Counted, Requests, SentMessage
+from .record import Consent, Counted, RunSummary, SentMessage
 from .run_requests import request_in_words
 from .stop_switch import SiteStop
 
-STATES = Spoken(
+STATES = TranslatedLabels(
     {
         "waiting": ("Waiting for your approval", "warn"),
         "working": ("In progress", "live"),
@@ -33,7 +33,9 @@ STATES = Spoken(
         "failed": ("Failed", "bad"),
     }
 )
-CONSENTS = Spoken({"waiting": ("Waiting", "warn"), "approved": ("Approved", "ok"), "denied": ("Denied", "bad")})
+CONSENTS = TranslatedLabels(
+    {"waiting": ("Waiting", "warn"), "approved": ("Approved", "ok"), "denied": ("Denied", "bad")}
+)
 # The labels of a message's readable content other than metrics, listed for the translation catalogue.
 SAID = ("request", "name", "version", "weight", "tasks", "gpus")
 FIRST_PAGE_ROWS = 12  # messages on the first page
@@ -81,7 +83,7 @@ class Board:
     now: datetime
     stopped: SiteStop | None
     trouble: tuple[str, str] | None
-    runs: list[Requests]
+    runs: list[RunSummary]
     waiting: list[tuple[Consent, Assignment]]
     consents: dict[str, Consent]
     messages: int
@@ -241,7 +243,7 @@ class Boards:
 
     def policy(self) -> list[str]:
         """Return the site's policy as sentences."""
-        return in_words(self.site.settings.policy)
+        return describe_policy(self.site.settings.policy)
 
     def months(self) -> list[str]:
         """Return the months from the record's first message until now, as in "2026-11", newest first."""
@@ -326,7 +328,7 @@ def _training_facts(assignment: Assignment) -> list[tuple[str, str]]:
     return [
         (_("Training in a round"), training),
         (_("Weight of its update"), weight),
-        (_("Metrics it reports"), ", ".join(assignment.reported)),
+        (_("Metrics it reports"), ", ".join(assignment.reported_metrics)),
     ]
 
 
@@ -357,7 +359,9 @@ def said_of(message: SentMessage) -> str:
     content = message.said or {}
     parts = list[str]()
     if message.kind == "failure":
-        parts.append(told(content["detail"]) or content["code"])  # `told` translates a stored reason
+        parts.append(
+            translate_reason(content["detail"]) or content["code"]
+        )  # `translate_reason` translates a stored reason
 
     labelled = {key: content[key] for key in ("request", "name", "version") if key in content}
     if content.get("weight") is not None:

@@ -26,7 +26,7 @@ from starlette.routing import Mount, Route
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound, Unavailable
 from murmur.web.pages.rendering import environment, static_app
 from murmur.web.security import SESSION_S, OnlyHosts, SecurityHeaders, SessionCookie, check_form
-from murmur.web.text.language import _, speaking
+from murmur.web.text.language import _, use_language
 from murmur.web.text.language_button import address, choose, language_of
 
 from ..agent.agent_state import AgentState
@@ -121,7 +121,7 @@ class _Site:
                 return self._html(request, "site_problem.html", error.status, error=error, title=_(error.title))
 
         async def handle(request: Request) -> Response:
-            with speaking(language_of(request)):
+            with use_language(language_of(request)):
                 response = await run_in_threadpool(check_and_render, request)
             response.headers.setdefault("cache-control", "no-store")
             return response
@@ -187,7 +187,7 @@ class _Site:
             site=self._site,
             policy=self._boards.policy(),
             offers=self._offers(),
-            checks=self._site.studies.look(),
+            checks=self._site.studies.summaries(),
             months=self._boards.months(),
             live="/live?page=site",
             at=0,
@@ -290,9 +290,9 @@ class _Site:
             path = Path(folder.name) / "result.safetensors"
             site.link.pull(run, path)
             if assignment.task in site.settings.studies and "file" not in request.query_params:
-                from murmur.web.pages.study_results import download, shown, stored
+                from murmur.web.pages.study_results import download, read_result_file, render_result
 
-                answer = shown(stored(path))
+                answer = render_result(read_result_file(path))
                 if part := request.query_params.get("part"):
                     return download(answer.files, part, run)
                 return self._html(request, "site_result.html", run=run, answer=answer)
@@ -343,7 +343,7 @@ class _Site:
             "site_mapping.html",
             form=mapping_form(path),
             report=report(name, path, studies),
-            ready=studies.look()[name].ready,
+            ready=studies.summaries()[name].ready,
             saved="saved" in request.query_params,
         )
 
@@ -417,7 +417,7 @@ class _Site:
     def _parts(self, language: str, run: str = "") -> dict[str, str]:
         """Render the live parts of a run's page, or of the first page, by the names of their macros."""
         macros = self._env.get_template("site_parts.html").module
-        with speaking(language):
+        with use_language(language):
             board = self._boards.run(run) if run else self._boards.first()
             names = RUN_PARTS if run else PARTS
             return {name: str(getattr(macros, name)(board, self._site)) for name in names}

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
-from murmur.protocol.evaluation.question import Question, question_of
+from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
 from murmur.protocol.thresholds import holders
@@ -47,7 +47,7 @@ def check_assignment(
         _check_algorithm(assignment, policy, installed(algorithms or {}))
 
     # The rules for evaluations only apply to an assignment that asks for nothing else, such as further metrics.
-    evaluation = None if creates_model or assignment.metrics else question_of(assignment.custom)
+    evaluation = None if creates_model or assignment.metrics else evaluation_question(assignment.custom)
     _check_noise(assignment, policy, evaluation)
     _check_masking(assignment, me, policy, evaluation)
 

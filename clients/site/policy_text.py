@@ -9,7 +9,7 @@ from murmur.web.text.language import _
 from ..settings import SitePolicy
 
 
-def in_words(policy: SitePolicy) -> list[str]:
+def describe_policy(policy: SitePolicy) -> list[str]:
     """Return one translated sentence for each setting of the policy. "It" in these sentences is the site."""
     return [
         *_describe_participation(policy),

@@ -130,7 +130,7 @@ class SiteLedger:
                 assert cursor.lastrowid is not None, "an insert has a row"
                 return cursor.lastrowid
 
-    def charged(self, assignment: Assignment) -> int | None:
+    def newest_charge(self, assignment: Assignment) -> int | None:
         """Return the number of an assignment's newest charge that is not void, or None. It covers a stored update."""
         with self._transaction() as sql:
             row = sql.execute(
@@ -138,7 +138,7 @@ class SiteLedger:
             ).fetchone()
         return row[0]
 
-    def leaves(self, charge: int, steps: int) -> None:
+    def finalize(self, charge: int, steps: int) -> None:
         """Finalize a charge with the actual number of steps, before anything is sent. It is on disk when this returns.
 
         A charge that is already final stays as it is.
@@ -198,10 +198,10 @@ class SiteLedger:
 
 def spent(charges: list[Charge], delta: float) -> Epsilon:
     """Return the epsilon that these charges of one data set have spent: those of sent updates and of reservations."""
-    return best([charge.event for charge in charges if charge.state != "void"], delta)
+    return pld_epsilon([charge.event for charge in charges if charge.state != "void"], delta)
 
 
-def best(events: list[PrivacyEvent], delta: float) -> Epsilon:
+def pld_epsilon(events: list[PrivacyEvent], delta: float) -> Epsilon:
     """Return the epsilon from privacy loss distributions (PLD), which is tighter than RDP's but takes seconds."""
     return epsilon(events, delta, "pld", unit="example", assumptions=ASSUMPTIONS)
 
@@ -214,7 +214,7 @@ def _check_budget(events: list[PrivacyEvent], policy: SitePolicy) -> None:
     """
     upper_bound = epsilon(events, policy.delta, "rdp", unit="example").value
     if upper_bound > policy.epsilon:
-        upper_bound = min(upper_bound, best(events, policy.delta).value)
+        upper_bound = min(upper_bound, pld_epsilon(events, policy.delta).value)
     if upper_bound > policy.epsilon:
         reason = Why.EPSILON_EXCEEDED(epsilon=f"{upper_bound:.3f}", delta=policy.delta, allowed=policy.epsilon)
         raise PrivacyRefusal("policy_epsilon", reason)

@@ -26,7 +26,7 @@ from ..identity import Identity
 from ..settings import Settings
 from .message_kinds import KINDS
 from .privacy_ledger import SiteLedger
-from .record import Asked, Record
+from .record import Record, RecordedAssignment
 from .run_requests import stored_request
 
 FORMAT = "murmur-receipt-1"
@@ -100,7 +100,7 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
     return body | {"fingerprint": fingerprint(public_key)}
 
 
-def _requests_by_run(settings: Settings, entries: list[Asked]) -> dict[str, dict[str, Any]]:
+def _requests_by_run(settings: Settings, entries: list[RecordedAssignment]) -> dict[str, dict[str, Any]]:
     """Return who started each of these assignments' runs and why, with a study's question in words."""
     algorithm_by_run = {entry.about.run: entry.about.custom for entry in entries}
     requests: dict[str, dict[str, Any]] = {}

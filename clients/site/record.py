@@ -85,7 +85,7 @@ CREATE TABLE IF NOT EXISTS released (   -- of share_results = "ask"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Asked:
+class RecordedAssignment:
     """An assignment in the record, and its outcome.
 
     Attributes:
@@ -104,7 +104,7 @@ class Asked:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Requests:
+class RunSummary:
     """A summary of one run's assignments to this site.
 
     Attributes:
@@ -113,7 +113,7 @@ class Requests:
         since: When the first one arrived, in UTC.
     """
 
-    last: Asked
+    last: RecordedAssignment
     assignments: int
     since: str
 
@@ -215,7 +215,7 @@ class Record:
 
     # Requests
 
-    def asked(self, assignment: Assignment) -> None:
+    def add_assignment(self, assignment: Assignment) -> None:
         """Record an assignment; one that is assigned again replaces its earlier entry."""
         with self._write() as sql:
             _expire_approval(sql, assignment)
@@ -225,7 +225,7 @@ class Record:
                 (assignment.id, assignment.run, assignment.model_dump_json(), _now()),
             )
 
-    def waits(self, assignment: str, waiting: bool) -> None:
+    def set_waiting(self, assignment: str, waiting: bool) -> None:
         """Record whether the assignment with this id waits for approval, or is being worked on."""
         with self._write() as sql:
             sql.execute(
@@ -237,7 +237,7 @@ class Record:
         with self._write() as sql:
             sql.execute("UPDATE asked SET why = ? WHERE assignment = ?", (why, assignment))
 
-    def ended(self, assignment: str, state: str, why: str = "") -> None:
+    def end_assignment(self, assignment: str, state: str, why: str = "") -> None:
         """Record the outcome of the assignment with this id: "delivered", "late", "refused" or "failed"."""
         with self._write() as sql:
             sql.execute(
@@ -302,7 +302,7 @@ class Record:
 
     # Own results
 
-    def measured(self, assignment: Assignment, result: Result) -> None:
+    def add_measurement(self, assignment: Assignment, result: Result) -> None:
         """Store how the version that an assignment started from did on this site's test data, if it was measured."""
         means = {
             name: total / count for name, (total, count) in result.metrics.items() if count and name not in OF_TRAINING
@@ -338,7 +338,7 @@ class Record:
 
     # Sent messages
 
-    def leaves(self, request: httpx.Request) -> None:
+    def add_outgoing(self, request: httpx.Request) -> None:
         """Record a request before it is sent. If this raises an error, the request must not be sent.
 
         A message with content gets a row, the pieces of an upload add their bytes to its row, and routine requests are
@@ -417,7 +417,7 @@ class Record:
 
     # Reading
 
-    def assignments(self, run: str | None = None, *, since: str = "", until: str = "9") -> list[Asked]:
+    def assignments(self, run: str | None = None, *, since: str = "", until: str = "9") -> list[RecordedAssignment]:
         """Return the assignments of one run or of all that arrived in [since, until), newest last.
 
         Times are compared as text in UTC, so a prefix such as "2026-11" will do. The defaults include all times.
@@ -427,11 +427,11 @@ class Record:
             "ORDER BY rowid"
         )
         return [
-            Asked(about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
+            RecordedAssignment(about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
             for about, state, why, at, ended_at in self._read(query, run, since, until)
         ]
 
-    def runs(self, limit: int = 50) -> list[Requests]:
+    def runs(self, limit: int = 50) -> list[RunSummary]:
         """Return a summary of each run that has sent assignments to this site, the most recent one first."""
         # SQLite takes the plain columns from the row with the maximum, which is the run's newest assignment.
         query = (
@@ -439,10 +439,12 @@ class Record:
             "(SELECT min(b.at) FROM asked b WHERE b.run = a.run), max(a.rowid) "
             "FROM asked a GROUP BY run ORDER BY max(a.rowid) DESC LIMIT ?"
         )
-        runs: list[Requests] = []
+        runs: list[RunSummary] = []
         for about, state, why, at, ended_at, count, since, _ in self._read(query, limit):
-            newest = Asked(about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
-            runs.append(Requests(last=newest, assignments=count, since=since))
+            newest = RecordedAssignment(
+                about=self._parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at
+            )
+            runs.append(RunSummary(last=newest, assignments=count, since=since))
         return runs
 
     def consents(self) -> list[Consent]:

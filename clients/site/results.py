@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from murmur.protocol.errors import MurmurError, NotFound
-from murmur.protocol.evaluation.question import Question, question_of
+from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.evaluation.results import RunResults, Scores
-from murmur.web.paper.evaluation import label, scores_notes, scores_parts, text
+from murmur.web.paper.evaluation import estimate_text, metric_label_of, scores_notes, scores_parts
 from murmur.web.paper.sections import Section, Table
 from murmur.web.text import labels
 from murmur.web.text.language import _
@@ -57,7 +57,7 @@ def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnRes
             raise NotFound(_("This site has no results of the run {run}.", run=run_id))
 
         newest_assignment = record.assignments(run_id)[-1].about
-        evaluation = question_of(newest_assignment.custom)
+        evaluation = evaluation_question(newest_assignment.custom)
         if evaluation:
             if (evaluation.model, evaluation.against) in covered:
                 continue
@@ -89,7 +89,7 @@ def _evaluation_section(evaluation: Question, scores: Scores, federation: RunRes
     table, *other_parts = scores_parts(scores, _("This site"), evaluation.against_name)
     if federation.pooled and isinstance(table, Table):
         pooled_by_label = {"": _("Pooled")}  # the header row has no label
-        pooled_by_label |= {label(metric): text(metric) for metric in federation.pooled.metrics}
+        pooled_by_label |= {metric_label_of(metric): estimate_text(metric) for metric in federation.pooled.metrics}
         rows = [[*row, pooled_by_label.get(row[0], "–")] for row in table.rows]
         table = Table(table.name, table.caption, rows)
 

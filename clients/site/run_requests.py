@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
-from murmur.protocol.evaluation.question import question_of
+from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import question_in_words
@@ -15,7 +15,7 @@ from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
 from murmur.web.text.language import _, many
 
-from .record import Asked, Record
+from .record import Record, RecordedAssignment
 
 FOLDER = "requests"  # a file for each run, as the coordinator first described it, and one for each sent notification
 
@@ -53,7 +53,7 @@ def request_in_words(assignment: Assignment, directory: Path, record: Record) ->
 
 def _describe_work(assignment: Assignment, study_question: str) -> str:
     task = assignment.task
-    if evaluation := question_of(assignment.custom):
+    if evaluation := evaluation_question(assignment.custom):
         return _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=task)
     if assignment.run_kind is RunKind.SCANS:
         return _("Quartiles of the spacing, size and intensity of the scans of the task {task}", task=task)
@@ -105,14 +105,14 @@ def _algorithm_name(assignment: Assignment) -> str | None:
     return assignment.custom.name if assignment.custom else None
 
 
-def _duration_s(entry: Asked) -> float:
+def _duration_s(entry: RecordedAssignment) -> float:
     ended_at = datetime.fromisoformat(entry.ended_at or entry.at)
     return (ended_at - datetime.fromisoformat(entry.at)).total_seconds()
 
 
 def _describe_disclosure(assignment: Assignment, *, is_study: bool) -> str:
     """Say what this site sends in a run, whether the coordinator can read it, and whether noise protects it."""
-    evaluation = question_of(assignment.custom)
+    evaluation = evaluation_question(assignment.custom)
     own_metrics = _("The coordinator reads this site's main metrics only if share_results in its policy allows it.")
     if evaluation and not evaluation.sites:  # no site's test data is pooled, so there are no sums
         return own_metrics

@@ -9,12 +9,12 @@ from murmur.protocol.errors import MurmurError
 from murmur.protocol.system import toml
 from murmur.protocol.system.files import whole_file
 from murmur.tables.study import Study, change_mapping, load_mapping, load_study, read_study, study_text
-from murmur.web.text.language import Spoken
+from murmur.web.text.language import TranslatedLabels
 
 from ..agent.coordinator_api import Link
 from ..agent.studies import SiteStudies
 
-LEVELS = Spoken({"green": ("Fits", "ok"), "yellow": ("Look at it", "warn"), "red": ("Does not fit", "bad")})
+LEVELS = TranslatedLabels({"green": ("Fits", "ok"), "yellow": ("Look at it", "warn"), "red": ("Does not fit", "bad")})
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

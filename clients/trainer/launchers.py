@@ -21,7 +21,7 @@ class LaunchedRank:
         rank: This process's number among all ranks.
         world: The number of ranks on all machines.
         local: This process's number among the ranks on its machine.
-        here: The number of ranks on its machine.
+        local_world: The number of ranks on its machine.
         node: Its machine's number.
         nodes: The number of machines.
         host: The host of the key-value store where all ranks meet.
@@ -33,7 +33,7 @@ class LaunchedRank:
     rank: int
     world: int
     local: int
-    here: int
+    local_world: int
     node: int
     nodes: int
     host: str
@@ -42,7 +42,7 @@ class LaunchedRank:
     start: str = ""
 
 
-def place(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
+def read_launched_rank(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
     """Return this process's position, from torchrun's variables or else from srun's.
 
     Args:
@@ -84,7 +84,7 @@ def _from_torchrun(environment: Mapping[str, str], has_own_address: bool) -> Lau
         rank=_read_number(environment, "RANK"),
         world=world,
         local=_read_number(environment, "LOCAL_RANK"),
-        here=local_world,
+        local_world=local_world,
         node=_read_number(environment, "GROUP_RANK"),
         nodes=_read_number(environment, "GROUP_WORLD_SIZE"),
         host="" if has_own_address else _read_text(environment, "MASTER_ADDR"),
@@ -108,7 +108,7 @@ def _from_slurm(environment: Mapping[str, str]) -> LaunchedRank:
         rank=_read_number(environment, "SLURM_PROCID"),
         world=_read_number(environment, "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"),
         local=_read_number(environment, "SLURM_LOCALID"),
-        here=tasks[node],
+        local_world=tasks[node],
         node=node,
         nodes=len(tasks),
         host=first_host(node_list),

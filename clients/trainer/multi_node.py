@@ -105,7 +105,7 @@ class Nodes:
 class NodeRanks:
     """A group started by a launcher, with the same interface as `processes.RankProcesses`."""
 
-    speakers = 1  # rank 0 reports for all
+    reporting_ranks = 1  # rank 0 reports for all
 
     def __init__(self, link: Connection, task: Mapping[str, Any]) -> None:
         """Wait briefly for rank 0's greeting. `hello` stays None if it does not arrive."""
@@ -152,7 +152,7 @@ class NodeRanks:
         with self._send_lock, contextlib.suppress(OSError):
             self._link.send_bytes(json.dumps(message).encode())
 
-    def hear(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
+    def receive(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
         """Wait up to `timeout_s` for messages, and return all that have arrived as (rank, message).
 
         All come from rank 0, but one with a "rank" is about that rank. A lost connection gives a "died" message, once.

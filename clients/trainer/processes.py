@@ -61,7 +61,7 @@ class RankProcesses:
         self, world: int, reference: str, options: Mapping[str, Any], workdir: Path, log_file: Path | None
     ) -> None:
         self.world = world
-        self.speakers = world  # each rank reports for itself
+        self.reporting_ranks = world  # each rank reports for itself
         self._reference = reference
         self._options = dict(options)
         self._log_file = log_file
@@ -103,7 +103,7 @@ class RankProcesses:
                 with contextlib.suppress(OSError):
                     link.send_bytes(encoded)
 
-    def hear(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
+    def receive(self, timeout_s: float) -> list[tuple[int, dict[str, Any]]]:
         """Wait up to `timeout_s` for messages, and return all that have arrived as (rank, message).
 
         Each rank's messages are in order. A dead rank's last one is {"died": description, "signal": number}, where the

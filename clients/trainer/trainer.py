@@ -307,8 +307,8 @@ class Trainer:
         group.send({"job": job.to_json()})
         replies = _JobReplies(job.id, on_progress)
         sent_cancel = False
-        while len(replies.final) < group.speakers:
-            for rank, message in group.hear(timeout_s=0.25):
+        while len(replies.final) < group.reporting_ranks:
+            for rank, message in group.receive(timeout_s=0.25):
                 replies.handle(rank, message)
             replies.raise_if_cause_is_overdue()
 

@@ -13,9 +13,9 @@ from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.audit import AuditView, LogReport
 from murmur.protocol.views.roles import Account, Role
 
-from .http import Admin, Holder, WithParts, person
+from .http import Admin, Holder, WithParts, account_of_api_token
 
-router = APIRouter(prefix="/v1/admin", dependencies=[Depends(person)])
+router = APIRouter(prefix="/v1/admin", dependencies=[Depends(account_of_api_token)])
 Count = Annotated[int, Query(ge=0, lt=1 << 63)]
 SearchText = Annotated[str, Query(max_length=64)]
 Label = Annotated[str, Field(max_length=64)]
@@ -76,7 +76,7 @@ def remove_user(user: str, who: Admin, p: WithParts) -> None:
 
 
 @router.get("/credentials")
-def credentials(p: WithParts, who: Annotated[Account, Depends(person)]) -> list[CredentialView]:
+def credentials(p: WithParts, who: Annotated[Account, Depends(account_of_api_token)]) -> list[CredentialView]:
     """The token of the request and those that it created; for an admin, all sessions and API tokens."""
     return p.service.credentials() if who.may("ADMINISTER") else p.service.own_tokens(who)
 

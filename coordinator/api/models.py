@@ -14,9 +14,9 @@ from murmur.protocol.recipe_base import Name
 from murmur.protocol.views.registry import Alias, AliasView, LineageView, Retention
 
 from .admin import Key
-from .http import Admin, Starter, WithParts, person
+from .http import Admin, Starter, WithParts, account_of_api_token
 
-router = APIRouter(prefix="/v1/admin", dependencies=[Depends(person)])
+router = APIRouter(prefix="/v1/admin", dependencies=[Depends(account_of_api_token)])
 VersionNumber = Annotated[int, Path(ge=0, lt=1 << 31)]
 
 

@@ -10,7 +10,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from murmur.protocol.views import RunView
-from murmur.protocol.views.run_lists import MOST, RunQuery
+from murmur.protocol.views.run_lists import MAX_RUNS, RunQuery
 
 from .http import Parts
 
@@ -50,7 +50,7 @@ class _CoordinatorCollector(Collector):
         yield GaugeMetricFamily("murmur_event_id", "Number of the latest event.", self._parts.hub.newest_event)
 
         # Ended runs are left out: they do not change, and there may be thousands.
-        runs_in_progress = service.run_page(RunQuery(state="going", limit=MOST)).runs
+        runs_in_progress = service.run_page(RunQuery(state="going", limit=MAX_RUNS)).runs
         yield from self._run_gauges(runs_in_progress)
 
     def _run_gauges(self, runs: Sequence[RunView]) -> Iterator[Metric]:

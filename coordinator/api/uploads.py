@@ -16,9 +16,9 @@ from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.roles import Account
 
 from ..core.first_model import MAX_MODEL_BYTES
-from .http import Parts, Starter, WithParts, chunks_of, person
+from .http import Parts, Starter, WithParts, account_of_api_token, chunks_of
 
-router = APIRouter(prefix="/v1/admin/uploads", dependencies=[Depends(person)])
+router = APIRouter(prefix="/v1/admin/uploads", dependencies=[Depends(account_of_api_token)])
 PIECE_BYTES = 16 << 20  # maximum per request
 Size = Annotated[int, Query(ge=1, le=MAX_MODEL_BYTES)]
 Offset = Annotated[int, Header(ge=0)]

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Protocol
 
-REMEMBERED = 1024  # uploads whose hashers are kept, a few hundred bytes each; others are read from their file
+MAX_HASHERS = 1024  # uploads whose hashers are kept, a few hundred bytes each; others are read from their file
 INLINE_BYTES = 1 << 17  # for smaller data, using a thread costs more time than it saves
 
 
@@ -46,7 +46,7 @@ class Digests:
         """Store a hasher that has read exactly the content of the upload's open file."""
         with self._lock:
             self._hashers[part] = _file_state(os.fstat(file)), hasher
-            while len(self._hashers) > REMEMBERED:
+            while len(self._hashers) > MAX_HASHERS:
                 self._hashers.popitem(last=False)
 
     def feed(self, hasher: Hasher, data: bytes) -> Future[None]:

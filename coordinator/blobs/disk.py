@@ -35,7 +35,7 @@ class Disk:
             written = os.write(file, remaining)
             remaining = remaining[written:]
 
-    def send_out(self, file: int, offset: int, size: int) -> None:
+    def start_writeback(self, file: int, offset: int, size: int) -> None:
         """Start writing these bytes to disk without waiting, so that `sync` is faster.
 
         For 1 GiB, `sync` takes 0.00 s instead of 0.25 s; fdatasync every 64 MiB would make the whole upload 40 %
@@ -86,10 +86,10 @@ class Disk:
         free, _ = self.space(folder)
         needed = size + self.reserve(folder)
         if free < needed:
-            raise _storage_full(Why.SPACE_FREE(free=in_words(free)), free, needed)
+            raise _storage_full(Why.SPACE_FREE(free=format_bytes(free)), free, needed)
 
     @contextmanager
-    def room_for(self, size: int, folder: Path) -> Generator[None]:
+    def reporting_full_disk(self, size: int, folder: Path) -> Generator[None]:
         """Convert the block's OSError for a full disk or an exceeded quota to StorageFull.
 
         `size` is the number of bytes that the block writes to `folder`, for the message; 0 if it is unknown.
@@ -100,17 +100,17 @@ class Disk:
             if error.errno not in FULL:
                 raise
             free, _ = self.space(folder)
-            cause = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=in_words(free))
+            cause = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=format_bytes(free))
             raise _storage_full(cause, free, size) from error
 
 
 def _storage_full(cause: str, free: int, needed: int) -> StorageFull:
     if needed:
-        cause = Why.SPACE_NEEDED(what=cause, needed=in_words(needed))
+        cause = Why.SPACE_NEEDED(what=cause, needed=format_bytes(needed))
     return StorageFull(Why.DISK_FULL(what=cause), free_bytes=free, needed_bytes=needed)
 
 
-def in_words(size: int) -> str:
+def format_bytes(size: int) -> str:
     """Format a number of bytes for people, such as "0 bytes" or "12.3 MB"."""
     value = float(size)
     unit = "bytes"

@@ -44,7 +44,7 @@ class FolderBlobs:
         self._lock_path = root / "lock"
 
         root.parent.mkdir(parents=True, exist_ok=True)
-        with self._disk.room_for(0, root.parent):
+        with self._disk.reporting_full_disk(0, root.parent):
             for folder in (root, self._blobs_folder, self._uploads_folder):
                 self._disk.mkdir(folder)
             os.close(self._disk.open(self._lock_path, os.O_RDWR | os.O_CREAT))
@@ -70,7 +70,7 @@ class FolderBlobs:
     def keep(self, sha256: str) -> Path:
         path = self._blob_path(sha256)
         try:
-            with self._disk.room_for(0, self.root), self._collection_lock(shared=True):
+            with self._disk.reporting_full_disk(0, self.root), self._collection_lock(shared=True):
                 self._disk.touch(path)
                 self._sync_name(path)  # the process that named it may have died before syncing
         except FileNotFoundError:
@@ -85,7 +85,10 @@ class FolderBlobs:
 
     def append(self, part: str, offset: int, data: bytes, *, limit_bytes: int) -> int:
         """Append to an upload under its file's lock, and return the new size. Only offset 0 may start an upload."""
-        with self._disk.room_for(len(data), self.root), self._locked_upload(part, create=offset == 0) as file:
+        with (
+            self._disk.reporting_full_disk(len(data), self.root),
+            self._locked_upload(part, create=offset == 0) as file,
+        ):
             size = 0 if file is None else os.fstat(file).st_size
             if file is None or offset != size:
                 raise WrongOffset(f"the upload continues at byte {size}, not {offset}", offset=size)
@@ -114,7 +117,7 @@ class FolderBlobs:
             if hashing:
                 hashing.result()
 
-        self._disk.send_out(file, size, len(data))
+        self._disk.start_writeback(file, size, len(data))
         if hasher:
             self._digests.put(part, file, hasher)
 
@@ -134,7 +137,7 @@ class FolderBlobs:
             self.discard(part)
             return existing
 
-        with self._disk.room_for(0, self.root), self._locked_upload(part) as file:
+        with self._disk.reporting_full_disk(0, self.root), self._locked_upload(part) as file:
             if file is None:
                 if existing := self._keep_if_stored(sha256):  # another call has finished it meanwhile
                     return existing
@@ -156,7 +159,7 @@ class FolderBlobs:
     def new(self) -> Generator[Path]:
         path = self._uploads_folder / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
-            with self._disk.room_for(0, self.root):
+            with self._disk.reporting_full_disk(0, self.root):
                 yield path
         finally:
             self._disk.unlink(path)

@@ -16,7 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.tensors import read_layout
-from murmur.rounds.algorithms import AlgorithmServer, Seen, check_server_optimizer, resolve_installed
+from murmur.rounds.algorithms import AlgorithmServer, VisibleResults, check_server_optimizer, resolve_installed
 from murmur.rounds.steps import Mean
 
 from ..blobs import Blobs
@@ -53,7 +53,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
     """
     files = installed(algorithms.files)
     file = algorithm_file(recipe, algorithms.files)
-    with _within(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
+    with _time_limit(algorithms.limit_s, recipe.strategy.name), blobs.new() as version, blobs.new() as state:
         strategy, algorithm = resolve_installed(file, recipe.strategy)
         check_server_optimizer(algorithm, strategy)
         recipe = recipe.model_copy(update={"strategy": strategy})
@@ -80,7 +80,7 @@ class CustomStep:
         files = installed(algorithms.files)
         self._server = _load_server(attempt.recipe, files, attempt.members, trains=attempt.plan.trains)
         algorithm = self._server.algorithm
-        self.seen = Seen(algorithm=algorithm) if algorithm.sees != "sum" else None
+        self.seen = VisibleResults(algorithm=algorithm) if algorithm.sees != "sum" else None
 
     def step(self, mean: Mean, blobs: Blobs) -> NewVersion:
         """Let the algorithm apply the round's mean and plan the next round, and store its files as blobs."""
@@ -89,7 +89,7 @@ class CustomStep:
         old_state = blobs.path(attempt.optimizer) if attempt.optimizer else None
         clients = tuple(sorted(part.client for part in attempt.uploaded))
 
-        with _within(self._limit_s, attempt.recipe.strategy.name), blobs.new() as version, blobs.new() as state:
+        with _time_limit(self._limit_s, attempt.recipe.strategy.name), blobs.new() as version, blobs.new() as state:
             next_plan = self._server.step(
                 mean,
                 attempt.plan,
@@ -133,7 +133,7 @@ class _TooLong(BaseException):
 
 
 @contextmanager
-def _within(limit_s: float, name: str) -> Generator[None]:
+def _time_limit(limit_s: float, name: str) -> Generator[None]:
     """Interrupt the block with OperatorError if the algorithm `name` takes longer than `limit_s`.
 
     Other algorithms need the same process. The limit uses SIGALRM, so it only works in the main thread.

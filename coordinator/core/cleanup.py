@@ -21,7 +21,7 @@ GRACE_S = 86_400.0  # how long an unreferenced blob stays: a model may be upload
 TALLY_S = 0.2  # time for adding ended runs to the totals, per check: after an upgrade, all earlier runs are waiting
 STATE_S = 300.0  # how long a replaced server state stays: a backup that has begun still needs it
 EXPIRE_S = 20.0  # between two checks for such states
-ROOM_S = 2.0  # between two checks for free space
+SPACE_CHECK_S = 2.0  # between two checks for free space
 
 
 class Janitor:
@@ -35,7 +35,7 @@ class Janitor:
 
         # When each kind of maintenance last ran.
         now = time.monotonic()
-        self._looked_at = now
+        self._space_checked_at = now
         self._expired_at = now
         self._swept_at = now - SWEEP_S + FIRST_SWEEP_S
 
@@ -46,8 +46,8 @@ class Janitor:
         deletes replaced states of the server optimizer, and collects garbage.
         """
         now = time.monotonic()
-        if now - self._looked_at >= ROOM_S:
-            self._looked_at = now
+        if now - self._space_checked_at >= SPACE_CHECK_S:
+            self._space_checked_at = now
             self._resume_runs_with_space()
             self._pause_runs_without_space()
             self._clean_up_simulations()
@@ -66,8 +66,8 @@ class Janitor:
     def forget_steps(self, open_runs: set[str]) -> None:
         """Delete the intermediate versions of analyses that ended since the last call; a sweep finds any others."""
         for run in self._open_runs - open_runs:
-            if steps := self._store.deletion.steps_of(run):
-                for blob in steps - self._store.rounds.named_blobs():
+            if steps := self._store.deletion.deleted_intermediate_blobs(run):
+                for blob in steps - self._store.rounds.referenced_blobs():
                     self._blobs.delete(blob)
         self._open_runs = open_runs
 
@@ -78,7 +78,7 @@ class Janitor:
 
     def _resume_runs_with_space(self) -> None:
         """Resume the runs that were paused for a full disk, if there is enough space again."""
-        for run in self._store.runs.held():
+        for run in self._store.runs.paused_by_coordinator():
             try:
                 self._blobs.require(2 * self._store.runs.newest_bytes(run))  # space for a version and for updates
             except StorageFull:
@@ -100,14 +100,14 @@ class Janitor:
             return
 
         for folder in folders_without_process(self._simulations):
-            has_ended = self._store.simulations.left(folder.name)  # also marks a running one as interrupted
+            has_ended = self._store.simulations.mark_abandoned(folder.name)  # also marks a running one as interrupted
             if has_ended:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def _collect_garbage(self) -> None:
         """Apply the retention rules, then delete unreferenced blobs and abandoned uploads."""
         self._store.deletion.apply_rules()
-        live_uploads = self._store.assignments.parts_under_way()
-        swept = self._blobs.sweep(self._store.rounds.named_blobs, live_uploads, grace_s=GRACE_S, now=time.time())
+        live_uploads = self._store.assignments.parts_in_progress()
+        swept = self._blobs.sweep(self._store.rounds.referenced_blobs, live_uploads, grace_s=GRACE_S, now=time.time())
         if swept.blobs or swept.parts:
             log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})

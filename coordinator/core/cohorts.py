@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from murmur.protocol.reasons import Reason, Why
-from murmur.protocol.thresholds import fewest
+from murmur.protocol.thresholds import min_remaining_clients
 from murmur.rounds.steps import select
 
 from ..store import Store
@@ -103,7 +103,7 @@ class Candidates:
         # The graph of masks may need more clients than the recipe's minimum.
         graphs = [recipe.mask_graph(size) for size in group_sizes.values()] if secure.on else []
         if graphs and not secure.groups:
-            needed = fewest(len(asked), graphs[0].degree, graphs[0].threshold, self._needed)
+            needed = min_remaining_clients(len(asked), graphs[0].degree, graphs[0].threshold, self._needed)
             if len(eligible) < needed:
                 return offline_reason or self._why_too_few(len(eligible), needed)
         return Cohort(asked, threshold=max((graph.threshold for graph in graphs), default=0))

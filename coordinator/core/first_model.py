@@ -111,7 +111,7 @@ def algorithm_file(recipe: Recipe, configured_files: Mapping[str, str]) -> str:
     return files[recipe.strategy.name]
 
 
-def assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
+def preliminary_assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
     """Return an assignment that asks a client to create a first model, or to approve a run.
 
     No cohort exists yet. So that the site can judge a masked run by its policy, the assignment has the terms that a

@@ -59,7 +59,7 @@ class Heartbeats:
         self._queue.put(_Request(seen, beats, done))
         return await done
 
-    def tell(self, seen: ClientSeen) -> None:
+    def note_soon(self, seen: ClientSeen) -> None:
         """Write soon that a client has polled, without waiting, so that many share a transaction."""
         self._unawaited.append(seen)
 

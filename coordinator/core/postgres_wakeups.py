@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 CHANNEL = "murmur"
 MAX_NAMES = 100  # per notification, whose payload PostgreSQL limits to 8,000 bytes; for more, all are woken
-AGAIN_S = 1.0  # between reports of polls, checks for the end, and tries to reconnect
+INTERVAL_S = 1.0  # between reports of polls, checks for the end, and tries to reconnect
 MAX_PAUSE_S = 0.1
 PAUSE_FACTOR = 4.0  # pause after a notification, relative to its duration; those that arrive meanwhile share the next
 
@@ -68,17 +68,17 @@ class Bus:
                 self._notify(_merge(notices), {})
                 time.sleep(min(MAX_PAUSE_S, (time.monotonic() - began) * PAUSE_FACTOR))
 
-            if time.monotonic() >= polls_sent_at + AGAIN_S:
+            if time.monotonic() >= polls_sent_at + INTERVAL_S:
                 polls_sent_at = time.monotonic()
                 unsent_polls = iter(self._cloned.news().items())
                 while polls := dict(islice(unsent_polls, MAX_NAMES // 2)):  # each has a client and a process
                     self._notify(Notice(), polls)
 
     def _queued_notices(self) -> list[Notice]:
-        """Return all queued notices, waiting up to `AGAIN_S` for the first."""
+        """Return all queued notices, waiting up to `INTERVAL_S` for the first."""
         notices: list[Notice] = []
         with suppress(queue.Empty):
-            while (notice := self._queue.get(block=not notices, timeout=AGAIN_S)) is not None:
+            while (notice := self._queue.get(block=not notices, timeout=INTERVAL_S)) is not None:
                 notices.append(notice)
         return notices
 
@@ -106,21 +106,23 @@ class Bus:
                     pooled.invalidate()  # it is listening, so it must not return to the pool
             except Exception as error:
                 log.warning("no notifications from other coordinators", extra={"why": str(error)})
-                time.sleep(AGAIN_S)
+                time.sleep(INTERVAL_S)
 
     def _receive(self, connection: Any) -> None:
         """Pass other coordinators' notifications from this connection to the hub and to the detection of clones."""
         connection.rollback()
         connection.autocommit = True
         connection.execute(f"LISTEN {CHANNEL}")
-        self._hub.hear(Notice(wake=(ALL,), work=True))  # notifications may have been lost before this connection
+        self._hub.wake_locally(
+            Notice(wake=(ALL,), work=True)
+        )  # notifications may have been lost before this connection
 
         while not self._stopping:
-            for notify in connection.notifies(timeout=AGAIN_S):
+            for notify in connection.notifies(timeout=INTERVAL_S):
                 payload = json.loads(notify.payload)
                 if payload["by"] != self._me:
                     notice = Notice(wake=tuple(payload["wake"]), newest_event=payload["event"], work=payload["work"])
-                    self._hub.hear(notice)
+                    self._hub.wake_locally(notice)
                     self._cloned.hear(payload.get("polls", {}))
                 if self._stopping:
                     return

@@ -18,7 +18,7 @@ PAUSE_S = 0.05  # after a failed try
 
 
 @contextmanager
-def held(folder: Path) -> Generator[None]:
+def lock_simulation(folder: Path) -> Generator[None]:
     """Lock a run's folder, creating it if necessary; raise Conflict if another process holds the lock."""
     folder.mkdir(parents=True, exist_ok=True)
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from murmur.protocol.algorithms import stated
+from murmur.protocol.algorithms import header_entry
 from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import Reason, Why
 
@@ -79,7 +79,7 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
         return reported
     if not site.online:
         return Why.OFFLINE()
-    if custom is not None and stated(custom.name, custom.sha256) not in site.knows:
+    if custom is not None and header_entry(custom.name, custom.sha256) not in site.knows:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
     if reported and reported.code is Why.BUSY:
         return None

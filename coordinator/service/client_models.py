@@ -6,7 +6,7 @@ from murmur.protocol.errors import NotFound
 from murmur.protocol.reasons import Why
 from murmur.protocol.views import ClientView, VersionView
 from murmur.protocol.views.run_lists import RunQuery
-from murmur.protocol.views.run_request import NAMED, RunRequest
+from murmur.protocol.views.run_request import MAX_NAMED_SITES, RunRequest
 
 from .service import Service
 
@@ -17,7 +17,7 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
     Raises:
         NotFound: The run is unknown or a simulation, or it can't select this client.
     """
-    for run in service.some_runs([run_id]):  # at most one
+    for run in service.runs_by_ids([run_id]):  # at most one
         sites_with_task = {
             site.id: site
             for site in service.clients()
@@ -28,7 +28,10 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
             other_sites = [_site_label(sites_with_task[name]) for name in cohort if name != client]
             run_fields = run.model_dump(include={"description", "tags", "rounds"})
             return RunRequest(
-                **run_fields, requested_by=run.created_by, sites=tuple(other_sites[:NAMED]), site_count=len(other_sites)
+                **run_fields,
+                requested_by=run.created_by,
+                sites=tuple(other_sites[:MAX_NAMED_SITES]),
+                site_count=len(other_sites),
             )
     raise NotFound(Why.NO_RUN(run=run_id))
 
@@ -59,7 +62,7 @@ def _candidate_versions(service: Service, reference: str) -> list[tuple[str, int
     if suffix and not suffix.isdecimal():
         return [(alias.version.run, alias.version.n) for alias in service.aliases(name) if alias.alias == suffix]
 
-    runs = service.some_runs([name])
+    runs = service.runs_by_ids([name])
     if not runs:
         runs = service.run_page(RunQuery(name=name[:64], state="finished", limit=1)).runs
     matching_runs = [run for run in runs if name in (run.id, run.name)]

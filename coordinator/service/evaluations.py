@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
-from murmur.protocol.evaluation.question import MODELS, Question, Request, question_of
+from murmur.protocol.evaluation.question import MODELS, Question, Request, evaluation_question
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.studies import FEWEST_SITES
@@ -77,7 +77,7 @@ def with_history(store: Store, recipe: Recipe) -> Recipe:
         Conflict: Another evaluation of either model is unfinished, or a subtraction would reveal the results of too
             few sites that have not shared theirs.
     """
-    question = question_of(recipe.strategy)
+    question = evaluation_question(recipe.strategy)
     if not question:
         return recipe
     question = question.model_copy(update={"sites": tuple(question.pooled(question.cohort))})

@@ -9,7 +9,7 @@ from murmur.protocol.views.registry import LineageView
 from ..store import Store
 
 
-def named(store: Store, versions: list[VersionView]) -> list[VersionView]:
+def with_aliases(store: Store, versions: list[VersionView]) -> list[VersionView]:
     """Return the versions, each with the aliases that point to it."""
     aliases: dict[tuple[str, int], tuple[str, ...]] = {}
     for alias in store.registry.aliases():
@@ -30,7 +30,7 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         NotFound: There is no such run or version.
     """
     run_view = store.runs.view(run)
-    versions = named(store, store.runs.versions(run, n=n, most=1))  # the newest version up to n
+    versions = with_aliases(store, store.runs.versions(run, n=n, most=1))  # the newest version up to n
     if not versions or versions[0].n != n:
         raise NotFound(f"the run {run!r} has no version {n}")
 

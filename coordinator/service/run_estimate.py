@@ -14,7 +14,7 @@ from murmur.protocol.memory import worker_bytes
 from murmur.protocol.messages import OF_TRAINING, TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, masked_layout
-from murmur.protocol.thresholds import fewest
+from murmur.protocol.thresholds import min_remaining_clients
 from murmur.protocol.views import RunEstimate
 
 
@@ -37,7 +37,7 @@ def estimate(
     if recipe.secure.on and cohort_size >= min_clients and not recipe.secure.groups:
         # Unmasking may need more clients than the recipe's minimum.
         degree, threshold = recipe.mask_graph(cohort_size)
-        min_clients = fewest(cohort_size, degree, threshold, min_clients)
+        min_clients = min_remaining_clients(cohort_size, degree, threshold, min_clients)
 
     privacy = None
     if recipe.dp.of_clients:

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from murmur.protocol.errors import Conflict, NotAuthenticated, OperatorError
 from murmur.protocol.reasons import Why
-from murmur.protocol.views.account_names import OPERATOR, account_name, normalized
+from murmur.protocol.views.account_names import OPERATOR, account_name, normalize_name
 from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.roles import Account, Role
 
@@ -62,7 +62,7 @@ class People:
 
     def find(self, name: str) -> str | None:
         """Return the stored name of an account, or None. Releases up to 0.1.0 stored names as they were typed."""
-        for candidate in (name, normalized(name)):
+        for candidate in (name, normalize_name(name)):
             if self._accounts.role(candidate) is not None:
                 return candidate
         return None

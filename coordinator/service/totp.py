@@ -32,7 +32,7 @@ def step_of(secret: str, code: str, now: float) -> int | None:
     totp = _totp(secret)
     current = int(now // STEP_S)
     for step in (current + 1, current, current - 1):
-        if hmac.compare_digest(totp.generate(step * STEP_S), plain(code).encode()):
+        if hmac.compare_digest(totp.generate(step * STEP_S), normalize_code(code).encode()):
             return step
     return None
 
@@ -42,7 +42,7 @@ def recovery_codes() -> list[str]:
     return [secrets.token_bytes(10).hex("-", 2) for _ in range(RECOVERY_CODES)]
 
 
-def plain(code: str) -> str:
+def normalize_code(code: str) -> str:
     """Return a code in lowercase, without the spaces and dashes that make it readable."""
     return "".join(code.split()).replace("-", "").lower()
 

@@ -5,8 +5,8 @@ kind = "mlflow"
 url = "http://mlflow.example:5000"
 """
 
-from .following import Follower, Pull, Sink, Source, tell
+from .following import Follower, Pull, Sink, Source, send_events
 from .opening import open_sink
 from .settings import SinkSettings
 
-__all__ = ["Follower", "Pull", "Sink", "SinkSettings", "Source", "open_sink", "tell"]
+__all__ = ["Follower", "Pull", "Sink", "SinkSettings", "Source", "open_sink", "send_events"]

@@ -9,7 +9,7 @@ from email.utils import parsedate_to_datetime
 import httpx
 
 from murmur.protocol.errors import BadRequest, Unavailable
-from murmur.protocol.system.delivery import NEVER
+from murmur.protocol.system.delivery import PERMANENT_ERRORS
 
 MAX_QUOTED_CHARACTERS = 200  # of a response, in an error message
 MAX_RETRY_AFTER_S = 86_400.0
@@ -30,7 +30,7 @@ def check(response: httpx.Response, server: str) -> None:
     if response.text and "html" not in response.headers.get("content-type", ""):
         message += f": {response.text[:MAX_QUOTED_CHARACTERS]}"
 
-    if response.status_code in NEVER:
+    if response.status_code in PERMANENT_ERRORS:
         raise BadRequest(message)
     if response.status_code == 410:
         raise Unavailable(f"{message}. The coordinator retries at its next start", retry_after_s=math.inf)

@@ -76,7 +76,7 @@ class Sink(Protocol):
 Pull = Callable[[str, Path], None]  # writes the blob of this SHA-256 to a file
 
 
-class Say(Protocol):
+class ReportFailure(Protocol):
     """A function that logs why a sink fails, with an empty `why` once it works again.
 
     With `rejected`, `why` is the reason why the sink has rejected an event permanently.
@@ -85,7 +85,7 @@ class Say(Protocol):
     def __call__(self, sink: str, why: str, /, *, rejected: bool = False) -> object: ...
 
 
-def tell(
+def send_events(
     sink: Sink, source: Source, pull: Pull, events: Sequence[EventView], *, note: Callable[[str], None] | None = None
 ) -> list[str]:
     """Send events to a sink, with the runs and metrics that they refer to, and flush it.
@@ -227,7 +227,7 @@ class Follower:
         pull: Pull,
         folder: Path,
         sinks: Mapping[str, Callable[[], Sink]],
-        say: Say = lambda sink, why, rejected=False: None,
+        say: ReportFailure = lambda sink, why, rejected=False: None,
     ) -> None:
         """Load the sinks' positions, without opening the sinks or starting the thread.
 
@@ -267,15 +267,15 @@ class Follower:
 
     def _run(self) -> None:
         while not self._stopping.wait(POLL_S):
-            self.look()
-        self.look()
+            self.export_new_events()
+        self.export_new_events()
 
         for state in self._states:
             if state.sink is not None:
                 with suppress(Exception):
                     state.sink.close()
 
-    def look(self, now: float | None = None) -> None:
+    def export_new_events(self, now: float | None = None) -> None:
         """Send new events to every sink that is not waiting for a retry. `now` is in monotonic seconds."""
         now = time.monotonic() if now is None else now
         if not self.leads():
@@ -363,7 +363,7 @@ class Follower:
     def _send(self, state: _SinkState, events: Sequence[EventView], now: float) -> None:
         """Send events to a sink, opening it if necessary, and log those that it rejects permanently."""
         state.sink = state.sink or state.open()
-        rejections = tell(state.sink, self._source, self._pull, events)
+        rejections = send_events(state.sink, self._source, self._pull, events)
         for reason in rejections:
             log.warning("a tracker rejected an event, which is skipped", extra={"sink": state.name, "why": reason})
 

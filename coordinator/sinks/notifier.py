@@ -14,7 +14,7 @@ from murmur.protocol.system.delivery import Notice
 from murmur.protocol.views import ClientView, EventView
 from murmur.protocol.views.notifications import TOPICS, NotificationView, Topic
 from murmur.web.text import labels
-from murmur.web.text.language import _, speaking
+from murmur.web.text.language import _, use_language
 
 from ..store import Store
 from ..store.sql.times import ONLINE_S
@@ -91,7 +91,7 @@ class Notifier:
                 related_events = list(group)
                 error = ""
                 try:
-                    with speaking(settings.language):
+                    with use_language(settings.language):
                         settings.destination.send(self._compose(related_events, settings.dashboard))
                 except BadRequest as refusal:  # repeating it would block all later messages
                     error = refusal.detail
@@ -110,7 +110,7 @@ class Notifier:
 
         clients = {client.id: client for client in self._store.clients.all()}
         lines = [_describe(event, clients) for event in events]
-        for run in self._store.runs.some([first.run or ""]):  # at most one
+        for run in self._store.runs.by_ids([first.run or ""]):  # at most one
             metrics = ", ".join(f"{name} {labels.number(value)}" for name, value in run.latest.items())
             lines = [f"{run.id}: {line}" for line in lines]
             lines.extend(filter(None, (metrics, run.description)))

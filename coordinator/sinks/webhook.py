@@ -23,7 +23,7 @@ from .settings import WebhookSettings
 
 TONES_OF_LEVEL = {"bad": ("bad",), "warn": ("bad", "warn")}  # which events a level sends; "all" sends every one
 BUDGET_ALERT_SHARE = 0.8  # of a privacy budget, at which an alert is sent
-NEWS_S = 3 * 86_400  # maximum age of events for a webhook that was unreachable
+MAX_EVENT_AGE_S = 3 * 86_400  # maximum age of events for a webhook that was unreachable
 
 
 class WebhookSink:
@@ -51,7 +51,7 @@ class WebhookSink:
 
         A site's refusal recurs in every round of a run, so it is posted only once, except at the level "all".
         """
-        if event.id in self._handled_ids or event.at.timestamp() < self._now() - NEWS_S:
+        if event.id in self._handled_ids or event.at.timestamp() < self._now() - MAX_EVENT_AGE_S:
             return
 
         sentence, tone = labels.event(event, self._planned_rounds)

@@ -15,7 +15,7 @@ from murmur.protocol.reasons import Why
 from murmur.protocol.run_kinds import DeletedVersions, RunKind
 from murmur.protocol.views.registry import Retention
 
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .sql.database import Database, Transaction
 from .tables import alias, result, retention, run, version
 
@@ -57,7 +57,7 @@ class Deletion:
                 raise NotFound(Why.NO_MODEL(model=rule.model))
             transaction.execute(delete(retention).where(retention.c.model == (rule.model or "")))
             transaction.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
-            note(
+            append_audit_entry(
                 transaction,
                 "retention rule set",
                 rule.model or ALL,
@@ -71,7 +71,7 @@ class Deletion:
         with self._db.write() as transaction:
             if not transaction.execute(delete(retention).where(retention.c.model == (model or ""))).rowcount:
                 raise NotFound(Why.NO_RETENTION_RULE())
-            note(transaction, "retention rule removed", model or ALL, by=by)
+            append_audit_entry(transaction, "retention rule removed", model or ALL, by=by)
 
     def due(self, rule: Retention) -> tuple[int, int]:
         """Return the number and bytes of the files that a rule would delete now."""
@@ -165,9 +165,9 @@ class Deletion:
             transaction.execute(update(version).where(*with_file).values(deleted_at=transaction.now))
             transaction.execute(update(run).where(run.c.id == run_id).values(deleted_at=transaction.now))
             transaction.append("run", run_id, state="deleted", by=by)
-            note(transaction, "run deleted", run_id, by=by)
+            append_audit_entry(transaction, "run deleted", run_id, by=by)
 
-    def steps_of(self, run_id: str) -> set[str]:
+    def deleted_intermediate_blobs(self, run_id: str) -> set[str]:
         """Return the blobs of a run that `delete_intermediate_versions` has marked as deleted, except version 0."""
         with self._db.read() as connection:
             recipe = connection.scalar(select(run.c.recipe).where(run.c.id == run_id)) or {}
@@ -246,5 +246,5 @@ def _mark_deleted(transaction: Transaction, subject: str, *conditions: ColumnEle
     count, size = transaction.execute(_COUNT_AND_BYTES.where(*conditions)).one()
     if count:
         transaction.execute(update(version).where(*_DELETABLE, *conditions).values(deleted_at=transaction.now))
-        note(transaction, "model files deleted", subject, by=by, versions=str(count))
+        append_audit_entry(transaction, "model files deleted", subject, by=by, versions=str(count))
     return count, int(size)

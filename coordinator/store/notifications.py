@@ -11,7 +11,7 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import NotFound, Unavailable
 from murmur.protocol.views.notifications import NotificationView, Subscription
 
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .access.vault import Vault
 from .sql.database import Database
 from .tables import client, event, notification
@@ -54,7 +54,7 @@ class Notifications:
             transaction.execute(delete(notification).where(notification.c.id == id))
             newest_event = transaction.scalar(select(func.max(event.c.id))) or 0
             transaction.execute(insert(notification).values(id=id, settings=settings, error="", after=newest_event))
-            note(transaction, "notification added", subscription.destination.target[:200], by=by)
+            append_audit_entry(transaction, "notification added", subscription.destination.target[:200], by=by)
 
     def remove(self, id: str, *, by: str) -> None:
         """Delete a subscription. Raises NotFound."""
@@ -64,7 +64,7 @@ class Notifications:
             if settings is None:
                 raise NotFound("there is no such notification")
             target = Subscription.model_validate(settings).destination.target
-            note(transaction, "notification removed", target[:200], by=by)
+            append_audit_entry(transaction, "notification removed", target[:200], by=by)
 
     def record(self, id: str, **values: int | str) -> None:
         """Store a subscription's last handled event (`after`), or why its last message was not delivered (`error`)."""

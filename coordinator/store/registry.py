@@ -11,7 +11,7 @@ from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.reasons import Why
 from murmur.protocol.views.registry import Action, AliasView, VersionRef
 
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .sql.database import Database, Transaction
 from .sql.times import utc
 from .tables import alias, assignment, evaluation, event, manifest, run, version
@@ -285,7 +285,7 @@ def _append_move(
     transaction.execute(insert(alias).values(**key, **values))
     transaction.append("alias", target.run, state=action, model=model, alias=name, version=target.n, by=by)
     audit_action = f"alias {action.replace('_', ' ')}"
-    note(transaction, audit_action, f"{model}: {name}", by=by, version=f"{target.run}@{target.n}")
+    append_audit_entry(transaction, audit_action, f"{model}: {name}", by=by, version=f"{target.run}@{target.n}")
 
 
 def _alias_view(row: RowMapping) -> AliasView:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from sqlalchemy import delete, func, select, update
 
 from murmur.protocol.errors import Conflict
-from murmur.protocol.reasons import Why, stored
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import OVER
 
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .runs import open_attempt
 from .sql.database import Database, Transaction
 from .tables import attempt, event, manifest, round_, run, version
@@ -60,7 +60,7 @@ class Reopening:
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
 
-            values = {"state": "running", "finished_at": None, "held_by": None, "held_why": "", **stored("")}
+            values = {"state": "running", "finished_at": None, "held_by": None, "held_why": "", **reason_fields("")}
             new_recipe = row.recipe | {"rounds": recipe.rounds}
             transaction.execute(update(run).where(run.c.id == run_id).values(recipe=new_recipe, **values))
             this_round = update(round_).where(round_.c.run == run_id, round_.c.n == last_round.n)
@@ -71,7 +71,7 @@ class Reopening:
             _mark_end_as_passed(transaction, run_id, last_version)
             transaction.append("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)
-            note(transaction, "run resumed", run_id, by=by, **details)
+            append_audit_entry(transaction, "run resumed", run_id, by=by, **details)
 
     def finished_versions(self, run_id: str) -> list[int]:
         """Return the versions with which a run had finished before it got more rounds, newest first."""
@@ -110,7 +110,7 @@ def _train_instead(transaction: Transaction, run_id: str, n: int) -> dict[str, s
     transaction.execute(update(round_).where(round_.c.run == run_id, round_.c.n == n).values(kind="train"))
     attempts = update(attempt).where(attempt.c.run == run_id, attempt.c.round == n)
     transaction.execute(
-        attempts.where(attempt.c.state == "committed").values(state="failed", **stored(Why.MORE_ROUNDS()))
+        attempts.where(attempt.c.state == "committed").values(state="failed", **reason_fields(Why.MORE_ROUNDS()))
     )
     transaction.execute(attempts.values(threshold=0))
 

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Update, and_, insert, select, update
 
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.metrics import Totals
-from murmur.protocol.reasons import Why, stored
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
 
 from ..core.rounds import State
@@ -27,7 +27,7 @@ from .tables import alias, attempt, round_, run, version
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Made:
+class StoredVersion:
     """A version: the blobs of its model and, if any, of the server's state."""
 
     sha256: str
@@ -37,12 +37,12 @@ class Made:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Simulated:
+class SimulationState:
     """The stored state of a simulated run.
 
     Attributes:
         fence: The number of the process that may write to it.
-        about: What is simulated, and how.
+        description: What is simulated, and how.
         newest: Its newest version.
         rounds: For each committed round, in order, its clients and the data that later rounds need.
         clip_norm: The bound for the next round's updates, if it is adaptive.
@@ -50,8 +50,8 @@ class Simulated:
 
     fence: int
     recipe: Recipe
-    about: dict[str, Any]
-    newest: Made
+    description: dict[str, Any]
+    newest: StoredVersion
     rounds: tuple[tuple[tuple[str, ...], dict[str, Any]], ...]
     clip_norm: float | None
 
@@ -63,7 +63,7 @@ class Simulations:
         self._db = db
 
     def start(
-        self, run_id: str, recipe: Recipe, description: Mapping[str, Any], first_version: Made, *, by: str
+        self, run_id: str, recipe: Recipe, description: Mapping[str, Any], first_version: StoredVersion, *, by: str
     ) -> int:
         """Create a run with its version 0 and its first round, and return its fence."""
         with self._db.write() as transaction:
@@ -72,7 +72,7 @@ class Simulations:
             _open_round(transaction, run_id, 1, "train", None)
         return 1
 
-    def resume(self, run_id: str, *, by: str) -> Simulated:
+    def resume(self, run_id: str, *, by: str) -> SimulationState:
         """Take over a simulated run with a new fence, so that earlier processes can't write, and return its state.
 
         Raises:
@@ -93,7 +93,7 @@ class Simulations:
             transaction.append("run", run_id, state="running", by=by)
             return _read_state(transaction, run_id)
 
-    def find(self, run_id: str) -> Simulated:
+    def find(self, run_id: str) -> SimulationState:
         """Return the state of a simulated run. Raises NotFound."""
         with self._db.read() as connection:
             return _read_state(connection, run_id)
@@ -110,7 +110,7 @@ class Simulations:
         self,
         key: Key,
         fence: int,
-        new_version: Made,
+        new_version: StoredVersion,
         metrics: Mapping[int, Totals],
         resume_data: Mapping[str, Any],
         *,
@@ -175,9 +175,9 @@ class Simulations:
         interruption = {"held_by": by, "held_why": why, "reason_data": why.data}
         with self._db.write() as transaction:
             if transaction.execute(_update_own_run(run_id, fence).values(**interruption)).rowcount:
-                transaction.append("run", run_id, state="paused", by=by, **stored(why))
+                transaction.append("run", run_id, state="paused", by=by, **reason_fields(why))
 
-    def left(self, run_id: str) -> bool:
+    def mark_abandoned(self, run_id: str) -> bool:
         """Mark a run as interrupted after its process died, and return whether it has ended and can't be resumed."""
         query = select(run.c.state, run.c.fence, run.c.created_by, run.c.held_by)
         with self._db.read() as connection:
@@ -194,7 +194,7 @@ class Simulations:
             if transaction.execute(_update_own_run(run_id, fence).values(state="failed")).rowcount:
                 end_run(transaction, run_id, "failed", why, by="simulation")
 
-    def named(self, blobs: Collection[str], run_id: str, n: int) -> set[str]:
+    def still_referenced(self, blobs: Collection[str], run_id: str, n: int) -> set[str]:
         """Return those of version n's blobs that are still needed: by current or earlier aliases, or other versions."""
         aliases = select(alias.c.n).where(alias.c.run == run_id, alias.c.version == n)
         is_other_version = ~and_(version.c.run == run_id, version.c.n == n)
@@ -207,7 +207,7 @@ class Simulations:
         return referenced
 
 
-def _read_state(connection: Connection | Transaction, run_id: str) -> Simulated:
+def _read_state(connection: Connection | Transaction, run_id: str) -> SimulationState:
     """Read what a process needs to continue a simulated run. Raises NotFound for an unknown or a real run."""
     row = connection.execute(select(run).where(run.c.id == run_id, run.c.simulation.is_not(None))).mappings().first()
     if row is None:
@@ -226,11 +226,11 @@ def _read_state(connection: Connection | Transaction, run_id: str) -> Simulated:
     next_round = (round_.c.run == run_id, round_.c.n == newest.n + 1)
     next_clip_norm = connection.scalar(select(round_.c.clip_norm).where(*next_round))
 
-    return Simulated(
+    return SimulationState(
         fence=row["fence"],
         recipe=Recipe.model_validate(row["recipe"]),
-        about=row["simulation"],
-        newest=Made(
+        description=row["simulation"],
+        newest=StoredVersion(
             sha256=newest.sha256, bytes=newest.bytes, optimizer=newest.optimizer, contributors=newest.contributors
         ),
         rounds=tuple((tuple(contributors), resume_data) for contributors, resume_data in rounds),

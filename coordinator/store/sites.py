@@ -10,10 +10,10 @@ from sqlalchemy import and_, func, or_, select, update
 
 from murmur.protocol.availability import REPEAT_S, Availability
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.reasons import Reason, Why, stored
+from murmur.protocol.reasons import Reason, Why, reason_fields
 
 from ..core.rounds import State
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .attempts import HELD, Key, drop_part, same_attempt
 from .clients import reachable
 from .sql.database import Database, Transaction
@@ -133,7 +133,7 @@ class Sites:
             )
             action = "suspended" if suspended else "reinstated"
             transaction.append("client", client=name, state=action, by=by)
-            note(transaction, f"client {action}", name, by=by)
+            append_audit_entry(transaction, f"client {action}", name, by=by)
             if suspended:
                 _drop_from_open_rounds(transaction, name, Why.SUSPENDED(by=by))
 
@@ -184,5 +184,5 @@ def _log_changes(transaction: Transaction, name: str, before: Availability, afte
     changed = {scope for scope in {*old_causes, *new_causes} if old_causes.get(scope) != new_causes.get(scope)}
     running = transaction.execute(select(run.c.id).where(run.c.id.in_(changed), run.c.state == "running")).scalars()
     for scope in sorted(changed & {"", *running}):
-        facts = {"state": "waiting", **stored(new_causes[scope])} if scope in new_causes else {"state": "ready"}
+        facts = {"state": "waiting", **reason_fields(new_causes[scope])} if scope in new_causes else {"state": "ready"}
         transaction.append("client", scope or None, client=name, **facts)

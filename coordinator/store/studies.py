@@ -11,10 +11,10 @@ from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, exposed
+from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, find_exposed_sites
 
 from ..core.rounds import State
-from .access.audit import note
+from .access.audit import append_audit_entry
 from .attempts import Key
 from .deletion import stored_run_kind
 from .sql.database import Database
@@ -41,7 +41,7 @@ class Studies:
             if not was_published_before:
                 transaction.execute(insert(study).values(sha256=sha256, name=name, dictionary=values, **row))
             transaction.append("study", study=name, sha256=sha256, by=by)
-            note(transaction, "study published", name, by=by, dictionary=sha256)
+            append_audit_entry(transaction, "study published", name, by=by, dictionary=sha256)
 
     def release(self, name: str, sites: Collection[str], *, by: str) -> None:
         """Freeze the list of sites for a study's further runs, as a new release.
@@ -63,7 +63,7 @@ class Studies:
 
             if len(names) < FEWEST_SITES:
                 raise Conflict(f"a release needs {FEWEST_SITES} sites: with fewer, a site could learn another's sums")
-            if exposed_sites := exposed([*earlier_sites, names]):
+            if exposed_sites := find_exposed_sites([*earlier_sites, names]):
                 raise Conflict(
                     f"subtracting the results of the releases would reveal the sums of {', '.join(exposed_sites)}: "
                     f"sites can only join or leave a study in groups of {FEWEST_SITES} or more"
@@ -73,7 +73,7 @@ class Studies:
             transaction.execute(
                 insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=transaction.now)
             )
-            note(transaction, "study released", name, by=by, sites=", ".join(names))
+            append_audit_entry(transaction, "study released", name, by=by, sites=", ".join(names))
 
     def unfinished(self) -> list[tuple[Key, State, Recipe, str]]:
         """Return each analysis's open attempt with its state, the run's recipe and the blob of its newest version."""
@@ -93,7 +93,9 @@ class Studies:
             transaction.execute(update(run).where(run.c.id == key.run).values(recipe=recipe.model_dump(mode="json")))
             this_round = (round_.c.run == key.run, round_.c.n == key.round)
             transaction.execute(update(round_).where(*this_round).values(plan=plan.model_dump(mode="json")))
-            note(transaction, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256)
+            append_audit_entry(
+                transaction, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256
+            )
 
     def get(self, name: str) -> StudyView:
         """Return the current version of a study. Raises NotFound."""

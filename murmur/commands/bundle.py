@@ -141,7 +141,7 @@ def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path]
     """
     from importlib.metadata import packages_distributions
 
-    from murmur.installed_wheels import installed_extras, make_wheel, required
+    from murmur.installed_wheels import installed_extras, make_wheel, with_dependencies
 
     if system := other_system():
         raise needs_linux("a bundle without --image", system)
@@ -150,7 +150,7 @@ def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path]
     if missing_extras := ",".join(extra for extra in EXTRAS[kind] if extra not in extras):
         warning = f"Left out, because they are not installed here: the extras {missing_extras}"
         err.print(plain(warning), style="yellow")
-    distributions = required(f"murmur-fl[{','.join(extras)}]", "pip", *packages)
+    distributions = with_dependencies(f"murmur-fl[{','.join(extras)}]", "pip", *packages)
 
     packages_by_module = packages_distributions() if modules else {}
     for module, file in sorted(modules.items()):

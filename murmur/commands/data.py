@@ -187,7 +187,7 @@ def _read_table_column(file: Path, name: str, header: bool | None, sheet: str) -
         if table.header:
             raise
 
-    first_row = table.there if table.header else [cells[0] for cells in table.columns.values()]
+    first_row = table.header_names if table.header else [cells[0] for cells in table.columns.values()]
     if header is None and (number := next(filter(is_number, first_row), None)):
         raise OperatorError(
             f"the first row of {file} has the number {number}: add --header if it has column names, "

@@ -154,7 +154,7 @@ class Demo:
     def _start_hospitals(self, children: Children, client: Client, example: Path, with_study: bool) -> None:
         """Give each hospital a folder with its data, enroll it and start its agent. Then wait until all are online."""
         from murmur.clients.settings import SitePolicy, TaskEntry
-        from murmur.local_federation import admit, start_agent, until
+        from murmur.local_federation import admit, start_agent, wait_until
         from murmur.protocol.studies import STUDY
 
         for name in HOSPITALS:
@@ -183,10 +183,10 @@ class Demo:
             for hospital in client.clients():
                 is_ready = hospital.online and (hospital.info.get("studies") or not with_study)
                 if not is_ready:
-                    return None  # `until` keeps waiting only for None
+                    return None  # `wait_until` keeps waiting only for None
             return True
 
-        until(all_online, "the hospitals did not come online")
+        wait_until(all_online, "the hospitals did not come online")
 
     def _run_study(self, children: Children, client: Client, example: Path, as_json: bool) -> None:
         """Publish the example's study, and show its statistics and a regression, as the `murmur study` commands do."""
@@ -225,7 +225,7 @@ class Demo:
             fail(f"the run is {state}: {reason}; the logs are in {self.folder / 'logs'}", FAILED)
 
     def _require_alive(self, children: Children) -> None:
-        if exit_codes := children.dead():
+        if exit_codes := children.exit_codes():
             raise OperatorError(f"a process of the demo ended with code {exit_codes[0]}; see {self.folder / 'logs'}")
 
     def _json_report(self, baselines: Baselines, seconds: float) -> dict[str, Any]:

@@ -61,9 +61,9 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
     """
     from murmur.clients.settings import FILE
     from murmur.coordinator.settings import Settings
-    from murmur.machine_report import machine
+    from murmur.machine_report import check_machine
 
-    yield from machine()
+    yield from check_machine()
 
     settings = Settings.read(data=data)
     if (settings.data / "operator.json").exists() or settings.database:
@@ -71,7 +71,7 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
     elif data is not None:
         yield red("coordinator", f"no coordinator in {data}", "start one: murmur coordinator serve")
     elif "MURMUR_URL" in os.environ:
-        yield from answers(os.environ["MURMUR_URL"], os.environ.get("MURMUR_CA", ""))
+        yield from check_responds(os.environ["MURMUR_URL"], os.environ.get("MURMUR_CA", ""))
 
     client_folder = directory or Path("murmur-client")
     if (client_folder / FILE).exists():
@@ -83,9 +83,9 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
 def check_client(directory: Path) -> Iterator[CheckResult]:
     """Check a client's settings, disk, and connection to the coordinator."""
     from murmur.clients.checks.check_result import Report
-    from murmur.clients.checks.connection_check import reach
+    from murmur.clients.checks.connection_check import check_connection
     from murmur.clients.settings import load_settings
-    from murmur.machine_report import disk
+    from murmur.machine_report import check_disk
     from murmur.protocol.errors import MurmurError
 
     try:
@@ -94,21 +94,21 @@ def check_client(directory: Path) -> Iterator[CheckResult]:
         yield red("client", error.detail, "correct client.toml")
         return
     yield green("client", f"{settings.name}, tasks {', '.join(sorted(settings.tasks)) or 'none'}")
-    yield disk(directory, "client's disk")
+    yield check_disk(directory, "client's disk")
 
     connection_report = Report()
-    reach(settings, connection_report)
+    check_connection(settings, connection_report)
     yield from connection_report.findings
 
 
 def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
     """Check a coordinator's database, disk and certificate, and whether it responds."""
-    from murmur.machine_report import disk, network_disk
+    from murmur.machine_report import check_disk, network_file_system
 
     yield from _report_database_errors(lambda: database(settings.database_url))
     if settings.data.exists():
-        yield disk(settings.data, "coordinator's disk")
-        if not settings.database and (file_system := network_disk(settings.data)):
+        yield check_disk(settings.data, "coordinator's disk")
+        if not settings.database and (file_system := network_file_system(settings.data)):
             yield red(
                 "database",
                 f"SQLite is on a network file system ({file_system}), where its locks may fail",
@@ -117,14 +117,14 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
 
     chain = settings.tls_cert or settings.data / "tls" / "server.pem"
     if chain.exists():
-        yield certificate(chain, own=settings.tls_cert is None)
+        yield certificate(chain, self_issued=settings.tls_cert is None)
 
     try:
         access = json.loads((settings.data / "operator.json").read_text())
     except (OSError, ValueError):
         return  # without this file, the coordinator's address is unknown
     ca = "" if settings.proxy_certificate else access.get("ca", "")
-    yield from answers(access["url"], ca)
+    yield from check_responds(access["url"], ca)
 
 
 def _report_database_errors(check: Callable[[], Iterator[CheckResult]]) -> Iterator[CheckResult]:
@@ -141,11 +141,11 @@ def database(url: str) -> Iterator[CheckResult]:
     from sqlalchemy import create_engine
     from sqlalchemy.engine import make_url
 
-    from murmur.coordinator.store.sql.engine import old_sqlite
+    from murmur.coordinator.store.sql.engine import sqlite_version_problem
 
     parsed_url = make_url(url)
     if parsed_url.get_backend_name() == "sqlite":
-        if complaint := old_sqlite():
+        if complaint := sqlite_version_problem():
             problem, _, remedy = complaint.partition(": ")
             yield red("database", problem, remedy)
 
@@ -181,8 +181,8 @@ def schema(current: str) -> CheckResult:
     return red("database", f"schema {current} is from a newer release", "install the newer release again")
 
 
-def certificate(chain: Path, *, own: bool) -> CheckResult:
-    """Check when the server's certificate expires. `own` says that the coordinator's CA issued it, and renews it."""
+def certificate(chain: Path, *, self_issued: bool) -> CheckResult:
+    """Check when the server's certificate expires. With `self_issued`, the coordinator issued it and renews it."""
     from cryptography import x509
 
     server_certificate = x509.load_pem_x509_certificate(chain.read_bytes())
@@ -191,11 +191,13 @@ def certificate(chain: Path, *, own: bool) -> CheckResult:
 
     if remaining_s > EXPIRY_WARNING_DAYS * 86_400:
         return green("TLS", validity)
-    remedy = "restart the coordinator: it renews the certificate" if own else "renew it and restart the coordinator"
+    remedy = (
+        "restart the coordinator: it renews the certificate" if self_issued else "renew it and restart the coordinator"
+    )
     return red("TLS", validity, remedy) if remaining_s < 0 else yellow("TLS", validity, remedy)
 
 
-def answers(url: str, ca: str) -> Iterator[CheckResult]:
+def check_responds(url: str, ca: str) -> Iterator[CheckResult]:
     """Check that a coordinator responds and is ready, and that its clock agrees with this machine's.
 
     `ca` is the PEM file of the CA to trust, or empty for the system's own.

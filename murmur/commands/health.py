@@ -24,10 +24,10 @@ def coordinator_health(
 
 def client_health(directory: Site = HERE) -> None:
     """Check that this folder's agent is running, whether it is approved or not. Exit code 4 if not."""
-    from murmur.commands.client.site import running
+    from murmur.commands.client.site import agent_pid
 
     with exit_on_error():
-        pid = running(directory)
+        pid = agent_pid(directory)
         if pid is None:
             raise Unavailable(f"no agent is running in {directory}")
         out.print(f"running, process {pid}")

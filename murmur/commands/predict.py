@@ -9,7 +9,7 @@ import typer
 
 from murmur import completion
 from murmur.commands.coordinator.group import Data
-from murmur.commands.model.tuned import RecipeFile, TaskName, opened
+from murmur.commands.model.tuned import RecipeFile, TaskName, open_version
 from murmur.options import Option, parse_values
 from murmur.output import exit_on_error, fail, out, plain
 
@@ -35,7 +35,7 @@ def predict(
     # A task's model predicts with the task's own `predict` method. A file without --task or --recipe, and a version
     # whose task is unknown, are taken for a study's model.
     if task or recipe or not version.endswith(".safetensors"):
-        with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as trained:
+        with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as trained:
             if trained.reference or recipe:
                 if to.resolve() == table.resolve():
                     fail("--out would overwrite the data: choose another name")

@@ -128,20 +128,20 @@ def _template_lines(model: type[BaseModel], table: str, chosen: dict[str, str]) 
             dotted_name = f"{table}.{name}" if table else name
             subtables.append((dotted_name, field_type))
         elif name in chosen:
-            yield from explained(f"{name} = {chosen[name]}", description)
+            yield from with_comment(f"{name} = {chosen[name]}", description)
         else:
             default = field.get_default(call_default_factory=True)
-            yield from explained(f"# {name} = {toml.value(default)}", description)
+            yield from with_comment(f"# {name} = {toml.value(default)}", description)
 
     for dotted_name, section in subtables:
         docstring_lines = (section.__doc__ or "").strip().splitlines()
         summary = docstring_lines[0] if docstring_lines else ""
         yield ""
-        yield from explained(f"[{dotted_name}]", summary)
+        yield from with_comment(f"[{dotted_name}]", summary)
         yield from _template_lines(section, dotted_name, {})
 
 
-def explained(line: str, meaning: str) -> Iterator[str]:
+def with_comment(line: str, meaning: str) -> Iterator[str]:
     """Yield a line of TOML with its meaning as a comment: at its end, or above it if the two are too long."""
     if len(line) + len(meaning) > MAX_LINE_WIDTH:
         yield f"# {meaning}"
@@ -161,7 +161,7 @@ def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
 
     from murmur.protocol.errors import OperatorError
     from murmur.protocol.mistakes import line_of, mistakes
-    from murmur.protocol.recipe import Recipe, changed
+    from murmur.protocol.recipe import Recipe, apply_changes
     from murmur.protocol.system import toml
 
     try:
@@ -178,9 +178,11 @@ def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
     values.pop("tune", None)  # only `murmur tune` reads this table
     overrides = {key.replace(".", "__"): value for key, value in changes.items()}
     try:
-        Recipe.model_validate(changed(values, overrides))
+        Recipe.model_validate(apply_changes(values, overrides))
     except ValidationError as error:
-        return [Problem(line_of(text, mistake.path), mistake.key, mistake.said) for mistake in mistakes(error, Recipe)]
+        return [
+            Problem(line_of(text, mistake.path), mistake.key, mistake.message) for mistake in mistakes(error, Recipe)
+        ]
     except OperatorError as error:
         return [Problem(None, "", error.detail)]
     return []

@@ -16,7 +16,7 @@ from murmur.output import err, exit_on_error, out, plain, print_json, print_tabl
 from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
-    from murmur.coordinator.store.simulations import Simulated
+    from murmur.coordinator.store.simulations import SimulationState
     from murmur.protocol.recipe import Recipe
     from murmur.simulation import History
     from murmur.simulation.run_store import RunStore, Versions
@@ -187,12 +187,12 @@ def _require_data_folder(data: Path | None) -> Path:
     return data
 
 
-def _restore_call(stored_run: Simulated, target: str) -> tuple[str, Recipe, dict[str, Any]]:
+def _restore_call(stored_run: SimulationState, target: str) -> tuple[str, Recipe, dict[str, Any]]:
     """Return the target, the recipe and the arguments with which a stored run continues.
 
     `target` replaces the stored one, unless it is empty. A run that was started from Python has no stored call.
     """
-    call = stored_run.about.get("call")
+    call = stored_run.description.get("call")
     if not call and not target:
         raise OperatorError("this run was started from Python: continue with simulate(..., store=..., resume=...)")
     call = call or {}
@@ -234,7 +234,7 @@ def _recipe_digest(recipe: Recipe | None) -> str:
 
 def _load_recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
     """Return the target folder's recipe, or else a default one, with the changes. Without file and changes, None."""
-    from murmur.protocol.recipe import changed, load_recipe, parse_recipe
+    from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
 
     path = Path(target) / "recipe.toml"
@@ -246,7 +246,7 @@ def _load_recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
     # Masks are off, as they are without any changes, unless a change is about them.
     changes_masks = any(name.startswith("secure__") for name in changes)
     defaults = UNNAMED | {"secure": {"on": changes_masks}}
-    return parse_recipe(changed(defaults, changes))
+    return parse_recipe(apply_changes(defaults, changes))
 
 
 def _load_world(name_or_file: str | None, changes: dict[str, Any]) -> tuple[World | None, dict[str, Any]]:
@@ -312,13 +312,13 @@ def _show_versions(history: History, *, ideal: bool) -> None:
     For a long run, it has evenly spaced versions from the first to the last.
     """
     from murmur.protocol.messages import TRAIN_LOSS
-    from murmur.web.text.labels import took
+    from murmur.web.text.labels import format_duration
 
     metric_names = sorted(history.final)
     world = history.world
     tests = history.tests
     test_names = sorted({name for test_metrics in tests.values() for name in test_metrics})
-    times = [took(elapsed_s) for elapsed_s in world.versions_s] if world else []
+    times = [format_duration(elapsed_s) for elapsed_s in world.versions_s] if world else []
     train_losses = [None, *(round_.train_loss if round_.trained else None for round_ in history.rounds)]
 
     rows: list[tuple[Any, ...]] = []

@@ -76,7 +76,7 @@ def sweep(
     json_: Json = False,
 ) -> None:
     """Simulate every combination of settings, several at once, and write a table, charts and a notebook."""
-    from murmur.simulation.search.sweep import SweepResult, curves_csv, notebook, picture, ranked, table_csv
+    from murmur.simulation.search.sweep import SweepResult, curves_csv, notebook, picture, rank_trials, table_csv
     from murmur.simulation.sigterm import ended_by_sigterm
 
     flags = {"clients": clients, "rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure, "backend": backend}
@@ -114,7 +114,7 @@ def sweep(
             trials.append(_parse_output(point, result_file.read_text()))
         else:
             trials.append(SweepResult(params=point.params, reason=failure_reasons[point.key]))
-    trials = ranked(trials, metric)
+    trials = rank_trials(trials, metric)
 
     reports = {
         "table.csv": table_csv(trials),
@@ -169,7 +169,7 @@ def _list_points(target: str, settings: list[str] | None, arguments: list[str], 
     Raises:
         OperatorError: No setting varies, or a combination is not a valid recipe.
     """
-    from murmur.protocol.recipe import changed, parse_recipe
+    from murmur.protocol.recipe import apply_changes, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
     from murmur.simulation.search.sweep import axes, grid
 
@@ -177,12 +177,12 @@ def _list_points(target: str, settings: list[str] | None, arguments: list[str], 
     values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
     values.pop("tune", None)  # only `murmur tune` reads this table
 
-    # `changed` modifies its first argument.
+    # `apply_changes` modifies its first argument.
     if secure is not None:
-        changed(values, {"secure__on": secure != "off"})
+        apply_changes(values, {"secure__on": secure != "off"})
     setting_texts = parse_pairs(settings)
     for name, text in setting_texts.items():
-        changed(values, {name.replace(".", "__"): _parse_value(text)})
+        apply_changes(values, {name.replace(".", "__"): _parse_value(text)})
 
     varied = axes(values)
     if not varied:
@@ -192,7 +192,7 @@ def _list_points(target: str, settings: list[str] | None, arguments: list[str], 
     points_by_key: dict[str, SweepPoint] = {}
     for params in grid(varied):
         point_values = json.loads(json.dumps(values))  # a deep copy
-        changed(point_values, {name.replace(".", "__"): value for name, value in params.items()})
+        apply_changes(point_values, {name.replace(".", "__"): value for name, value in params.items()})
         recipe = parse_recipe(point_values, where=", ".join(f"{name} = {value}" for name, value in params.items()))
 
         varied_flags = [f"--set={name}={json.dumps(value)}" for name, value in params.items()]

@@ -152,7 +152,7 @@ def show_check(mapping: Path, *, as_json: bool) -> bool:
             {
                 "study": study.sha256,
                 "rows": len(site_table),
-                "columns": {column.name: [column.level, column.said] for column in columns},
+                "columns": {column.name: [column.level, column.message] for column in columns},
                 "changes": {column.name: column.changes for column in columns if column.changes},
                 "notes": site_table.notes,
                 "private": [column.name for column in columns if column.private],
@@ -164,7 +164,7 @@ def show_check(mapping: Path, *, as_json: bool) -> bool:
         rows: list[list[str]] = []
         for column in columns:
             changes = "; ".join(f"{rule}: {count}" for rule, count in column.changes.items())
-            rows.append([column.name, column.level, column.said, changes])
+            rows.append([column.name, column.level, column.message, changes])
         print_table(f"{len(site_table)} rows", ["column", "", "what to do", "values changed"], rows)
         show_how_to_confirm(mapping, site_mapping)
     return all(column.level != Level.RED for column in columns)

@@ -40,7 +40,7 @@ def up(
 ) -> None:
     """Try a task with your own data: start a coordinator, its dashboard and one client on this machine."""
     from murmur.commands.client.enroll import task_entry
-    from murmur.local_federation import start_agent, start_coordinator, until, wait
+    from murmur.local_federation import start_agent, start_coordinator, wait, wait_until
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends all children, like Ctrl-C
     folder = folder.resolve()
@@ -61,19 +61,19 @@ def up(
         start_agent(children, CLIENT_NAME, client_folder)
 
         def online_or_dead() -> bool | None:
-            if any(view.online for view in client.clients()) or children.dead():
+            if any(view.online for view in client.clients()) or children.exit_codes():
                 return True
-            return None  # `until` keeps waiting only for None
+            return None  # `wait_until` keeps waiting only for None
 
-        until(online_or_dead, "the client did not come online")
+        wait_until(online_or_dead, "the client did not come online")
 
-        if not children.dead():
+        if not children.exit_codes():
             out.print(f"dashboard: [bold]{login}[/]  (the link works once)", soft_wrap=True)
             data_folder = shell_command(folder / "coordinator")
             out.print(f"[bold]export MURMUR_DATA={data_folder}[/], and in that shell:", soft_wrap=True)
             out.print(shlex.join(_start_run_command(client_folder)), soft_wrap=True, markup=False, highlight=False)
             wait(children)
-        if exit_codes := children.dead():
+        if exit_codes := children.exit_codes():
             raise OperatorError(f"a process ended with code {exit_codes[0]}; see {logs}")
 
 

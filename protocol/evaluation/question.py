@@ -84,7 +84,7 @@ class _Algorithm(Protocol):
     def options(self) -> Mapping[str, Any]: ...
 
 
-def question_of(algorithm: _Algorithm | None) -> Question | None:
+def evaluation_question(algorithm: _Algorithm | None) -> Question | None:
     """Return the question of a recipe's strategy or an assignment's algorithm; None if that is not an evaluation.
 
     The algorithm of an evaluation has one option, `question`, as JSON. An invalid one also gives None.

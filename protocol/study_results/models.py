@@ -9,7 +9,7 @@ from typing import Literal
 from ..families import FAMILY_DESCRIPTIONS
 from ..fit_checks import Heterogeneity, JointTest, Performance
 from .base import Model, Values
-from .texts import Note, exponent, p_text, rounded
+from .texts import Note, exponent, format_number, p_text
 
 FEW_ROWS = 10  # with fewer rows per term, a regression warns that its standard errors may be too small
 _MAX_LOG_RATIO = 700.0  # math.exp overflows a little above this
@@ -55,12 +55,12 @@ class Estimate(Values):
         no_effect = 0.0 if self.ratio is None else 1.0
 
         def rounds_to_no_effect(end: float, decimals: int) -> bool:
-            return end != no_effect and float(rounded(end, decimals)) == no_effect
+            return end != no_effect and float(format_number(end, decimals)) == no_effect
 
         decimals = 1 - exponent(high - low)
         while rounds_to_no_effect(low, decimals) or rounds_to_no_effect(high, decimals):
             decimals += 1
-        return [rounded(number, decimals) for number in (effect, low, high)]
+        return [format_number(number, decimals) for number in (effect, low, high)]
 
     @property
     def text(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from .base import Result, Values
-from .texts import Note, exponent, rounded
+from .texts import Note, exponent, format_number
 
 
 class ColumnSummary(Values):
@@ -55,7 +55,7 @@ class ColumnSummary(Values):
         """The mean and the standard deviation, with three digits of the latter."""
         deviation = self.deviation or 0.0
         decimals = 2 - exponent(deviation)
-        return [rounded(self.mean or 0.0, decimals), rounded(deviation, decimals)]
+        return [format_number(self.mean or 0.0, decimals), format_number(deviation, decimals)]
 
 
 class Group(Values):

@@ -73,7 +73,7 @@ def p_text(p: float, *, named: bool = True) -> str:
     return f"p = {p:.3f}" if named else f"{p:.3f}"
 
 
-def rounded(number: float, decimals: int) -> str:
+def format_number(number: float, decimals: int) -> str:
     """Format a number with at least the given decimals.
 
     From 0.1 to below 100 it has at least two decimals, and otherwise at least three significant digits. Below 0.0001

@@ -15,7 +15,7 @@ from .proxies import proxy_options
 
 TIMEOUT_S = 15.0
 # HTTP statuses which say that the message itself is invalid. Other errors end when the server or the settings change.
-NEVER = (400, 413, 414, 415, 422)
+PERMANENT_ERRORS = (400, 413, 414, 415, 422)
 _NO_MENTIONS = str.maketrans({"<": "‹", ">": "›", "@": "@\u200b"})  # prevents mentions by a client's error message
 Address = Annotated[str, Field(pattern=r"^[\w.+'=-]+@[\w.-]+$", max_length=254)]
 
@@ -102,7 +102,7 @@ class Webhook(BaseModel):
             raise Unavailable(f"the webhook cannot be reached: {error}") from None
 
         if not response.is_success:
-            error_class = BadRequest if response.status_code in NEVER else Unavailable
+            error_class = BadRequest if response.status_code in PERMANENT_ERRORS else Unavailable
             raise error_class(f"the webhook answered {response.status_code} {response.reason_phrase}")
 
 

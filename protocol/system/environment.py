@@ -67,13 +67,13 @@ def settings(prefix: str, *, besides: Collection[str], environ: Mapping[str, str
     return values
 
 
-def merged(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
+def merge_tables(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
     """Return nested tables in which the keys of `over` replace those of `values`, one by one."""
     combined = dict(values)
     for key, new in over.items():
         old = combined.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):
-            combined[key] = merged(cast(Mapping[str, Any], old), cast(Mapping[str, Any], new))
+            combined[key] = merge_tables(cast(Mapping[str, Any], old), cast(Mapping[str, Any], new))
         else:
             combined[key] = new
     return combined

@@ -48,7 +48,7 @@ def host_name(text: str) -> str:
     return encoded
 
 
-def valid(names: Iterable[str]) -> tuple[str, ...]:
+def valid_host_names(names: Iterable[str]) -> tuple[str, ...]:
     """Return those of these names that are valid, each once and in the form that certificates have."""
     unique_names: dict[str, None] = {}
     for name in names:

@@ -15,14 +15,14 @@ MOST_CHARS = 64
 _VALID_NAME = re.compile(rf"[^/\\]{{1,{MOST_CHARS}}}")
 
 
-def normalized(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name as it is stored, so that it has one spelling: NFKC, single spaces, and none at the ends."""
     return " ".join(unicodedata.normalize("NFKC", name).split())
 
 
 def account_name(text: str) -> str:
     """Return the normalized name of a new account. Raise BadRequest if no account may have it."""
-    name = normalized(text)
+    name = normalize_name(text)
     is_only_dots = not name.strip(".")
     if not _VALID_NAME.fullmatch(name) or not name.isprintable() or is_only_dots:
         raise BadRequest(Why.NAME_INVALID(n=MOST_CHARS))

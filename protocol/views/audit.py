@@ -60,12 +60,13 @@ class LogReport(View):
         return not self.wrong
 
 
-def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = None) -> LogReport:
+def verify_log(entries: Iterable[AuditView], exported_hashes: Mapping[int, str] | None = None) -> LogReport:
     """Check that no entry of a log is missing or changed, and that each contains the hash of the previous one.
 
     Args:
         entries: The whole log, the oldest entry first.
-        kept: The hashes of entries that were exported earlier, by number. The log must still contain them unchanged.
+        exported_hashes: The hashes of entries that were exported earlier, by number. The log must still contain them
+            unchanged.
 
     Returns:
         A report with every error that was found.
@@ -73,7 +74,7 @@ def verify_log(entries: Iterable[AuditView], kept: Mapping[int, str] | None = No
     last_n = 0
     last_sha256 = ""
     problems = list[str]()
-    unmatched_exports = dict(kept or {})
+    unmatched_exports = dict(exported_hashes or {})
     for entry in entries:
         if entry.n != last_n + 1:
             problems.append(Why.ENTRY_MISPLACED(n=entry.n, wanted=last_n + 1))

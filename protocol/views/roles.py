@@ -88,7 +88,7 @@ def require(account: Account, right: Right, owner: Callable[[], Owner | None]) -
     raise NotAllowed(f"{account.name} is a {account.role}: this is {whose}'s, and only an admin may change it")
 
 
-def least(role: Role, other: Role | None) -> Role:
+def lesser_role(role: Role, other: Role | None) -> Role:
     """Return the role with fewer rights. An API token never has more than its account."""
     if other is None:
         return role

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Literal, cast
 
-from ..reasons import EXCUSES, Why, stored
+from ..reasons import EXCUSES, Why, reason_fields
 from .base import Explained, View
 
 LATE = Why.LATE()
@@ -130,5 +130,5 @@ class RoundView(Explained):
             # If the group was dropped, its members' reasons contain the group's own.
             causes = (member.why.values["why"] for member in members if member.why.code is Why.GROUP_LOST)
             cause = cast("str", next(causes, ""))
-            groups.append(GroupView(n=n, clients=len(members), left=remaining, **stored(cause)))
+            groups.append(GroupView(n=n, clients=len(members), left=remaining, **reason_fields(cause)))
         return tuple(groups)

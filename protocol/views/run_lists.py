@@ -15,7 +15,7 @@ from .base import View
 from .runs import RunView
 
 PAGE = 50  # runs on a page
-MOST = 500  # maximum number of runs in one answer
+MAX_RUNS = 500  # maximum number of runs in one answer
 METRIC = "metric."  # before the name of a metric: its newest value
 BEST = "best."  # before the name of a metric: its best value
 
@@ -59,7 +59,7 @@ class RunQuery(BaseModel):
     sort: Sort = "-created"
     after: str = Field(default="", max_length=400)
     before: str = Field(default="", max_length=400)
-    limit: int = Field(default=PAGE, ge=1, le=MOST)
+    limit: int = Field(default=PAGE, ge=1, le=MAX_RUNS)
 
 
 class RunPage(View):
@@ -83,7 +83,7 @@ def cursor(key: str | float, run: str) -> str:
     return base64.urlsafe_b64encode(position).decode().rstrip("=")
 
 
-def place(cursor: str, kind: type[SortKey]) -> tuple[SortKey, str]:
+def decode_cursor(cursor: str, kind: type[SortKey]) -> tuple[SortKey, str]:
     """Decode a cursor into its sort key, of the type `kind`, and its run's id. Raise BadRequest if it is invalid."""
     padded = cursor + "=" * (-len(cursor) % 4)
     try:

@@ -6,7 +6,7 @@ from pydantic import Field
 
 from .base import View
 
-NAMED = 50  # maximum number of sites that a request names; the others are only counted
+MAX_NAMED_SITES = 50  # maximum number of sites that a request names; the others are only counted
 
 
 class RunRequest(View):
@@ -21,5 +21,5 @@ class RunRequest(View):
     description: str = Field(default="", max_length=2000)
     tags: tuple[str, ...] = Field(default=(), max_length=20)
     rounds: int = Field(default=0, ge=0, le=1_000_000)
-    sites: tuple[str, ...] = Field(default=(), max_length=NAMED)
+    sites: tuple[str, ...] = Field(default=(), max_length=MAX_NAMED_SITES)
     site_count: int = Field(default=0, ge=0)

@@ -46,14 +46,14 @@ class PlainStepper:
     def begin(self) -> None:
         """Reset the optimizer's state and the number of steps for the next client."""
         self._stepper.optimizer.state.clear()
-        self._stepper.taken = 0
+        self._stepper.steps_taken = 0
         self._sgd_steps = 0
         self._momentum_buffers: list[Tensor | None] = [None] * len(self._parameters)
 
     @property
     def taken(self) -> int:
         """The number of steps that the current client has taken."""
-        return self._stepper.taken + self._sgd_steps
+        return self._stepper.steps_taken + self._sgd_steps
         return self._inner.taken + self._own
 
     def backward(self, loss: Tensor, scale: float) -> None:

@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
 
-from ..federation import Federation, numbered
+from ..federation import Federation, numbered_client_names
 from ..partitioning import Array, Partition, by_group
 from .arrays import (
     Loss,
@@ -114,7 +114,7 @@ def _client_loaders(source: Any, by: str | Partition | None, split: str) -> dict
             f"a {type(source).__name__} is not a data set, a partitioner, or a mapping or sequence of data "
             "sets; load a streamed data set first"
         )
-    return {name: partial(source.__getitem__, number) for number, name in enumerate(numbered(len(source)))}
+    return {name: partial(source.__getitem__, number) for number, name in enumerate(numbered_client_names(len(source)))}
 
 
 def _flower_loaders(source: Any, split: str) -> dict[str, Callable[[], Any]]:
@@ -132,7 +132,11 @@ def _flower_loaders(source: Any, split: str) -> dict[str, Callable[[], Any]]:
     # Clients are named after the values of the column that divides the data, if there is one.
     count = int(partitioner.num_partitions)
     natural_ids = getattr(partitioner, "partition_id_to_natural_id", None)
-    names = to_client_names([natural_ids[number] for number in range(count)]) if natural_ids else numbered(count)
+    names = (
+        to_client_names([natural_ids[number] for number in range(count)])
+        if natural_ids
+        else numbered_client_names(count)
+    )
     return {name: partial(load, number) for number, name in enumerate(names)}
 
 

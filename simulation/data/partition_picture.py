@@ -9,7 +9,7 @@ import numpy as np
 
 from ..partitioning import Partition
 
-MOST = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
+MAX_BARS = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
 MAX_COLOURS = 12  # classes with their own colour; the others share the last one
 
 # Sizes in pixels
@@ -31,13 +31,13 @@ STYLE = """text{font:12px system-ui,sans-serif;fill:#1c2b2d}.dim{fill:#5d6f72}.b
 def picture(partition: Partition, labels: Any = None) -> str:
     """Return a complete SVG file, in the reader's light or dark theme, with one bar for each client's examples.
 
-    With `labels`, one for each example, the bars are divided by class. Of more than `MOST` clients, some are selected
-    evenly from the smallest to the largest.
+    With `labels`, one for each example, the bars are divided by class. Of more than `MAX_BARS` clients, some are
+    selected evenly from the smallest to the largest.
     """
     sizes = partition.sizes
     clients = np.arange(len(partition))
-    if len(clients) > MOST:
-        ranks = np.linspace(0, len(clients) - 1, MOST).round().astype(int)
+    if len(clients) > MAX_BARS:
+        ranks = np.linspace(0, len(clients) - 1, MAX_BARS).round().astype(int)
         clients = np.argsort(sizes, kind="stable")[ranks]
 
     # K = clients, C = classes. Without labels, there is a single unnamed class.
@@ -81,8 +81,8 @@ def picture(partition: Partition, labels: Any = None) -> str:
 def _summarize(partition: Partition) -> str:
     facts = partition.facts()
     summary = f"{partition.described}: {facts['smallest']:.0f} to {facts['largest']:.0f} examples each"
-    if len(partition) > MOST:
-        summary += f"; {MOST} of the clients are shown"
+    if len(partition) > MAX_BARS:
+        summary += f"; {MAX_BARS} of the clients are shown"
     return summary
 
 

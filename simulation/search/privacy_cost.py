@@ -19,7 +19,7 @@ ADAPTIVE = "later trials were chosen by what earlier ones gave; each trial's own
 Spent = Mapping[str, tuple[PrivacyEvent, ...]]  # privacy events by the name of their ledger
 
 
-def joined(events: tuple[PrivacyEvent, ...]) -> tuple[PrivacyEvent, ...]:
+def merge_equal_events(events: tuple[PrivacyEvent, ...]) -> tuple[PrivacyEvent, ...]:
     """Return the same events, with equal ones merged into one with their total count."""
     counts: Counter[PrivacyEvent] = Counter()
     for event in events:
@@ -32,7 +32,7 @@ def combine_ledgers(*trials: Spent) -> dict[str, tuple[PrivacyEvent, ...]]:
     combined: dict[str, tuple[PrivacyEvent, ...]] = {}
     for ledger in sorted({ledger for trial in trials for ledger in trial}):
         events = tuple(event for trial in trials for event in trial.get(ledger, ()))
-        combined[ledger] = joined(events)
+        combined[ledger] = merge_equal_events(events)
     return combined
 
 
@@ -53,7 +53,7 @@ def epsilons(recipe: Recipe, spent: Spent) -> dict[str, Epsilon]:
 
 def spent_to_json(spent: Spent) -> dict[str, Any]:
     """Return ledgers as JSON values."""
-    return {ledger: [event.to_json() for event in joined(events)] for ledger, events in spent.items()}
+    return {ledger: [event.to_json() for event in merge_equal_events(events)] for ledger, events in spent.items()}
 
 
 def read_spent(attributes: Mapping[str, Any]) -> Spent:

@@ -145,13 +145,13 @@ class RunningTrial:
 
     def spend(self, spent: Spent) -> None:
         """Store the total privacy cost of this trial so far."""
-        self.keep("spent", spent_to_json(spent))
+        self.set_attribute("spent", spent_to_json(spent))
 
-    def keep(self, name: str, value: Any) -> None:
+    def set_attribute(self, name: str, value: Any) -> None:
         """Store a JSON value with the trial."""
         self._trial.set_user_attr(name, value)
 
-    def kept(self, name: str) -> Any:
+    def get_attribute(self, name: str) -> Any:
         """Return the value that is stored under this name, or None."""
         return self._trial.user_attrs.get(name)
 
@@ -293,7 +293,7 @@ def _run_trial(
         if not math.isfinite(value):
             raise OperatorError(f"{metric} is not finite")
         state = states.COMPLETE
-        running_trial.keep("version", recipe.rounds)
+        running_trial.set_attribute("version", recipe.rounds)
     except Pruned as pruned:
         reason = str(pruned)
     except (Unavailable, NotAuthenticated, NotAllowed):

@@ -12,7 +12,7 @@ from itertools import product
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.export import safe
+from murmur.protocol.export import escape_cell
 from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
 from murmur.protocol.recipe import parse_recipe
 from murmur.web.curves import curves
@@ -64,7 +64,7 @@ def grid(varied: Mapping[str, Sequence[Value]]) -> list[dict[str, Value]]:
     return [dict(zip(varied, chosen, strict=True)) for chosen in product(*varied.values())]
 
 
-def ranked(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
+def rank_trials(trials: Sequence[SweepResult], metric: str) -> list[SweepResult]:
     """Return the trials from the best to the worst final value of a metric. Those without a finite value are last.
 
     `metric` is "name", "name:min" or "name:max". Without a suffix, the recipe or the name decides the direction.
@@ -132,7 +132,7 @@ def _to_csv(table: list[list[Any]]) -> str:
     output = io.StringIO()
     writer = csv.writer(output, lineterminator="\n")
     for row in table:
-        writer.writerow([safe(cell) if isinstance(cell, str) else cell for cell in row])
+        writer.writerow([escape_cell(cell) if isinstance(cell, str) else cell for cell in row])
     return output.getvalue()
 
 

@@ -16,7 +16,7 @@ from statistics import NormalDist
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
-from murmur.tables.grid import loose
+from murmur.tables.grid import loosen_name
 from murmur.tables.read import read_table
 
 from .settings import DAY_H, World
@@ -38,7 +38,7 @@ class Device:
     windows: Windows = ((0.0, DAY_H * HOUR_S),)
     period_s: float = DAY_H * HOUR_S
 
-    def until(self, at_s: float) -> float:
+    def online_until(self, at_s: float) -> float:
         """Return until when the device stays online from `at_s` on: infinity if always, `at_s` if it is offline."""
         for begin, length in self.windows:
             if length >= self.period_s:
@@ -154,8 +154,8 @@ def read_trace(path: Path, period_h: float = DAY_H) -> list[dict[str, str]]:
         OperatorError: If a column is unknown or a value is invalid. The message names the file and the row.
     """
     table = read_table(path)
-    standard_names = {loose(name): name for name in COLUMNS}  # headers may be spelled loosely
-    columns = {standard_names.get(loose(name), name): cells for name, cells in table.columns.items()}
+    standard_names = {loosen_name(name): name for name in COLUMNS}  # headers may be spelled loosely
+    columns = {standard_names.get(loosen_name(name), name): cells for name, cells in table.columns.items()}
     if unknown := ", ".join(sorted(set(columns) - set(COLUMNS))):
         raise OperatorError(f"{path} has {unknown}: a trace has the columns {', '.join(COLUMNS)}, or some of them")
 

@@ -7,7 +7,7 @@ from html import escape
 from itertools import pairwise
 
 from murmur.web.svg import Point, Series, line
-from murmur.web.text.labels import many, number, took
+from murmur.web.text.labels import format_duration, many, number
 
 from ..history import History
 from .client_timing import ClientTiming
@@ -63,9 +63,8 @@ def picture(history: History) -> str:
 
 def _summarize(timeline: Timeline) -> str:
     rounds = len(timeline.versions_s) - 1
-    return (
-        f"{many(rounds, 'round')} of {many(len(timeline.devices), 'client')} in {took(timeline.seconds)} of the world"
-    )
+    duration = format_duration(timeline.seconds)
+    return f"{many(rounds, 'round')} of {many(len(timeline.devices), 'client')} in {duration} of the world"
 
 
 def _chart_metric(history: History) -> str:
@@ -138,7 +137,8 @@ def _draw_first_attempts(timeline: Timeline, clients: Sequence[str], top: int) -
         if x - last_label_x > TIME_LABEL_WIDTH:
             last_label_x = x
             elements.append(
-                f'<text class="dim" x="{x:.1f}" y="{bottom + 14}" text-anchor="end">{took(attempt.ends_s)}</text>'
+                f'<text class="dim" x="{x:.1f}" y="{bottom + 14}" text-anchor="end">'
+                f"{format_duration(attempt.ends_s)}</text>"
             )
 
     # Each client's name, then its bars.
@@ -169,7 +169,7 @@ def _draw_bar(n: int, timing: ClientTiming, outcome: str, y: int, x_of: Callable
         width = max(x_of(end_s) - x, 0.4)  # even the shortest phase is visible
         rectangles += f'<rect class="{css_class}" x="{x:.1f}" y="{y}" width="{width:.1f}" height="{BAR_HEIGHT}"/>'
 
-    tooltip = f"{timing.client}, round {n}: {outcome}, {took(timing.ends_s - timing.begins_s)}"
+    tooltip = f"{timing.client}, round {n}: {outcome}, {format_duration(timing.ends_s - timing.begins_s)}"
     return f"<g>{rectangles}<title>{escape(tooltip)}</title></g>"
 
 

@@ -16,7 +16,7 @@ from murmur.aggregation.selection import select
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 
-from .client_timing import ClientTiming, Load, play
+from .client_timing import ClientTiming, Load, simulate_client_timing
 from .devices import HOUR_S, TOLERANCE_S, Devices
 from .settings import Buffered, World
 
@@ -30,7 +30,7 @@ class Plan:
 
     Attributes:
         asked: The selected clients, in the order of their ids.
-        heard: The timings of the clients whose updates create version n.
+        counted: The timings of the clients whose updates create version n.
         timings: All client work that ended in this attempt, including that of late and lost clients.
         reason: Why the attempt creates no version; empty if it does.
     """
@@ -40,26 +40,26 @@ class Plan:
     begins_s: float
     ends_s: float
     asked: tuple[str, ...]
-    heard: tuple[ClientTiming, ...]
+    counted: tuple[ClientTiming, ...]
     timings: tuple[ClientTiming, ...]
     reason: str = ""
 
     @property
     def cohort(self) -> tuple[str, ...]:
         """The clients whose updates count, in the order of ids."""
-        return tuple(sorted({timing.client for timing in self.heard}))
+        return tuple(sorted({timing.client for timing in self.counted}))
 
     @property
     def partial(self) -> dict[str, int]:
         """The amount of work of those clients that completed only part of it."""
-        return {timing.client: timing.units for timing in self.heard if timing.partial}
+        return {timing.client: timing.units for timing in self.counted if timing.partial}
 
     @property
     def by_version(self) -> dict[int, tuple[str, ...]]:
         """The clients whose updates count, by the version that they trained from, oldest first."""
         clients_by_version: dict[int, tuple[str, ...]] = {}
-        for version in sorted({timing.version for timing in self.heard}):
-            clients = [timing.client for timing in self.heard if timing.version == version]
+        for version in sorted({timing.version for timing in self.counted}):
+            clients = [timing.client for timing in self.counted if timing.version == version]
             clients_by_version[version] = tuple(sorted(clients))
         return clients_by_version
 
@@ -129,7 +129,7 @@ class _Synchronous:
             begins_s=begins_s,
             ends_s=ends_s,
             asked=selected,
-            heard=tuple(delivered),
+            counted=tuple(delivered),
             timings=tuple(timings),
             reason=reason,
         )
@@ -162,7 +162,7 @@ class _Synchronous:
         """
         world = self._world
         deliver_by_s = begins_s + world.deadline_s if world.deadline_s and self._keeps_partial else math.inf
-        return play(
+        return simulate_client_timing(
             world,
             self._devices[client],
             self._loads(client),
@@ -271,7 +271,7 @@ class _Asynchronous:
             begins_s=begins_s,
             ends_s=self._now_s,
             asked=tuple(sorted({timing.client for timing in timings})),
-            heard=tuple(buffer),
+            counted=tuple(buffer),
             timings=tuple(timings),
             reason=reason,
         )
@@ -314,7 +314,7 @@ class _Asynchronous:
         rng = random.Random(f"{self._recipe.seed}/world/begin/{self._started_jobs}")
         for client in sorted(rng.sample(idle, min(free_slots, len(idle)))):
             self._started_jobs += 1
-            timing = play(
+            timing = simulate_client_timing(
                 self._world,
                 self._devices[client],
                 self._loads(client),

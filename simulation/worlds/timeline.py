@@ -76,7 +76,7 @@ class Timeline:
         `reason` says why it failed, if the plan does not. In a failed attempt, no update counts.
         """
         reason = reason or plan.reason
-        counted = set[ClientTiming]() if reason else set(plan.heard)
+        counted = set[ClientTiming]() if reason else set(plan.counted)
         if not self.attempts:
             self.began_s = plan.begins_s
         self.newest = plan
@@ -127,7 +127,7 @@ class Timeline:
         attempts = [attempt for attempt in self.attempts[-plan.attempt :] if attempt.n == plan.n]
 
         # Clients whose updates don't count come first. So if a client worked twice, its counted update prevails.
-        counted = set(plan.heard)
+        counted = set(plan.counted)
         clients: dict[str, list[Any]] = {}
         for timing in sorted(plan.timings, key=lambda timing: timing in counted):
             _, up_bytes = timing.bytes_at(plan.ends_s)

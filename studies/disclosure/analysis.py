@@ -50,7 +50,7 @@ from murmur.protocol.studies import ENOUGH_PEOPLE, FEWEST_SITES, MOST_COUNTS, MO
 from murmur.protocol.study_results import Result
 from murmur.studies.design import Array
 from murmur.studies.disclosure.memory import PEOPLE, Memory, Snapshot, members
-from murmur.studies.result import read_dictionary, written
+from murmur.studies.result import read_dictionary, result_tensors
 from murmur.studies.site import StudyTable
 from murmur.tables.study import Study
 
@@ -177,7 +177,7 @@ class Analysis(Algorithm, ABC):
     weighting = "sum"
 
     @property
-    def about(self) -> Study:
+    def parsed_dictionary(self) -> Study:
         """The parsed `dictionary`."""
         return read_dictionary(self.dictionary)
 
@@ -222,7 +222,7 @@ class Analysis(Algorithm, ABC):
 
     def blank(self) -> SiteData:
         """Return a table without rows, from which the server learns the names and numbers of row sets and cells."""
-        columns = dict.fromkeys(self.about.columns, np.zeros(0))
+        columns = dict.fromkeys(self.parsed_dictionary.columns, np.zeros(0))
         no_rows = SiteData(columns, people=np.zeros(0, np.int64))
         return self._with_row_sets(no_rows, verdict={}, memory=None)
 
@@ -364,7 +364,7 @@ class Analysis(Algorithm, ABC):
         warnings = {name: True for name, flag in flags.items() if flag.any()}
         fields = {"min_people": limit_of(server.model)} | warnings
 
-        server.model |= written(result.model_copy(update=fields))
+        server.model |= result_tensors(result.model_copy(update=fields))
         server.model[PUBLISHED] = torch.zeros(0)
         server.state.clear()
 
@@ -381,7 +381,7 @@ class Analysis(Algorithm, ABC):
             raise OperatorError(f"the run's limit is below this site's of {table.min_people} people").without_data()
 
         renew = bool(verdict["renew"]) if verdict else None
-        snapshot, columns, changed_people = table.rows(self.about, self.study, self.release, renew=renew)
+        snapshot, columns, changed_people = table.rows(self.parsed_dictionary, self.study, self.release, renew=renew)
         all_rows = SiteData(columns, snapshot[PEOPLE], seed=crc32(client.encode()))
         data = self._with_row_sets(all_rows, verdict, table.memory)
 

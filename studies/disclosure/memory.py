@@ -42,7 +42,7 @@ class Memory:
             self._write("secret", secrets.token_bytes(32))
         self._secret = (folder / "secret").read_bytes()
 
-    def frozen(self) -> Snapshot:
+    def frozen_table(self) -> Snapshot:
         """Return the frozen table, which is empty before the first analysis."""
         path = self._folder / "rows.npz"
         if not path.exists():

@@ -98,7 +98,7 @@ class Variable:
         return np.where(np.isfinite(values), values, np.nan)
 
 
-def variable(text: str, study: Study) -> Variable:
+def parse_variable(text: str, study: Study) -> Variable:
     """Return the variable for a column's name or an expression, or raise OperatorError."""
     node = Node("name", text) if text in study.columns else read(text)
     return variable_of(node, study)

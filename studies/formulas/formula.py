@@ -24,7 +24,7 @@ class Formula:
     Attributes:
         outcome: The left side, or the event of `Surv`.
         effects: The right side without the intercept: main effects first, then interactions by their order.
-        constant: Whether the model has an intercept.
+        has_intercept: Whether the model has an intercept.
         offsets: The variables that enter with a fixed coefficient of 1.
         knots: The knots of each variable that is a spline, by its name.
         time: The follow-up time of `Surv`.
@@ -33,7 +33,7 @@ class Formula:
 
     outcome: Variable
     effects: tuple[Effect, ...]
-    constant: bool = True
+    has_intercept: bool = True
     offsets: tuple[Variable, ...] = ()
     knots: dict[str, list[float]] = field(default_factory=dict[str, list[float]])
     time: Variable | None = None
@@ -45,14 +45,14 @@ class Formula:
         return tuple(dict.fromkeys(variable for effect in self.effects for variable in effect))
 
     @property
-    def everything(self) -> tuple[Variable, ...]:
+    def all_variables(self) -> tuple[Variable, ...]:
         """All variables that a complete row has, the outcome last."""
         return tuple(filter(None, (*self.variables, *self.offsets, self.entry, self.time, self.outcome)))
 
     @property
     def columns(self) -> tuple[str, ...]:
         """The study's columns that the formula needs, each once."""
-        return tuple(dict.fromkeys(name for variable in self.everything for name in variable.columns))
+        return tuple(dict.fromkeys(name for variable in self.all_variables for name in variable.columns))
 
 
 def parse_formula(text: str, study: Study) -> Formula:
@@ -81,7 +81,7 @@ def parse_formula(text: str, study: Study) -> Formula:
     formula = Formula(
         outcome=outcome,
         effects=tuple(effects),
-        constant=expansion.constant,
+        has_intercept=expansion.constant,
         offsets=tuple(expansion.offsets),
         knots=expansion.knots,
         time=time,

@@ -26,7 +26,7 @@ class Filtered(Analysis):
 
     where: str = ""
 
-    def selected(self, data: SiteData) -> Array:
+    def selected_rows(self, data: SiteData) -> Array:
         """Return the (N,) mask of the rows that meet the filter."""
         return self._rows_after_each_condition(data)[-1]
 
@@ -72,7 +72,7 @@ class Filtered(Analysis):
             fewest_people = max(people.max(), people.sum() - counts.repeated)  # a person can be in several cells
             reveals_small_group = fewest_people < counts.limit
 
-        exclusions = zip(conditions(self.where, self.about), excluded_rows, strict=True)
+        exclusions = zip(conditions(self.where, self.parsed_dictionary), excluded_rows, strict=True)
         server.state["selection"] = {
             "where": self.where,
             "screened": None if reveals_small_group else int(census.rows[EVERYONE].rows),
@@ -83,7 +83,7 @@ class Filtered(Analysis):
     def _rows_after_each_condition(self, data: SiteData) -> list[Array]:
         """Return (N,) masks: all rows, then those that remain after each of the filter's conditions in turn."""
         masks = [data.known()]
-        for condition in conditions(self.where, self.about):
+        for condition in conditions(self.where, self.parsed_dictionary):
             is_met = condition.values(data.columns) == 1
             masks.append(masks[-1] & is_met)
         return masks

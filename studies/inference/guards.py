@@ -194,7 +194,7 @@ def _variable_cells(design: Design, data: SiteData, complete_rows: Array) -> Cel
 
 def _category_cells(design: Design, data: SiteData, groups: Groups) -> Cells:
     """Return the cells "categories", "apart" and "varied" of each categorical variable or interaction."""
-    outcome = design.outcome.of(data.columns, len(data.people))
+    outcome = design.outcome.scaled_values(data.columns, len(data.people))
     outcome_data = replace(data, columns={"outcome": outcome})
 
     masks: Cells = {}
@@ -306,12 +306,12 @@ def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Arra
     for term in design.terms:
         is_product_or_piece = len(term.factors) > 1 or any(factor.piece for factor in term.factors)
         if is_product_or_piece and not term.categorical:
-            yield term.name, term.of(data.columns, len(data.people))
+            yield term.name, term.scaled_values(data.columns, len(data.people))
 
 
 def _outcome_masks(design: Design, data: SiteData) -> list[Array]:
     """Return the rows with an event, and for a binary outcome also those without. A linear regression has neither."""
-    events = design.outcome.of(data.columns, len(data.people)) > 0
+    events = design.outcome.scaled_values(data.columns, len(data.people)) > 0
     if design.family.gaussian:
         return []
     return [events, ~events] if design.binary else [events]

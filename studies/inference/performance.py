@@ -17,7 +17,7 @@ from murmur import Sent, Tensors
 from murmur.protocol.evaluation import curves
 from murmur.protocol.evaluation.curves import EXAMPLES, RISK_SUM, Array
 from murmur.protocol.fit_checks import Performance
-from murmur.studies.report import NORMAL_REACH
+from murmur.studies.report import NORMAL_CRITICAL_VALUE
 
 # N = rows, V = distinct risks
 
@@ -99,7 +99,7 @@ def performance(total: Tensors, limit: int) -> Performance:
         calibration = curves.calibration(total["tenths"].numpy(), limit) if "tenths" in total else []
         auc_error = 0.0
 
-    margin = NORMAL_REACH * variance**0.5
+    margin = NORMAL_CRITICAL_VALUE * variance**0.5
     return Performance(
         auc=auc,
         auc_low=max(0.0, auc - margin),

@@ -22,7 +22,7 @@ from murmur.studies.estimable import DISTINCT
 from murmur.studies.families import Family
 from murmur.studies.likelihood import Sample
 from murmur.studies.newton import MOST_STEPS, Newton, Verdict
-from murmur.studies.report import NORMAL_REACH, chi2_p
+from murmur.studies.report import NORMAL_CRITICAL_VALUE, chi2_p
 
 from .covariance import sandwich_meat
 
@@ -126,8 +126,8 @@ def heterogeneity(
                 fixed_error=fixed_error,
                 random=random_mean,
                 random_error=random_error,
-                low=random_mean - NORMAL_REACH * random_error,
-                high=random_mean + NORMAL_REACH * random_error,
+                low=random_mean - NORMAL_CRITICAL_VALUE * random_error,
+                high=random_mean + NORMAL_CRITICAL_VALUE * random_error,
             )
         )
     return results
@@ -159,13 +159,13 @@ def _fit_alone(family: Family, rows: Sample, terms: list[int], clusters: Tensor 
         if verdict is Verdict.INFINITE:
             return None
 
-        coefficients[terms] = newton.weights
+        coefficients[terms] = newton.coefficients
         if verdict is Verdict.CONVERGED:
             inverse = torch.linalg.inv(likelihood.information)
             if clusters is None:
-                return newton.weights, inverse.diagonal() * dispersion
+                return newton.coefficients, inverse.diagonal() * dispersion
             meat = sandwich_meat(evaluation.scores[:, terms], clusters)
-            return newton.weights, (inverse @ meat @ inverse).diagonal()
+            return newton.coefficients, (inverse @ meat @ inverse).diagonal()
     return None
 
 

@@ -13,7 +13,7 @@ def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
     """Return a file's text, without a byte order mark, and the name of its encoding.
 
     Args:
-        data: The file's bytes.
+        content: The file's bytes.
         encoding: The encoding to use. If it is empty, it is detected from the bytes.
 
     Raises:

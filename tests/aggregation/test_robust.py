@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from murmur.aggregation import robust
-from murmur.aggregation.robust import combined, combined_groups, cut_of, krum, write_group_mean
+from murmur.aggregation.robust import combine_groups, combine_updates, krum, trim_count, write_group_mean
 from murmur.aggregation.weighted_sum import Contribution
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.recipe_rounds import Strategy
@@ -58,7 +58,7 @@ def by_column(rows: list[Any], rule: Callable[[list[Any]], Any]) -> np.ndarray[A
 def test_the_median_is_the_middle_value_of_each_coordinate(tmp_path: Path) -> None:
     values = [([1.0, -5.0], 3), ([2.0, 9.0], 4), ([900.0, 1.0], -70)]
     given = cohort(tmp_path, UPDATE, [{"w": w, "steps": steps} for w, steps in values])
-    found = combined(given, UPDATE, Strategy(combine="median"))
+    found = combine_updates(given, UPDATE, Strategy(combine="median"))
     assert (found["w"].tolist(), int(found["steps"])) == ([2.0, 1.0], 3)
     assert (found["w"].dtype, found["steps"].dtype, found["steps"].shape) == (np.float64, np.int64, ())
 
@@ -66,23 +66,23 @@ def test_the_median_is_the_middle_value_of_each_coordinate(tmp_path: Path) -> No
 def test_the_trimmed_mean_cuts_the_ends_of_each_coordinate(tmp_path: Path) -> None:
     values = [([1.0, 2.0], 0), ([2.0, 4.0], 1), ([4.0, -8.0], 2), ([1e9, 6.0], 2), ([-1e9, 1e9], 900)]
     given = cohort(tmp_path, UPDATE, [{"w": w, "steps": steps} for w, steps in values])
-    found = combined(given, UPDATE, Strategy(combine="trimmed_mean", trim=0.2))
+    found = combine_updates(given, UPDATE, Strategy(combine="trimmed_mean", trim=0.2))
     np.testing.assert_allclose(found["w"], [7 / 3, 4.0], rtol=1e-15)  # 1 2 4 of five, and 2 4 6
     assert int(found["steps"]) == 2  # (1 + 2 + 2) / 3 = 1.67
 
 
 @pytest.mark.parametrize(("count", "share", "cut"), [(15, 0.2, 3), (5, 0.1, 1), (30, 0.1, 3), (3, 0.4, 1), (6, 0.4, 2)])
 def test_the_share_is_rounded_up_and_leaves_a_value(count: int, share: float, cut: int) -> None:
-    assert cut_of(count, share) == cut
+    assert trim_count(count, share) == cut
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 8, 15])
 def test_the_rules_are_numpys_on_whole_arrays(tmp_path: Path, count: int) -> None:
     updates = drawn(seeded(), count)
     given = cohort(tmp_path, MIXED, updates)
-    middle = combined(given, MIXED, Strategy(combine="median"))
-    trimmed = combined(given, MIXED, Strategy(combine="trimmed_mean", trim=0.2))
-    cut = cut_of(count, 0.2)
+    middle = combine_updates(given, MIXED, Strategy(combine="median"))
+    trimmed = combine_updates(given, MIXED, Strategy(combine="trimmed_mean", trim=0.2))
+    cut = trim_count(count, 0.2)
     for name in ("big", "wide"):
         rows = [u[name].astype(np.float64) for u in updates]
         assert np.array_equal(middle[name], np.median(rows, axis=0))
@@ -103,11 +103,11 @@ def test_a_rule_is_bit_identical_for_any_order_and_part_size(
     rng = seeded()
     given = cohort(tmp_path, MIXED, drawn(rng, 9))
     strategy = Strategy(combine=combine, byzantine=2, selected=3)
-    first = combined(given, MIXED, strategy)
+    first = combine_updates(given, MIXED, strategy)
     for values in (9, 27, 9 * 50):
-        monkeypatch.setattr(robust, "VALUES", values)
+        monkeypatch.setattr(robust, "MAX_STACKED_VALUES", values)
         mixed = [given[i] for i in rng.permutation(len(given))]
-        found = combined(mixed, MIXED, strategy)
+        found = combine_updates(mixed, MIXED, strategy)
         assert all(found[t.name].tobytes() == first[t.name].tobytes() for t in MIXED.tensors)
 
 
@@ -127,20 +127,22 @@ def test_krum_selects_as_the_paper_does(tmp_path: Path, count: int, f: int, m: i
     given = cohort(tmp_path, UPDATE, updates)
     oracle = sorted(closest([u["w"].astype(np.float64) for u in updates], f)[:m])
     assert [given.index(c) for c in krum(given, UPDATE, byzantine=f, selected=m)] == oracle
-    found = combined(given, UPDATE, Strategy(combine="krum", byzantine=f, selected=m))
+    found = combine_updates(given, UPDATE, Strategy(combine="krum", byzantine=f, selected=m))
     np.testing.assert_allclose(found["w"], np.mean([updates[i]["w"] for i in oracle], axis=0, dtype=np.float64))
 
 
 def test_of_updates_that_lie_as_close_krum_takes_the_first_by_id(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [1.0, 1.0], "steps": 0}] * 4)
-    assert krum(given[::-1], UPDATE, byzantine=0) == [given[3]]  # in the given order; `combined` sorts them first
-    assert combined(given[::-1], UPDATE, Strategy(combine="krum"))["w"].tolist() == [1.0, 1.0]
+    assert krum(given[::-1], UPDATE, byzantine=0) == [
+        given[3]
+    ]  # in the given order; `combine_updates` sorts them first
+    assert combine_updates(given[::-1], UPDATE, Strategy(combine="krum"))["w"].tolist() == [1.0, 1.0]
 
 
 def test_krum_needs_three_more_than_twice_the_poisoned(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [1.0, 1.0], "steps": 0}] * 6)
     with pytest.raises(BadUpdate, match="there are 6 updates, and Krum needs 7"):
-        combined(given, UPDATE, Strategy(combine="krum", byzantine=2))
+        combine_updates(given, UPDATE, Strategy(combine="krum", byzantine=2))
 
 
 @pytest.mark.parametrize("combine", ["median", "trimmed_mean", "krum"])
@@ -149,33 +151,33 @@ def test_two_poisoned_of_nine_stay_within_the_honest_range_and_ruin_the_mean(tmp
     honest = [rng.standard_normal(2).astype(np.float32) for _ in range(7)]
     poisoned = [np.float32([1e6, -1e6]), np.float32([1e6, 1e6])]
     given = cohort(tmp_path, UPDATE, [{"w": w, "steps": 1} for w in (*honest, *poisoned)])
-    found = combined(given, UPDATE, Strategy(combine=combine, trim=0.2, byzantine=2))["w"]
+    found = combine_updates(given, UPDATE, Strategy(combine=combine, trim=0.2, byzantine=2))["w"]
     assert np.all(found >= np.min(honest, axis=0)) and np.all(found <= np.max(honest, axis=0))
-    assert np.abs(combined(given, UPDATE, Strategy())["w"]).max() > 1e4
+    assert np.abs(combine_updates(given, UPDATE, Strategy())["w"]).max() > 1e4
 
 
 def test_a_weight_buys_nothing_and_a_weight_of_zero_is_not_a_vote(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [k, k], "steps": k} for k in (1, 2, 3, 90)])
     greedy = [*given[:3], Contribution(client="d", path=given[3].path, weight=1e6)]
-    assert combined(greedy, UPDATE, Strategy(combine="median"))["w"].tolist() == [2.5, 2.5]
+    assert combine_updates(greedy, UPDATE, Strategy(combine="median"))["w"].tolist() == [2.5, 2.5]
     silent = [*given[:3], Contribution(client="d", path=given[3].path, weight=0)]
-    assert combined(silent, UPDATE, Strategy(combine="median"))["w"].tolist() == [2.0, 2.0]
+    assert combine_updates(silent, UPDATE, Strategy(combine="median"))["w"].tolist() == [2.0, 2.0]
     with pytest.raises(ValueError, match="nothing to combine"):
-        combined([silent[3]], UPDATE, Strategy(combine="median"))
+        combine_updates([silent[3]], UPDATE, Strategy(combine="median"))
 
 
 def test_narrow_updates_are_widened_first(tmp_path: Path) -> None:
     layout = Layout((TensorSpec("w", "BF16", (1,)),))
     bits = [0x3F80, 0x4000, 0x4080]  # 1, 2, 4
     given = cohort(tmp_path, layout, [{"w": np.array([b], np.uint16)} for b in bits])
-    assert combined(given, layout, Strategy(combine="median"))["w"].tolist() == [2.0]
+    assert combine_updates(given, layout, Strategy(combine="median"))["w"].tolist() == [2.0]
 
 
 def test_an_update_of_another_layout_is_refused(tmp_path: Path) -> None:
     given = cohort(tmp_path, UPDATE, [{"w": [1.0, 1.0], "steps": 0}] * 3)
     given[1].path.write_bytes(b"short")
     with pytest.raises(BadUpdate):
-        combined(given, UPDATE, Strategy(combine="median"))
+        combine_updates(given, UPDATE, Strategy(combine="median"))
 
 
 def test_groups_means_count_alike_and_keep_their_float64(tmp_path: Path) -> None:
@@ -183,16 +185,16 @@ def test_groups_means_count_alike_and_keep_their_float64(tmp_path: Path) -> None
     for n, value in {1: 0.1, 2: 1 / 3, 10: 7.0}.items():
         means[n] = tmp_path / str(n)
         write_group_mean(means[n], {"w": np.full(2, value), "steps": np.int64(n)}, UPDATE)
-    found = combined_groups(means, UPDATE, Strategy(combine="median"))
+    found = combine_groups(means, UPDATE, Strategy(combine="median"))
     assert (found["w"].tolist(), int(found["steps"])) == ([1 / 3, 1 / 3], 2)
 
 
 def test_memory_is_that_of_a_model_and_a_part_of_each_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robust, "VALUES", 20 * 1000)
+    monkeypatch.setattr(robust, "MAX_STACKED_VALUES", 20 * 1000)
     layout = Layout((TensorSpec("w", "F32", (100_000,)),))
     given = cohort(tmp_path, layout, [{"w": np.full(100_000, k, np.float32)} for k in range(20)])
     tracemalloc.start()
-    found = combined(given, layout, Strategy(combine="median"))
+    found = combine_updates(given, layout, Strategy(combine="median"))
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert found["w"][0] == 9.5

@@ -88,7 +88,7 @@ def test_the_sum_over_blocks_of_files_is_bit_identical_to_one_by_one(tmp_path: P
     seed = random.randrange(1 << 30)
     print("seed", seed)
     rng = np.random.default_rng(seed)
-    clients = 2 * weighted_sum.TOGETHER + 3
+    clients = 2 * weighted_sum.FILES_PER_BATCH + 3
     cohort, slow, total = [], np.zeros(2), 0.0
     for i in range(clients):
         values, weight = rng.standard_normal(2).astype(np.float32), float(rng.integers(1, 1000)) / 7

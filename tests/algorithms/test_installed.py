@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.aggregation.algorithm.installed import PAGES, digest, installed, make
+from murmur.aggregation.algorithm.installed import INCLUDED_ALGORITHMS, digest, installed, make
 from murmur.aggregation.algorithm.revisions import REVISIONS
 from murmur.clients.settings import parse_settings
 from murmur.protocol.encoding import sha256_hex
@@ -19,7 +19,7 @@ SOURCE = "from murmur import Algorithm\n\nclass Mine(Algorithm):\n    rate: floa
 def test_included_algorithms_are_installed_and_a_file_of_the_same_name_replaces_one() -> None:
     assert {"fedavg", "feddyn", "power_of_choice"} <= installed({}).keys()
     assert installed({"feddyn": "/mine/feddyn.py"})["feddyn"] == "/mine/feddyn.py"
-    assert installed({})["feddyn"] == str(PAGES / "feddyn.py")
+    assert installed({})["feddyn"] == str(INCLUDED_ALGORITHMS / "feddyn.py")
 
 
 def test_a_file_gives_its_algorithm_with_options_of_the_right_type(tmp_path: Path) -> None:
@@ -67,13 +67,18 @@ def test_another_file_than_the_runs_is_refused(tmp_path: Path) -> None:
 
 
 def test_every_included_file_has_a_revision() -> None:
-    assert {path.stem for path in PAGES.glob("[a-z]*.py")} == {name for name in REVISIONS if "." not in name}
+    assert {path.stem for path in INCLUDED_ALGORITHMS.glob("[a-z]*.py")} == {
+        name for name in REVISIONS if "." not in name
+    }
     assert all(Path(file).is_file() for file in installed({}).values())
 
 
 def test_an_included_file_is_identified_by_its_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     released = "8d76b99d1f15db8c1db89e4fa67670d4734d9310b68381697ec81fd4ac24454c"  # in stored runs
-    monkeypatch.setattr("murmur.aggregation.algorithm.installed.PAGES", shutil.copytree(PAGES, tmp_path / "included"))
+    monkeypatch.setattr(
+        "murmur.aggregation.algorithm.installed.INCLUDED_ALGORITHMS",
+        shutil.copytree(INCLUDED_ALGORITHMS, tmp_path / "included"),
+    )
     file = Path(installed({})["feddyn"])
     file.write_text(file.read_text() + "# a new comment\n")
     assert digest(str(file)) == digest(f"{file}:FedDyn") == released

@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import Federation, History, Round, from_arrays, interrupted_history, simulate
 from murmur.simulation.algorithm_identity import fingerprint
-from murmur.simulation.algorithms import named, resolve, resumed
+from murmur.simulation.algorithms import algorithm_for_resume, load_included_algorithm, resolve
 from murmur.simulation.partitioning import iid
 from murmur.simulation.run_store import RunStore
 
@@ -53,24 +53,24 @@ def test_the_model_is_that_of_an_uninterrupted_run(
 
 
 def test_a_name_and_an_object_of_an_included_algorithm_resume_each_other() -> None:
-    by_name, made = named(Strategy(name="feddyn"))
+    by_name, made = load_included_algorithm(Strategy(name="feddyn"))
     for began in (by_name, resolve(FedDyn(), None)[0]):
         for given in (None, made, FedDyn()):
-            assert vars(resumed(began, given)) == {"alpha": 0.1}
+            assert vars(algorithm_for_resume(began, given)) == {"alpha": 0.1}
 
 
 def test_a_run_that_an_earlier_release_began_with_an_object_resumes() -> None:
     algorithm = FedDyn()
-    assert resumed(Strategy(name="feddyn", sha256=fingerprint(algorithm)), algorithm) is algorithm
+    assert algorithm_for_resume(Strategy(name="feddyn", sha256=fingerprint(algorithm)), algorithm) is algorithm
 
 
 def test_a_users_algorithm_must_be_given_again() -> None:
     began, algorithm = resolve(Mine(), None)
-    assert resumed(began, algorithm) is algorithm
+    assert algorithm_for_resume(began, algorithm) is algorithm
     with pytest.raises(OperatorError, match="pass the same object as algorithm= again"):
-        resumed(began, None)
+        algorithm_for_resume(began, None)
     with pytest.raises(OperatorError, match="the run began with fedavg, not with Mine"):
-        resumed(Strategy(), algorithm)
+        algorithm_for_resume(Strategy(), algorithm)
 
 
 def test_a_run_is_not_resumed_with_other_settings(tmp_path: Path) -> None:

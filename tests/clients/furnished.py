@@ -33,18 +33,18 @@ def furnish(site: AgentState) -> AgentState:
     write_settings(site.settings)
     for state, why in ENDS.items():
         a = _asked(state, MASKED if state != "failed" else A, attempt=2 if state == "late" else 1)
-        record.asked(a)
-        record.ended(a.id, state, why)
+        record.add_assignment(a)
+        record.end_assignment(a.id, state, why)
     evaluated = _asked("delivered", MASKED).model_copy(update={"id": "delivered.2.1.alpha", "kind": Kind.EVALUATE})
-    record.asked(evaluated)
+    record.add_assignment(evaluated)
     plain = _asked("plain", A).model_copy(
         update={"dp": LOCAL, "mu": 0.1, "weighting": "uniform", "train": Train(steps=5)}
     )
     for a in (plain, MASKED):
-        record.asked(a)
+        record.add_assignment(a)
         record.consent(a)
     record.decide("plain", "approved", terms_of(plain))
-    record.waits(MASKED.id, True)
+    record.set_waiting(MASKED.id, True)
     site.ledger.reserve(plain, "all", training_event(Train(batch_size=10), LOCAL, 1000), SitePolicy())
 
     about = f"/v1/assignments/{MASKED.id}"

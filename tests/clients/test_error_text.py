@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from murmur.clients.engine.rank_process import failure
+from murmur.clients.engine.rank_process import describe_failure
 from murmur.clients.engine.state import refuse_diverged
 from murmur.clients.error_text import headline, public_text, traceback_text, without_values
 from murmur.clients.task import load_task
@@ -56,7 +56,7 @@ def test_a_cell_in_an_exception_is_read_at_the_site_and_nowhere_else(task: Path)
 def test_a_murmur_error_raised_by_a_task_is_reported_by_its_type(task: Path) -> None:
     error = error_of(lambda: load_task(f"{task}:Forges", {}))
     assert headline(error) == CELL
-    told = failure(error, 1)["problem"]
+    told = describe_failure(error, 1)["problem"]
     assert (told["detail"], told["public"]) == (CELL, f"{OperatorError.title} (xray.py, line 9, in __init__)")
 
 
@@ -82,7 +82,7 @@ def test_a_message_without_its_values_is_a_whole_sentence(template: str, sentenc
 
 
 def test_a_refusal_raised_by_a_task_is_reported_without_its_message() -> None:
-    told = failure(error_of(lambda: _raise(PrivacyRefusal("policy_ask", CELL))), 1)
+    told = describe_failure(error_of(lambda: _raise(PrivacyRefusal("policy_ask", CELL))), 1)
     assert "problem" not in told and told["public"].startswith(f"{PrivacyRefusal.title} (test_error_text.py")
 
 

@@ -1,7 +1,7 @@
 import os
 import time
 
-from murmur.clients.local_state import KEPT_S, LocalState
+from murmur.clients.local_state import RETENTION_S, LocalState
 
 
 def left(folder):
@@ -39,7 +39,7 @@ def test_two_rounds_of_a_run_are_kept_and_unused_runs_are_deleted_at_the_next_st
         keep(own, tmp_path, "r", round)
     keep(own, tmp_path, "old", 3)
     assert left(tmp_path / "own") == ["old.3.safetensors", "r.11.safetensors", "r.2.safetensors"]
-    long_ago = time.time() - KEPT_S - 60
+    long_ago = time.time() - RETENTION_S - 60
     os.utime(tmp_path / "own" / "old.3.safetensors", (long_ago, long_ago))
     LocalState(tmp_path / "own")
     assert left(tmp_path / "own") == ["r.11.safetensors", "r.2.safetensors"]

@@ -233,7 +233,7 @@ class Stage:
         self.arm()
 
     def everything_named_is_whole(self) -> None:
-        for sha256 in self.world.store.rounds.named_blobs():
+        for sha256 in self.world.store.rounds.referenced_blobs():
             found = hashlib.sha256(self.world.blobs.path(sha256).read_bytes()).hexdigest()
             assert found == sha256, "a blob that the rows name was lost with the power"
 

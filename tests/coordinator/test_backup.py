@@ -16,7 +16,7 @@ from murmur.coordinator.backup import backup, record_settings, restore
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.attempts import Key
-from murmur.coordinator.store.simulations import Made
+from murmur.coordinator.store.simulations import StoredVersion
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 
@@ -153,11 +153,11 @@ def test_a_lost_model_is_named_and_can_be_accepted(world: World, tmp_path: Path)
 
 
 def test_versions_that_a_simulation_did_not_keep_are_not_missed(world: World, tmp_path: Path):
-    made: list[Made] = []
+    made: list[StoredVersion] = []
     for n in range(3):
         with world.blobs.new() as path:
             path.write_bytes(b"version %d" % n)
-            made.append(Made(sha256=world.blobs.adopt(path), bytes=9, optimizer=None, contributors=[]))
+            made.append(StoredVersion(sha256=world.blobs.adopt(path), bytes=9, optimizer=None, contributors=[]))
     simulations = world.store.simulations
     fence = simulations.start("run", parse_recipe({"name": "s", "task": "s", "rounds": 2}), {}, made[0], by="ada")
     for n in (1, 2):

@@ -6,12 +6,12 @@ from pathlib import Path
 from fastapi import FastAPI
 
 from murmur.coordinator.api.http import Parts
-from murmur.coordinator.serve import _introduce
+from murmur.coordinator.serve import _grant_operator_access
 
 
 def start(parts: Parts) -> str:
     """Start the coordinator; returns the token for commands on this machine."""
-    address = _introduce(parts, parts.settings, "http://127.0.0.1:1", "")
+    address = _grant_operator_access(parts, parts.settings, "http://127.0.0.1:1", "")
     return json.loads(Path(address.token_file).read_text())["token"]
 
 

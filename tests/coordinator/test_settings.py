@@ -3,10 +3,10 @@ from pathlib import Path
 
 import pytest
 
-from murmur.coordinator.serve import _hosts
+from murmur.coordinator.serve import _certificate_hosts
 from murmur.coordinator.settings import Settings
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.host_names import valid
+from murmur.protocol.system.host_names import valid_host_names
 
 
 @pytest.fixture
@@ -51,4 +51,4 @@ def test_errors_in_the_file_are_reported(file: Path, text: str, words: str):
 
 
 def test_a_coordinator_on_all_addresses_without_a_public_host_uses_the_machine_s_name():
-    assert _hosts(Settings(host="0.0.0.0"))[0] == valid([socket.gethostname()])[0]
+    assert _certificate_hosts(Settings(host="0.0.0.0"))[0] == valid_host_names([socket.gethostname()])[0]

@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from murmur.coordinator import tls
-from murmur.coordinator.certificates import Keeper
+from murmur.coordinator.certificates import CertificateKeeper
 
 NOW = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 HOSTS = ("coordinator.example", "127.0.0.1", "::1")
@@ -86,15 +86,15 @@ def served_until(context: ssl.SSLContext, ca: Path) -> str:
 def test_a_running_server_shows_a_new_certificate_to_new_connections(tmp_path: Path):
     now = dt.datetime.now(dt.UTC)
     made = tls.ensure(tmp_path, ("a.example",), now=now - dt.timedelta(days=375))
-    keeper = Keeper(made.chain, made.key, renew=lambda at: tls.ensure(tmp_path, ("a.example",), now=at))
+    keeper = CertificateKeeper(made.chain, made.key, renew=lambda at: tls.ensure(tmp_path, ("a.example",), now=at))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made.chain, made.key)
-    keeper.look(now - dt.timedelta(days=100))
+    keeper.refresh(now - dt.timedelta(days=100))
     keeper.start(context)
     before = served_until(context, made.ca)
-    keeper.look(now - dt.timedelta(days=10))
+    keeper.refresh(now - dt.timedelta(days=10))
     assert served_until(context, made.ca) == before  # 32 days are left
-    keeper.look(now)
+    keeper.refresh(now)
     assert served_until(context, made.ca) != before
     keeper.close()
 
@@ -105,8 +105,8 @@ def test_the_operators_certificate_is_loaded_again_and_its_end_announced(tmp_pat
     chain, key = tmp_path / "chain.pem", tmp_path / "key.pem"
     for source, to in ((made.chain, chain), (made.key, key)):
         to.write_bytes(source.read_bytes())
-    keeper = Keeper(chain, key)
-    keeper.look(now)
+    keeper = CertificateKeeper(chain, key)
+    keeper.refresh(now)
     assert keeper.warning(now + dt.timedelta(days=360)) == ""
     said = keeper.warning(now + dt.timedelta(days=370))
     assert said == f"the server's certificate expires on {now + dt.timedelta(days=397):%Y-%m-%d}: replace {chain}"
@@ -117,9 +117,9 @@ def test_the_operators_certificate_is_loaded_again_and_its_end_announced(tmp_pat
     tls.ensure(tmp_path / "ca", ("a.example", "b.example"), now=now - dt.timedelta(days=5))
     chain.write_bytes(made.chain.read_bytes())
     with pytest.raises(OSError, match="KEY_VALUES_MISMATCH"):  # the key has not been copied yet
-        keeper.look(now)
+        keeper.refresh(now)
     assert served_until(context, made.ca) == before
     key.write_bytes(made.key.read_bytes())
-    keeper.look(now)
+    keeper.refresh(now)
     assert served_until(context, made.ca) != before
     keeper.close()

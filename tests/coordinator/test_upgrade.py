@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, select, text
 
-from murmur.commands.coordinator.accounts import migrated
+from murmur.commands.coordinator.accounts import upgrade_database
 from murmur.coordinator.backup import backup, restore
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store, tables
@@ -76,7 +76,7 @@ def test_an_older_database_is_copied_before_its_migration(tmp_path: Path, engine
 
 def test_the_command_that_migrates_makes_a_backup_too(tmp_path: Path, engine: Engine):
     migrate(engine, to="0010")
-    assert migrated(tmp_path)[0] == "0010" and len(list(tmp_path.glob("before-upgrade/0010-*/murmur.db"))) == 1
+    assert upgrade_database(tmp_path)[0] == "0010" and len(list(tmp_path.glob("before-upgrade/0010-*/murmur.db"))) == 1
 
 
 def test_an_older_release_says_that_the_data_is_newer(tmp_path: Path, engine: Engine):

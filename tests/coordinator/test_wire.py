@@ -64,7 +64,7 @@ def requests(which: str) -> list[Turn]:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agents_api, "PARK_S", 0.05)
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.05)
 
 
 @pytest.mark.parametrize("which", SCRIPTS)

@@ -120,7 +120,7 @@ def install(installer: str = "pip", tag: str = "py3-none-any", file: str = "old_
 
 @pytest.mark.parametrize("images", [[], ["murmur-client"]])
 def test_a_bundle_lists_its_packages(images: list[str], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(installed_wheels, "required", lambda *names: [install()])
+    monkeypatch.setattr(installed_wheels, "with_dependencies", lambda *names: [install()])
     pack(Path("b.tar"), "client", [], [], images=images)
     shell("tar xf b.tar; grep sbom.cdx.json murmur-client/SHA256SUMS").check_returncode()
     document = json.loads(Path("murmur-client/sbom.cdx.json").read_text())
@@ -153,7 +153,7 @@ def test_a_package_that_would_not_work_elsewhere_is_refused(installer: str, remo
 
 def test_a_task_whose_import_would_be_missing_is_refused(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("importlib.metadata.packages_distributions", lambda: {"old": ["Old_Name"], "PIL": ["pillow"]})
-    monkeypatch.setattr(installed_wheels, "required", lambda *names: [install()])
+    monkeypatch.setattr(installed_wheels, "with_dependencies", lambda *names: [install()])
     create("a/task.py", text="import json, murmur, old, units\ndef plot(): import matplotlib")
     create("a/units.py", text="from PIL import Image")
     with pytest.raises(OperatorError, match=r"units\.py imports PIL, .* add --package pillow"):

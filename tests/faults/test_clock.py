@@ -9,7 +9,7 @@ import pytest
 import uvicorn
 
 from murmur.coordinator.app import create_app
-from murmur.coordinator.serve import _introduce
+from murmur.coordinator.serve import _grant_operator_access
 from murmur.coordinator.settings import Settings
 
 from .conftest import free_port
@@ -34,7 +34,7 @@ class Inside(Coordinator):
         self._thread = threading.Thread(target=self._server.run)
         self._thread.start()
         wait_until(lambda: self._server.started or not self.running, 60, "start")
-        _introduce(self.parts, settings, f"http://127.0.0.1:{self.port}", "")
+        _grant_operator_access(self.parts, settings, f"http://127.0.0.1:{self.port}", "")
         return self
 
     @property

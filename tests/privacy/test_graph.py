@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from murmur.privacy.graph import neighbours, short, standing
+from murmur.privacy.graph import dealers_below_threshold, neighbours, select_clients_to_unmask
 
 IDS = [f"c{i:03}" for i in range(60)]
 
@@ -81,9 +81,14 @@ def test_which_secrets_must_be_rebuilt_and_which_no_longer_can():
         "d": frozenset("ce"),
         "e": frozenset("da"),
     }
-    assert standing(near, "abcde", "ab") == ["a", "b", "c", "e"]  # d masked only with c and e, who are not summed
-    assert standing(near, "abe", "ab") == ["a", "b", "e"]
+    assert select_clients_to_unmask(near, "abcde", "ab") == [
+        "a",
+        "b",
+        "c",
+        "e",
+    ]  # d masked only with c and e, who are not summed
+    assert select_clients_to_unmask(near, "abe", "ab") == ["a", "b", "e"]
     # a's shares lie with a, b, e
-    assert short(near, "abcde", "abc", 2) == ["d", "e"]
-    assert short(near, "abcde", "abc", 3) == ["a", "c", "d", "e"]
-    assert short(near, "abcde", "abcde", 3) == []
+    assert dealers_below_threshold(near, "abcde", "abc", 2) == ["d", "e"]
+    assert dealers_below_threshold(near, "abcde", "abc", 3) == ["a", "c", "d", "e"]
+    assert dealers_below_threshold(near, "abcde", "abcde", 3) == []

@@ -77,7 +77,7 @@ def test_the_cipher_of_shares_is_rfc_8439():
 
 def test_a_sealed_share_opens_on_its_own_way_only():
     way = {"secret": b"s" * 32, "session": b"session", "sender": "a", "receiver": "b", "deal": b"deal"}
-    sealed = keys.seal(plain=b"p" * 64, **way)
+    sealed = keys.seal(plaintext=b"p" * 64, **way)
     assert keys.unseal(sealed=sealed, **way) == b"p" * 64
     for change in (
         {"secret": b"t" * 32},

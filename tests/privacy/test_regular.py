@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from murmur.privacy import shamir
 from murmur.privacy.client import Policy, State
 from murmur.privacy.fixed_point import quantize
-from murmur.privacy.graph import neighbours, short, standing
+from murmur.privacy.graph import dealers_below_threshold, neighbours, select_clients_to_unmask
 from murmur.protocol.errors import PrivacyRefusal
 
 PHASES = ("advertise", "share", "open", "upload", "agree", "reveal")
@@ -79,7 +79,9 @@ def play(round_, leaves):
 def can_end(round_):
     """Whether t holders of every needed secret have revealed, according to the messages."""
     near, t = near_of(round_), round_.context.threshold
-    return not short(near, standing(near, round_.shares, round_.uploads), round_.reveals, t)
+    return not dealers_below_threshold(
+        near, select_clients_to_unmask(near, round_.shares, round_.uploads), round_.reveals, t
+    )
 
 
 @settings(max_examples=20, deadline=None)
@@ -156,7 +158,7 @@ def test_a_client_with_too_few_neighbours_that_shared_goes_no_further(ring12):
     client = round_.clients[ring[2]]
     refuses("too_few", client.open, json.dumps(inbox, sort_keys=True, separators=(",", ":")))
     assert client.state is State.ENDED
-    assert client._kept is None
+    assert client._live_secrets is None
 
 
 def test_a_client_with_too_few_surviving_neighbours_signs_nothing(ring12, forge):

@@ -146,12 +146,12 @@ def test_secrets_appear_in_no_message_and_no_repr(fleet):
 
 def test_secrets_are_dropped_after_the_reveal_and_after_a_refusal(fleet):
     round_ = fleet(4).until_reveal()
-    assert all(client._kept is None for client in round_.clients.values())
+    assert all(client._live_secrets is None for client in round_.clients.values())
     broken = fleet(4)
     broken.advertise(broken.context.cohort)
     with pytest.raises(Exception, match="JSON"):
         broken.clients["c00"].share("{")
-    assert broken.clients["c00"]._kept is None
+    assert broken.clients["c00"]._live_secrets is None
 
 
 def test_no_dealer_is_revealed_as_both_alive_and_dropped(fleet):

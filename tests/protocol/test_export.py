@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.protocol.export import safe
+from murmur.protocol.export import escape_cell
 
 from ..command import murmur
 
@@ -32,7 +32,7 @@ from ..command import murmur
     ],
 )
 def test_a_cell_that_a_spreadsheet_would_compute_is_text(cell: object, shown: str):
-    assert safe(cell) == shown
+    assert escape_cell(cell) == shown
 
 
 def test_the_command_prints_no_formula(tmp_path: Path):

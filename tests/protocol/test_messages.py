@@ -110,8 +110,12 @@ def test_what_earlier_releases_do_not_know_stays_out_where_nothing_asks_for_it()
 
 
 def test_effective_steps_are_reported_where_the_server_needs_them():
-    assert ASSIGNMENT.reported == ("train_loss", "loss")
-    assert ASSIGNMENT.model_copy(update={"algorithm": "fednova"}).reported == ("train_loss", "local_steps", "loss")
+    assert ASSIGNMENT.reported_metrics == ("train_loss", "loss")
+    assert ASSIGNMENT.model_copy(update={"algorithm": "fednova"}).reported_metrics == (
+        "train_loss",
+        "local_steps",
+        "loss",
+    )
 
 
 def test_who_trains_is_not_in_the_settings_digest():

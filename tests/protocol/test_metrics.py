@@ -23,7 +23,7 @@ from murmur.simulation.partitioning import iid
 from murmur.simulation.run_store import RunStore
 from murmur.simulation.search import search as searching
 from murmur.simulation.search.space import parse_space
-from murmur.simulation.search.sweep import SweepResult, ranked, table_csv
+from murmur.simulation.search.sweep import SweepResult, rank_trials, table_csv
 
 NAMED = {"name": "m", "task": "m"}
 FALLING = [("mae", "mae"), ("gap", "gap:min")]  # a metric's name, and its entry in the recipe's metrics
@@ -86,8 +86,8 @@ def test_a_run_whose_metric_falls_continues_and_its_last_version_is_best(name: s
 def test_a_sweep_ranks_the_lowest_first(name: str, entry: str) -> None:
     recipe = parse_recipe(NAMED | {"metrics": [entry]}).model_dump(mode="json")
     trials = [SweepResult(params={}, history={"recipe": recipe, "versions": [{name: value}]}) for value in (2, 1, 3)]
-    assert [trial.final[name] for trial in ranked(trials, name)] == [1, 2, 3]
-    assert ranked(trials, f"{name}:max")[0].final[name] == 3
+    assert [trial.final[name] for trial in rank_trials(trials, name)] == [1, 2, 3]
+    assert rank_trials(trials, f"{name}:max")[0].final[name] == 3
 
 
 def test_a_sweeps_table_has_no_formulas() -> None:

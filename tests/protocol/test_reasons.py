@@ -13,7 +13,7 @@ from string import Formatter
 import pytest
 
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.reasons import DEPTH, EARLIER, WITHOUT_VALUES, Why, read, stored
+from murmur.protocol.reasons import DEPTH, EARLIER, WITHOUT_VALUES, Why, read, reason_fields
 
 ROOT = Path(__file__).parents[2]
 # Every wording that a database or an agent may have, by code. Add new ones; remove none that was stored or sent.
@@ -69,7 +69,7 @@ def test_the_code_gives_every_reason_from_the_table_with_its_values() -> None:
 def test_data_decide_where_the_text_would_be_misread() -> None:
     reason = Why.GROUP_LOST(n=2, why=Why.DROPPED(why=Why.NO_CONTACT(s=60.0, state="keys")))
     assert reason == "its group 2 was dropped: no contact for 60 s while keys"
-    data = json.loads(json.dumps(stored(reason)))["reason_data"]
+    data = json.loads(json.dumps(reason_fields(reason)))["reason_data"]
     innermost = [*read("any other wording", data).chain()][-1]
     assert (innermost.code, innermost.values) == (Why.NO_CONTACT, {"s": 60, "state": "keys"})
     by = Why.STOPPED_BY(by="ops: night shift")

@@ -4,7 +4,7 @@ import ast
 from pathlib import Path
 
 from murmur.protocol.refusals import REASONS
-from murmur.web.text.refusals import in_words
+from murmur.web.text.refusals import client_reason_text
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,9 +23,9 @@ def test_every_reason_has_words_and_all_words_are_used():
 
 def test_the_words_are_what_the_pages_say():
     for reason, words in REASONS.items():
-        assert in_words(f"privacy_refusal:{reason}: 3 of 4") == f"refused: {words} (3 of 4)"
+        assert client_reason_text(f"privacy_refusal:{reason}: 3 of 4") == f"refused: {words} (3 of 4)"
         assert words[0].islower() and not words.endswith(".")
 
 
 def test_the_code_of_an_error_is_not_shown():
-    assert in_words("task_error: no rows are left") == "no rows are left"
+    assert client_reason_text("task_error: no rows are left") == "no rows are left"

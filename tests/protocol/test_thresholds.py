@@ -14,12 +14,12 @@ from murmur.protocol.thresholds import (
     PRIVACY,
     MaskGraph,
     default_threshold,
-    exposure,
-    failure,
-    fewest,
+    exposure_bound,
+    failure_bound,
     holders,
+    hypergeometric_tail,
     mask_graph,
-    tail,
+    min_remaining_clients,
 )
 
 
@@ -38,12 +38,14 @@ def test_tails_are_those_of_whole_numbers():
         n = rng.randint(1, 400)
         case = n, rng.randint(0, n), rng.randint(0, n), rng.randint(-1, n // 3)
         expected = float(exact_tail(*case))
-        assert math.isclose(tail(*case), expected, rel_tol=1e-9, abs_tol=1e-13), case
+        assert math.isclose(hypergeometric_tail(*case), expected, rel_tol=1e-9, abs_tol=1e-13), case
 
 
 def test_a_small_tail_of_a_large_cohort_keeps_its_digits():
     """Quantile functions fail here: 10^6 clients, 10^5 of them corrupt, 46 or more of 90 neighbours."""
-    assert math.isclose(tail(10**6, 10**5, 90, 46), float(exact_tail(10**6, 10**5, 90, 46)), rel_tol=1e-6)
+    assert math.isclose(
+        hypergeometric_tail(10**6, 10**5, 90, 46), float(exact_tail(10**6, 10**5, 90, 46)), rel_tol=1e-6
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,7 +74,8 @@ def test_the_tails_give_a_table_that_was_found_without_them(n, expected):
             next(
                 (k, t)
                 for k, t in pairs
-                if n * tail(n - 1, d, k, k + 1 - t) <= CORRECTNESS and n * tail(n - 1, c, k, 2 * t - k) <= PRIVACY / 2
+                if n * hypergeometric_tail(n - 1, d, k, k + 1 - t) <= CORRECTNESS
+                and n * hypergeometric_tail(n - 1, c, k, 2 * t - k) <= PRIVACY / 2
             )
         )
     assert tuple(found) == expected
@@ -98,11 +101,13 @@ def test_the_table_of_degrees_and_thresholds(n):
 def test_no_smaller_degree_and_no_smaller_threshold_would_do():
     for n, corrupt, dropout in ((80, 0.1, 0.1), (300, 0.05, 0.1), (1000, 0.1, 0.05)):
         k, t = mask_graph(n, corrupt, dropout)
-        assert exposure(n, k, t, corrupt) <= PRIVACY < exposure(n, k, t - 1, corrupt)
-        assert failure(n, k, t, dropout) <= CORRECTNESS
+        assert exposure_bound(n, k, t, corrupt) <= PRIVACY < exposure_bound(n, k, t - 1, corrupt)
+        assert failure_bound(n, k, t, dropout) <= CORRECTNESS
         for fewer, s in itertools.product(range(2, k, 2), range(1, k + 2)):
             if s <= fewer + 1 < 2 * s:
-                assert exposure(n, fewer, s, corrupt) > PRIVACY or failure(n, fewer, s, dropout) > CORRECTNESS
+                assert (
+                    exposure_bound(n, fewer, s, corrupt) > PRIVACY or failure_bound(n, fewer, s, dropout) > CORRECTNESS
+                )
 
 
 def test_up_to_fifty_clients_everybody_masks_with_everybody():
@@ -113,9 +118,9 @@ def test_up_to_fifty_clients_everybody_masks_with_everybody():
 
 def test_holders_and_the_minimum_number_of_clients():
     assert (holders(8, 4), holders(8, 0), holders(4, 6)) == (5, 8, 4)
-    assert fewest(10, 0, 7, 3) == 7
-    assert fewest(10, 0, 7, 9) == 9
-    assert fewest(100, 42, 33, 3) == 77  # 100 * 33 / 43 = 76.7
+    assert min_remaining_clients(10, 0, 7, 3) == 7
+    assert min_remaining_clients(10, 0, 7, 9) == 9
+    assert min_remaining_clients(100, 42, 33, 3) == 77  # 100 * 33 / 43 = 76.7
 
 
 # Bounds compared with simulated attacks
@@ -129,7 +134,7 @@ def test_the_bound_on_failure_is_not_below_what_happens():
     for _ in range(4000):
         gone = set(rng.sample(range(n), d))
         failed += any(sum((i + j) % n not in gone for j in range(-k // 2, k // 2 + 1)) < t for i in range(n))
-    bound = failure(n, k, t, d / n)
+    bound = failure_bound(n, k, t, d / n)
     assert failed / 4000 <= bound + 3 * (bound / 4000) ** 0.5
     assert failed / 4000 > bound / 8  # a union bound over overlapping neighbourhoods
 
@@ -173,7 +178,8 @@ def rows_apart(n, h, corrupt, least):
 def test_a_ring_is_cut_only_where_two_rows_hold_enough_corrupt_clients():
     """All placements of up to three corrupt and three dropped clients on a ring of ten.
 
-    `exposure` must cover all cases in which a coordinator with a single list can read the honest clients in two parts.
+    `exposure_bound` must cover all cases in which a coordinator with a single list can read the honest clients in two
+    parts.
     """
     n, k, cut = 10, 4, 0
     for t, c, d in itertools.product((3, 4), range(4), range(4)):
@@ -189,7 +195,7 @@ def test_a_ring_is_cut_only_where_two_rows_hold_enough_corrupt_clients():
 
 
 def test_a_coordinator_that_shows_several_lists_gains_no_more():
-    """With two lists, for two arcs of a ring or at random, `exposure` still covers all successful attacks."""
+    """With two lists, for two arcs of a ring or at random, `exposure_bound` still covers all successful attacks."""
     seed = 11
     print("seed", seed)
     rng, exposed, cut = random.Random(seed), 0, 0

@@ -10,7 +10,7 @@ from murmur.aggregation.weighted_sum import Contribution, check_finite, weighted
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
-from murmur.protocol.wire import from_bf16, narrow, to_bf16
+from murmur.protocol.wire import from_bf16, to_bf16, write_bf16_update
 
 MODEL = Layout((TensorSpec("d", "F64", (2,)), TensorSpec("i", "I64", (2,)), TensorSpec("w", "F32", (3, 5))))
 EDGES = [0.0, -0.0, 1.0, 1.00390625, 1.01171875, 3.4e38, -3.4e38, 1e-40, np.inf, -np.inf]
@@ -37,7 +37,7 @@ def update(path: Path, value: float) -> Path:
 
 
 def test_a_narrow_update_is_half_as_large_and_keeps_what_is_not_float32(tmp_path: Path):
-    narrow(update(tmp_path / "u", 0.1), MODEL, tmp_path / "n")
+    write_bf16_update(update(tmp_path / "u", 0.1), MODEL, tmp_path / "n")
     wire = MODEL.update("bf16")
     assert (tmp_path / "n").stat().st_size == wire.file_bytes
     assert MODEL.update().nbytes - wire.nbytes == 15 * 2
@@ -49,7 +49,7 @@ def test_a_narrow_update_is_half_as_large_and_keeps_what_is_not_float32(tmp_path
 def test_the_mean_of_narrow_updates_is_that_of_the_values_they_carry(tmp_path: Path):
     given = []
     for name, value, weight in (("a", 0.1, 1.0), ("b", 0.3, 3.0)):
-        narrow(update(tmp_path / "u", value), MODEL, tmp_path / name)
+        write_bf16_update(update(tmp_path / "u", value), MODEL, tmp_path / name)
         given.append(Contribution(client=name, path=tmp_path / name, weight=weight))
     mean = weighted_mean(given, MODEL.update("bf16"), chunk=4)
     assert np.all(mean["w"] == (0.10009765625 + 3 * 0.30078125) / 4)
@@ -57,7 +57,7 @@ def test_the_mean_of_narrow_updates_is_that_of_the_values_they_carry(tmp_path: P
 
 
 def test_a_narrow_update_that_is_not_finite_is_refused(tmp_path: Path):
-    narrow(update(tmp_path / "u", np.nan), MODEL, tmp_path / "n")
+    write_bf16_update(update(tmp_path / "u", np.nan), MODEL, tmp_path / "n")
     with pytest.raises(BadUpdate, match="NaN"):
         check_finite(tmp_path / "n", MODEL.update("bf16"))
 

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.simulation.canary_audit import _dealt_anew, _Examples, audit_run  # pyright: ignore[reportPrivateUsage]
+from murmur.simulation.canary_audit import _CanaryExamples, _permute_targets, audit_run  # pyright: ignore[reportPrivateUsage]
 
 
 class Wide:
@@ -76,11 +76,11 @@ def test_the_same_seed_gives_the_same_audit_and_another_one_other_coins() -> Non
 
 def test_canaries_have_another_class_and_the_same_values_in_another_order() -> None:
     targets = [torch.tensor(y) for y in (0, 1, 2, 0, 1, 2, 0, 1)]
-    dealt = _dealt_anew(targets)
+    dealt = _permute_targets(targets)
     assert sorted(map(int, dealt)) == sorted(map(int, targets))
     assert all(int(a) != int(b) for a, b in zip(dealt, targets, strict=True))
     words = ["a", "b", "c"]
-    assert sorted(_dealt_anew(words)) == words and _dealt_anew(words) != words
+    assert sorted(_permute_targets(words)) == words and _permute_targets(words) != words
 
 
 def test_more_canaries_than_examples_are_refused() -> None:
@@ -89,6 +89,6 @@ def test_more_canaries_than_examples_are_refused() -> None:
 
 
 def test_a_model_without_usable_scores_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_Examples, "scores", lambda self, first, last: np.full(60, np.nan))
+    monkeypatch.setattr(_CanaryExamples, "scores", lambda self, first, last: np.full(60, np.nan))
     with pytest.raises(OperatorError, match=r"diverged.*train\.lr"):
         audit_run(federation(), recipe(), canaries=60, rounds=1)

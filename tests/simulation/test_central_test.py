@@ -70,7 +70,7 @@ def test_a_resumed_run_stops_at_the_same_round_as_an_uninterrupted_one(
 def test_patience_counts_tests_since_the_best_one_and_a_loss_is_good_when_it_is_low() -> None:
     def enough(metric: str, *values: float) -> str:
         examiner = CentralTestRunner(CentralTest(task=tasks.Line(0, 5), patience=2, metric=metric), None, recipe())
-        return examiner.enough([(3 * i, {metric: (v, 1.0)}) for i, v in enumerate(values)])
+        return examiner.why_stop([(3 * i, {metric: (v, 1.0)}) for i, v in enumerate(values)])
 
     assert enough("loss", 3, 2, 2.5) == enough("loss", 3, 2, 2.5, 1.9) == enough("accuracy", 1, 2, 1.5) == ""
     assert enough("loss", 3, 2, 2.5, 2.0).endswith("in 2 tests: 2 at version 3")

@@ -22,7 +22,7 @@ from flwr.app import Context
 from murmur.clients.engine.state import initial_model
 from murmur.clients.flower.client_app import flower_app
 from murmur.clients.flower.task import FlowerTask
-from murmur.commands.run.report import beginning
+from murmur.commands.run.report import prepare_first_model
 from murmur.protocol.errors import ContractViolated
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import History, find_federation, simulate
@@ -138,7 +138,10 @@ def test_an_app_trains_with_its_own_settings_unless_the_recipe_has_others() -> N
     assert (own.lr, own.epochs, own.batch_size) == (0.1, 1, 16)
     set_ = simulate(f"flower:{APP}", parse_recipe(values | {"train": {"lr": 0.01}}), clients=2).recipe.train
     assert (set_.lr, set_.batch_size) == (0.01, 16)
-    with beginning(f"flower:{APP}", {}, parse_recipe(values | {"train": {"epochs": 3}}), None) as (_, started):
+    with prepare_first_model(f"flower:{APP}", {}, parse_recipe(values | {"train": {"epochs": 3}}), None) as (
+        _,
+        started,
+    ):
         assert (started.train.lr, started.train.epochs, started.train.batch_size) == (0.1, 3, 16)
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation.data.partition_picture import MOST, picture
+from murmur.simulation.data.partition_picture import MAX_BARS, picture
 from murmur.simulation.partitioning import (
     METHODS,
     Partition,
@@ -185,5 +185,5 @@ def test_the_picture_has_a_bar_for_each_class_of_each_client():
 
 def test_of_many_clients_the_picture_shows_some_and_says_so():
     svg = picture(quantity(10_000, 500, seed=1))
-    assert len(bars(svg)) == MOST
-    assert f"{MOST} of the clients are shown" in svg
+    assert len(bars(svg)) == MAX_BARS
+    assert f"{MAX_BARS} of the clients are shown" in svg

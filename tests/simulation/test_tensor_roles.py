@@ -13,7 +13,7 @@ from torch import nn
 
 import tasks
 from murmur import lora
-from murmur.clients.engine.state import built, initial_model
+from murmur.clients.engine.state import build_model, initial_model
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import map_file, read_layout
@@ -52,7 +52,7 @@ def by_hand(start: Path) -> tuple[np.ndarray[Any, Any], dict[str, float]]:
     """FedPer in float64: weights are averaged after each round, each client keeps its own bias."""
     clients = {name: make() for name, make in tasks.lines(Biased).items()}
     w = map_file(start, read_layout(start))[WEIGHT][0].astype(np.float64)
-    bias = {name: float(built(client)[0].bias.detach()) for name, client in clients.items()}
+    bias = {name: float(build_model(client)[0].bias.detach()) for name, client in clients.items()}
     for _ in range(4):
         ends, sizes = [], []
         for name, client in clients.items():

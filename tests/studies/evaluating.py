@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from murmur import Server, Tensors
-from murmur.aggregation.algorithm.declared import declared, from_sums, to_update
+from murmur.aggregation.algorithm.declared import declaration_of, from_sums, to_update
 from murmur.aggregation.algorithm.files import Version
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import FINDINGS, Question
@@ -33,7 +33,7 @@ def evaluate(
     server = Server(model=Tensors(), round=1, clients=(*sites,), rng=random.Random(0))
     while algorithm.ask(server):
         version = Version(model=server.model)
-        custom = declared(algorithm, version, name="evaluation", sha256="0" * 64)
+        custom = declaration_of(algorithm, version, name="evaluation", sha256="0" * 64)
         places = (SimpleNamespace(client=site, before=server.model, state=state) for site, state in states.items())
         sent = {place.client: to_update(custom, algorithm.work(place), version, "") for place in places}
         if seen is not None:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.studies.formulas.expressions import variable
+from murmur.studies.formulas.expressions import parse_variable
 from murmur.studies.formulas.formula import parse_formula
 from murmur.studies.formulas.selection import conditions
 from murmur.tables.study import Study
@@ -62,7 +62,7 @@ ROWS |= {"start": [DAY] * 4, "end": [DAY + 2, DAY, DAY - 1, NA], "blood pressure
 )
 def test_an_expression_has_the_values_that_r_gives(text: str, expected: list[float]):
     columns = {name: np.array(values, float) for name, values in ROWS.items()}
-    np.testing.assert_allclose(variable(text, STUDY).values(columns), expected)
+    np.testing.assert_allclose(parse_variable(text, STUDY).values(columns), expected)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_an_expression_has_the_values_that_r_gives(text: str, expected: list[flo
 def test_a_formula_expands_as_in_r(right: str, effects: str, constant: bool):
     formula = parse_formula(f"y ~ {right}", STUDY)
     assert [":".join(one.name for one in effect) for effect in formula.effects] == effects.split()
-    assert formula.constant == constant
+    assert formula.has_intercept == constant
 
 
 def test_plain_formulas_need_no_backticks_and_surv_names_its_times():

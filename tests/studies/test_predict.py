@@ -86,8 +86,8 @@ def test_each_row_keeps_its_cells_and_gets_a_risk_or_the_reason_why_not(folder: 
 def test_a_large_table_is_read_in_blocks_with_the_same_result(folder: Path, monkeypatch: pytest.MonkeyPatch):
     text = "Klinik A\n\nAlter;CRP;Geschlecht;Notiz\n" + '61;2;w;"a;\nb"\n47;3;m;\n' * 30 + "50;1,25;m;ä\n" * 5
     whole = predict(folder, text)
-    monkeypatch.setattr(blocks, "FIRST", 120)
-    monkeypatch.setattr(blocks, "BLOCK", 7)
+    monkeypatch.setattr(blocks, "SAMPLE_BYTES", 120)
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 7)
     (folder / "map.toml").write_text('encoding = "cp1252"\n' + MAP)
     assert predict(folder, text) == whole and len(whole) == 65
     assert float(whole[-1]["risk"]) == pytest.approx(risk(folder, 50, 12.5, "m"), abs=1e-6)
@@ -117,9 +117,9 @@ def test_statistics_predict_nothing(folder: Path):
     assert done.code == 1 and "statistics, which can't predict" in done.err
 
 
-@pytest.mark.parametrize("first", [200, blocks.FIRST], ids=["in blocks", "at once"])
+@pytest.mark.parametrize("first", [200, blocks.SAMPLE_BYTES], ids=["in blocks", "at once"])
 def test_units_encodings_and_other_columns_are_respected(folder: Path, first: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(blocks, "FIRST", first)
+    monkeypatch.setattr(blocks, "SAMPLE_BYTES", first)
     monkeypatch.chdir(folder)
     table = "age;crp;sex;change;note\nyears;mg/L;;;\n" + "61;5;f;-1,5;a, b, c, d, e, f, g\n" * 20
     Path("new.csv").write_text(table, encoding="utf-16")

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from murmur.studies.bins import BINS, MISSING, NEVER, cells_of, edges_of, rounded
-from murmur.studies.tree_tensors import grown
+from murmur.studies.bins import BINS, MISSING, NEVER, cells_of, edges_of, round_counts
+from murmur.studies.tree_tensors import find_best_splits
 from murmur.tables.columns import Column
 
 
@@ -32,7 +32,7 @@ def test_the_best_split_is_that_of_every_row_looked_at():
                     gain = quality(left) + quality(~left) - quality(np.ones(400, bool))
                     tried[column, cut, missing_left] = gain, -gradient[left].sum() / (0.25 * left.sum() + 1)
     best = max(tried, key=lambda split: tried[split][0])
-    found = grown(sums, 1.0, 20)
+    found = find_best_splits(sums, 1.0, 20)
     assert (int(found.column), int(found.cut), int(found.left)) == best == (1, 8, best[2])
     assert (float(found.gain), float(found.values[0, 0])) == pytest.approx(tried[best], rel=1e-6)
 
@@ -49,4 +49,4 @@ def test_bins_have_the_same_number_of_rows_and_categories_one_each():
 
 
 def test_a_model_has_no_exact_counts():
-    assert rounded(torch.tensor([0.0, 3, 27, 1234])).tolist() == [10, 10, 30, 1200]
+    assert round_counts(torch.tensor([0.0, 3, 27, 1234])).tolist() == [10, 10, 30, 1200]

@@ -150,7 +150,7 @@ def test_a_files_own_labels_and_missing_values_count():
     study = Study.model_validate({"name": "s", "columns": {"sex": sex, "weight": {}}})
     mapping = Mapping(table=str(LABELLED))
     sex, weight = check_site(mapping, study)[1]
-    assert sex.level == "red" and "in the file, 1 means 'female'" in sex.said
+    assert sex.level == "red" and "in the file, 1 means 'female'" in sex.message
     assert weight.values == [61.5, None, 80]
     proposed = mapping.model_copy(update={"columns": propose(study, mapping)[2].columns})
     assert check_site(proposed, study)[1][0].values == ["2", "1", "1"]
@@ -191,7 +191,7 @@ def test_a_labelled_number_is_yellow(label: str, source: dict[str, object], leve
     table = Table(columns={"age": ["50", "99", "61"]}, rows=[2, 3, 4], described="", labels={"age": {"99": label}})
     study = Study(name="s", columns={"age": Column(type="whole")})
     (age,) = check_table(table, study, Mapping.model_validate({"columns": {"age": source}}))
-    assert age.level == level and (level == "green" or f"99 is {label!r} (1 rows): set missing" in age.said)
+    assert age.level == level and (level == "green" or f"99 is {label!r} (1 rows): set missing" in age.message)
 
 
 def test_a_proposal_names_what_may_be_missing_or_a_category(tmp_path: Path):

@@ -66,7 +66,7 @@ def test_what_a_proposed_mapping_reads(tmp_path: Path, name: str, column: Any, t
 def test_an_existing_mapping_that_contradicts_an_exact_name_is_yellow(tmp_path: Path):
     text, source = "Apgar1,Apgar5\n6,9\n7,10\n", {"from": "Apgar5"}
     check = checked(tmp_path, {"Apgar1": {}}, text, map={"columns": {"Apgar1": source}})["Apgar1"]
-    assert check.level == "yellow" and "the table has a column 'Apgar1'" in check.said
+    assert check.level == "yellow" and "the table has a column 'Apgar1'" in check.message
     confirmed = {"columns": {"Apgar1": source | {"confirmed": True}}}
     assert checked(tmp_path, {"Apgar1": {}}, text, map=confirmed)["Apgar1"].level == "green"
 
@@ -80,11 +80,11 @@ def test_repeating_forms_are_joined_to_one_row_per_record(tmp_path: Path, pick: 
         tmp_path, {"age": {}, "sbp": {}}, REPEATS, map={"rows": "joined", "columns": {"sbp": {"pick": pick}}}
     )
     assert (checks["age"].values, [*checks["sbp"].values]) == ([60, 70, 80], values)
-    assert values or "1 records have several values: set pick" in checks["sbp"].said
+    assert values or "1 records have several values: set pick" in checks["sbp"].message
 
 
 def test_repeated_rows_are_yellow_until_a_person_has_chosen(tmp_path: Path):
-    assert "7 rows of 3 records" in checked(tmp_path, {"age": {}}, REPEATS, map={})["age"].said
+    assert "7 rows of 3 records" in checked(tmp_path, {"age": {}}, REPEATS, map={})["age"].message
     proposed = checked(tmp_path, {"age": {}, "sbp": {}}, REPEATS)
     assert (proposed["age"].level, proposed["sbp"].level) == ("green", "yellow")
     assert proposed["sbp"].values == [140, 120, None]
@@ -92,7 +92,7 @@ def test_repeated_rows_are_yellow_until_a_person_has_chosen(tmp_path: Path):
 
 def test_a_checkbox_of_an_empty_form_is_not_a_silent_no(tmp_path: Path):
     columns = {"h___1": {"type": "yes/no"}}
-    assert "2 unchecked boxes are in empty forms" in checked(tmp_path, columns, BOXES, map={})["h___1"].said
+    assert "2 unchecked boxes are in empty forms" in checked(tmp_path, columns, BOXES, map={})["h___1"].message
     proposed = checked(tmp_path, columns, BOXES)["h___1"]
     assert (proposed.level, proposed.values) == ("yellow", ["yes", None, "no", None])
 
@@ -111,7 +111,7 @@ def test_a_doubt_names_a_remedy_that_works(
     tmp_path: Path, column: dict[str, Any], cells: str, message: str, remedy: dict[str, Any]
 ):
     text = "id,x\n" + "".join(f"{n},{cell}\n" for n, cell in enumerate(cells.split()))
-    assert message in checked(tmp_path, {"x": column}, text, map={})["x"].said
+    assert message in checked(tmp_path, {"x": column}, text, map={})["x"].message
     assert checked(tmp_path, {"x": column}, text, map={"columns": {"x": remedy}})["x"].level == "green"
 
 

@@ -7,7 +7,7 @@ import pytest
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.tasks.bases import find_base, folder_of, get_base
-from murmur.web.pages.recipe_form import filled, of_toml, values_of
+from murmur.web.pages.recipe_form import field_texts, values_from_toml, values_of
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_a_name_is_never_a_path(name: str):
 
 def test_the_model_table_is_the_tasks_options_also_in_the_dashboards_form():
     text = 'name = "a"\ntask = "texts"\n[model]\nbase = "lab/tiny"\nclasses = ["x", "y"]'
-    recipe = parse_recipe(values_of(filled(of_toml(text))))
+    recipe = parse_recipe(values_of(field_texts(values_from_toml(text))))
     assert recipe.assignment_fields["task_options"] == {"base": "lab/tiny", "classes": ["x", "y"]}
     values = {"name": "a", "task": "texts", "model": {"rank": 4}}
     assert parse_recipe(values | {"task_options": {"alpha": 2}}).task_options == {"alpha": 2, "rank": 4}

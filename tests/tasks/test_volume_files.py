@@ -10,7 +10,7 @@ from torch import nn
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.volume_files import Volume, slices
+from murmur.tasks.volume_files import Volume, draw_slices
 from murmur.tasks.volumes import Patches, Volumes
 
 from .scans import AFFINE, PLAN, save, scan, volumes
@@ -150,7 +150,7 @@ def test_meters_become_millimeters(tmp_path):
 
 
 def test_the_patients_right_front_is_at_the_top_left_of_the_axial_slice():
-    rows, columns = np.nonzero(np.ptp(np.asarray(slices(IMAGE, MASK * (MASK == 2), (1, 1, 2))[2]), axis=2))
+    rows, columns = np.nonzero(np.ptp(np.asarray(draw_slices(IMAGE, MASK * (MASK == 2), (1, 1, 2))[2]), axis=2))
     assert rows.max() < 96 and columns.max() < 48  # of 192 × 96 pixels
 
 

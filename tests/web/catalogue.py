@@ -80,7 +80,7 @@ def _tables() -> Iterator[str]:
     yield from (sentence for _, sentence in labels.EVENTS.values())
     yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *WITHOUT_VALUES.values())
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
-    yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.SAID.values())
+    yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())
     yield from corrections.STUDY_LABELS.values()
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
@@ -88,7 +88,7 @@ def _tables() -> Iterator[str]:
     yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())
     yield from (*comparison.MODELS.values(), *comparison.HEADLINES.values())
     yield from (*recipe_form.PRESETS, *TOPICS.values())
-    for section in (*recipe_form.sections(), recipe_form.arranged()[0]):
+    for section in (*recipe_form.sections(), recipe_form.form_sections()[0]):
         yield from (section.title, section.help)
         for field in section.fields:
             yield from (field.title, field.help)

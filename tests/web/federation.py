@@ -25,7 +25,7 @@ from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.attempts import Attempt, Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.coordinator.store.privacy import Spent
-from murmur.coordinator.store.simulations import Made
+from murmur.coordinator.store.simulations import StoredVersion
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.protocol.messages import CREATE, Kind, Progress
 from murmur.protocol.recipe import Recipe
@@ -151,7 +151,9 @@ class Federation:
         """Add a simulation of the four hospitals with `done` rounds. worlds: the simulated time of each round."""
         about = {"clients": 4, "backend": "vectorized", "secure": "off"}
         made = [
-            Made(sha256=sha(id, n), bytes=MODEL.file_bytes, optimizer=None, contributors=HOSPITALS if n else ())
+            StoredVersion(
+                sha256=sha(id, n), bytes=MODEL.file_bytes, optimizer=None, contributors=HOSPITALS if n else ()
+            )
             for n in range(done + 1)
         ]
         plain = recipe(id, secure={"on": False}, **changes)

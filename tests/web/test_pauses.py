@@ -134,11 +134,11 @@ def test_a_run_that_asks_more_clients_than_it_needs_says_so(admin: TestClient, f
 
 def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
     gone = [(f"site-{i}", "no contact for 60 s") for i in range(5)]
-    assert refusals.absent([("va", "no progress for 300 s"), *gone]) == [
+    assert refusals.absence_lines([("va", "no progress for 300 s"), *gone]) == [
         "site-0, site-1, site-2 and 2 more: no contact for 60 s",
         "va: no progress for 300 s",
     ]
-    assert refusals.absent([("va", "")]) == ["va"]
+    assert refusals.absence_lines([("va", "")]) == ["va"]
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
     ],
 )
 def test_a_refusal_is_shown_as_text(reason: str, brief: bool, said: str) -> None:
-    assert refusals.in_words(reason, brief=brief) == said
+    assert refusals.client_reason_text(reason, brief=brief) == said
 
 
 def test_a_refusal_is_explained_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:

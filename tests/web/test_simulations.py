@@ -9,7 +9,7 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.coordinator.store.attempts import Key
-from murmur.web.pages.compare import compared
+from murmur.web.pages.compare import prepare_runs
 from murmur.web.run.world import world
 
 from .federation import HOSPITALS, Federation
@@ -30,7 +30,7 @@ def test_a_simulation_without_a_process_is_interrupted_and_shows_how_to_resume_i
     admin: TestClient, federation: Federation
 ) -> None:
     federation.add_simulation(RUN, 2)
-    federation.store.simulations.left(RUN)
+    federation.store.simulations.mark_abandoned(RUN)
     why = "interrupted (its process was killed): continue with murmur simulate --resume virtual"
     for page in ("/", "/runs", "/runs/virtual"):
         html = admin.get(page).text
@@ -66,7 +66,7 @@ def test_simulated_time_replaces_real_time(console: Service, admin: TestClient, 
     assert "after 3 min 20 s" in html  # version 2, in the chart
     page = admin.get(f"/runs/{RUN}/rounds/8").text
     assert "took 1 min 40 s of simulated time, until 13 min 20 s of the run" in page
-    (run,) = compared([console.run(RUN)], [console.versions(RUN)])
+    (run,) = prepare_runs([console.run(RUN)], [console.versions(RUN)])
     assert (run.seconds, run.bytes) == (1200, 18 * 10**6)
     detail = console.run("heart-pilot")
     assert world(detail, detail.rounds) is None

@@ -20,7 +20,7 @@ STATIC = Path(__file__).parents[1] / "static"
 INKS = "abcd"  # the colour classes of pictures.css, which charts take in turn
 
 
-def shown(title: str, sentence: str, metrics: Mapping[str, Sequence[tuple[float, float]]]) -> str:
+def run_html(title: str, sentence: str, metrics: Mapping[str, Sequence[tuple[float, float]]]) -> str:
     """Return a run as HTML, with a chart for each metric.
 
     Args:
@@ -52,7 +52,7 @@ def data_frame(data: object, alternative: str) -> Any:
         raise OperatorError(f"frame() needs pandas: pip install pandas; {alternative} does not") from None
 
 
-def titled(title: str, content: Markup) -> str:
+def titled_html(title: str, content: Markup) -> str:
     """Return a part of a page as HTML for a notebook, with a title and the pages' styles."""
     return str(Markup('{}<div class="murmur"><p><b>{}</b></p>{}</div>').format(_style(), title, content))
 

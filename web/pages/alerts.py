@@ -13,9 +13,9 @@ from murmur.protocol.views import ClientView, EventView, RoundView, RunDetail, R
 from ..run import attention
 from ..text import labels, refusals
 from ..text.language import _
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 
-MOST = 8  # alerts on the page
+MAX_ALERTS = 8  # alerts on the page
 BUDGET_ALERT_SHARE = 0.8  # of a run's privacy budget
 DROPOUT_ALERT_SHARE = 1 / 3  # of a round's clients
 
@@ -25,7 +25,7 @@ class Alert:
     """A problem that the overview points out.
 
     Attributes:
-        said: Its text.
+        text: Its text.
         tone: "warn" or "bad".
         run: The run that it is about, if any.
         at: When it began, if that is known.
@@ -34,7 +34,7 @@ class Alert:
         past: Whether it is about a past event, and can therefore be dismissed.
     """
 
-    said: str
+    text: str
     tone: str
     run: RunView | None = None
     at: datetime | None = None
@@ -52,7 +52,7 @@ def alerts(
     *,
     now: datetime | None = None,
 ) -> list[Alert]:
-    """Return at most `MOST` alerts for the overview: current conditions first, then past events.
+    """Return at most `MAX_ALERTS` alerts for the overview: current conditions first, then past events.
 
     Args:
         running: The runs in progress.
@@ -65,8 +65,8 @@ def alerts(
     offline = {client.id: client for client in clients if client.state == "active" and not client.online}
     run_alerts = [alert for detail in running for alert in _current_alerts(detail, offline, now)]
 
-    sentences = [told(notice) for notice in notices]
-    current = [Alert(said=sentence[:1].upper() + sentence[1:], tone="warn") for sentence in sentences]
+    sentences = [translate_reason(notice) for notice in notices]
+    current = [Alert(text=sentence[:1].upper() + sentence[1:], tone="warn") for sentence in sentences]
     current += run_alerts
     if offline:
         current.append(_offline_alert(list(offline.values())))
@@ -76,14 +76,14 @@ def alerts(
     runs_by_id = {run.id: run for run in runs}
     past = [replace(alert, past=True) for alert in _past_alerts(new_events, runs_by_id)]
 
-    return _merge_by_incident([*current, *past])[:MOST]
+    return _merge_by_incident([*current, *past])[:MAX_ALERTS]
 
 
 def _offline_alert(offline: Sequence[ClientView]) -> Alert:
     """Return one alert about all offline clients, with whom to contact at up to three of them."""
     text = _("Offline: {clients}", clients=refusals.names([client.title for client in offline]))
     contacts = tuple(f"{client.title}: {client.contact}" for client in offline if client.contact)
-    return Alert(said=text, tone="warn", more=contacts[:3])
+    return Alert(text=text, tone="warn", more=contacts[:3])
 
 
 def _merge_by_incident(all_alerts: Iterable[Alert]) -> list[Alert]:
@@ -93,7 +93,7 @@ def _merge_by_incident(all_alerts: Iterable[Alert]) -> list[Alert]:
         key = i if alert.incident is None else alert.incident
         if first := merged.get(key):
             tone = "bad" if "bad" in (first.tone, alert.tone) else "warn"
-            merged[key] = replace(first, tone=tone, more=(*first.more, alert.said))
+            merged[key] = replace(first, tone=tone, more=(*first.more, alert.text))
         else:
             merged[key] = alert
     return list(merged.values())
@@ -106,12 +106,12 @@ def _current_alerts(detail: RunDetail, offline: dict[str, ClientView], now: date
     """
     run = detail.run
     if run.paused_by == "":  # by the coordinator itself, for example because of a full disk
-        yield Alert(said=labels.first_sentence(labels.reason_of(run)), tone="bad", run=run)
+        yield Alert(text=labels.first_sentence(labels.reason_of(run)), tone="bad", run=run)
 
     for name, value in run.latest.items():
         if not math.isfinite(value):
             text = _("{metric} of version {n} is not a number", metric=labels.metric(name), n=run.version)
-            yield Alert(said=text, tone="bad", run=run)
+            yield Alert(text=text, tone="bad", run=run)
 
     spent = run.privacy
     if spent and spent.budget and spent.value is not None and spent.value >= BUDGET_ALERT_SHARE * spent.budget:
@@ -121,7 +121,7 @@ def _current_alerts(detail: RunDetail, offline: dict[str, ClientView], now: date
             value=spent.value,
             budget=spent.budget,
         )
-        yield Alert(said=text, tone="warn", run=run)
+        yield Alert(text=text, tone="warn", run=run)
 
     if detail.current is not None:
         yield from _round_alerts(run, detail.current, offline, now)
@@ -144,13 +144,13 @@ def _round_alerts(
     ]
     for client in offline_at_work[:3]:
         text = _("{client} is offline in the middle of {round}", client=client, round=round_name)
-        yield Alert(said=text, tone="bad", run=run, at=offline[client].seen_at, incident=incident)
+        yield Alert(text=text, tone="bad", run=run, at=offline[client].seen_at, incident=incident)
 
     if now and not offline_at_work:
         wait = attention.waiting(run, round, now)
         if wait and wait.since:  # only a wait for silent clients has this time
             text = _("No contact with {client} in {round}", client=wait.who, round=round_name)
-            yield Alert(said=text, tone="warn", run=run, at=wait.since, incident=incident)
+            yield Alert(text=text, tone="warn", run=run, at=wait.since, incident=incident)
 
     dropouts = [
         assignment.client
@@ -164,7 +164,7 @@ def _round_alerts(
             asked=len(round.assignments),
             round=round_name,
         )
-        yield Alert(said=text, tone="warn", run=run, incident=incident)
+        yield Alert(text=text, tone="warn", run=run, incident=incident)
 
 
 def _past_alerts(events: Sequence[EventView], runs: dict[str, RunView]) -> Iterable[Alert]:
@@ -195,7 +195,7 @@ def _past_alerts(events: Sequence[EventView], runs: dict[str, RunView]) -> Itera
             text = _("Run failed at {cause}", cause=labels.headline(run))
 
         tone = "warn" if event.kind == "client" or event.data.get("state") == "rejected" else "bad"
-        yield Alert(said=text, tone=tone, run=run, at=event.at, incident=incident)
+        yield Alert(text=text, tone=tone, run=run, at=event.at, incident=incident)
 
 
 def _group_failures(events: Sequence[EventView]) -> Iterable[list[EventView]]:

@@ -13,7 +13,7 @@ from starlette.responses import Response, StreamingResponse
 from murmur.protocol.views.roles import Right
 
 from ..console import Console
-from ..text.audit import audited
+from ..text.audit import stored_action_name
 
 PAGE_ROWS = 50
 MAX_PAGE = 1 << 40
@@ -42,7 +42,9 @@ class AuditPage:
     ) -> Response:
         """The newest matching entries; with `check`, also the result of checking the whole log."""
         filters = {"by": by.strip(), "what": what.strip()}
-        action = audited(filters["what"])  # people search for translated actions, but the log stores English ones
+        action = stored_action_name(
+            filters["what"]
+        )  # people search for translated actions, but the log stores English ones
         rows, total = self._console.audit(by=filters["by"], what=action, skip=(page - 1) * PAGE_ROWS, limit=PAGE_ROWS)
 
         return self._live_page(
@@ -60,7 +62,7 @@ class AuditPage:
 
     def export(self, by: FilterText = "", what: FilterText = "") -> Response:
         """Matching entries as JSON Lines; without a filter, the format of `murmur audit verify-log`."""
-        entries = self._console.audit_entries(by=by.strip(), what=audited(what.strip()))
+        entries = self._console.audit_entries(by=by.strip(), what=stored_action_name(what.strip()))
         headers = {"content-disposition": "attachment"}
         lines = (entry.model_dump_json() + "\n" for entry in entries)
         return StreamingResponse(lines, media_type="application/x-ndjson", headers=headers)

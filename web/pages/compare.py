@@ -19,7 +19,7 @@ from ..text import labels
 from ..text.language import _, many
 from . import recipe_form
 
-MOST = 4  # number of runs, limited by the distinguishable colours
+MAX_RUNS = 4  # number of runs, limited by the distinguishable colours
 Axis = Literal["version", "seconds", "bytes"]
 AXES: dict[Axis, str] = {"version": "versions", "seconds": "seconds", "bytes": "bytes"}
 
@@ -72,7 +72,7 @@ class Cost:
     first: VersionPoint | None
 
 
-def compared(
+def prepare_runs(
     details: Sequence[RunDetail],
     versions: Sequence[Sequence[VersionView]],
     rounds: Sequence[Iterable[RoundView]] | None = None,
@@ -142,7 +142,7 @@ def _prepare_run(detail: RunDetail, versions: Sequence[VersionView], rounds: Ite
     )
 
 
-def names(runs: Sequence[Compared]) -> list[str]:
+def metric_names(runs: Sequence[Compared]) -> list[str]:
     """Return the names of the metrics that at least one of the runs has, accuracy and loss first."""
     metrics = dict.fromkeys(name for run in runs for name in run.points)
     return sorted(metrics, key=lambda name: {"accuracy": 0, "loss": 1}.get(name, 2))
@@ -170,7 +170,7 @@ def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool) -> Markup
                 n=point.version,
                 value=labels.number(point.value),
                 size=labels.size(point.bytes),
-                span=labels.took(point.seconds),
+                span=labels.format_duration(point.seconds),
             )
             points.append(svg.Point(x=_x_value(point, by) / unit_size, y=point.value, note=note))
         all_series.append(svg.Series(name=run.detail.run.id, points=points, ink=run.ink))
@@ -255,9 +255,9 @@ def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
     return missing_by_run
 
 
-def differing(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:
+def differing_settings(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:
     """Return the settings that differ between the runs, except their names, each with its value in every run."""
-    settings_by_run = [recipe_form.filled(run.detail.run.recipe.model_dump(mode="json")) for run in runs]
+    settings_by_run = [recipe_form.field_texts(run.detail.run.recipe.model_dump(mode="json")) for run in runs]
     if not settings_by_run:
         return []
 

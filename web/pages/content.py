@@ -124,7 +124,7 @@ class Run:
         return self.detail.run.recipe.secure.on
 
     @property
-    def shown(self) -> RoundView | None:
+    def displayed_round(self) -> RoundView | None:
         """The current attempt; if there is none, the newest one. For a simulation, the last completed one."""
         if not self.run.has_model:
             return None
@@ -137,7 +137,7 @@ class Run:
 
     @property
     def assignments(self) -> list[AssignmentView]:
-        return summary.shown_clients(self.shown) if self.shown else []
+        return summary.shown_clients(self.displayed_round) if self.displayed_round else []
 
     @property
     def metric_names(self) -> list[str]:
@@ -164,14 +164,14 @@ class Clients:
     """The board of the list of clients.
 
     Attributes:
-        asked: The filters from the page's address: `name` (text in a client's name), `task` and `page`.
+        filters: The filters from the page's address: `name` (text in a client's name), `task` and `page`.
         studies: The names of all studies.
     """
 
     now: datetime
     clients: list[ClientView]
     invitations: list[InvitationView]
-    asked: dict[str, str]
+    filters: dict[str, str]
     studies: list[str]
 
     @cached_property
@@ -199,10 +199,10 @@ class Clients:
         return sorted({task for client in active for task in client.info.get("tasks", ())})
 
     @property
-    def found(self) -> list[ClientView]:
+    def matching(self) -> list[ClientView]:
         """The approved and revoked clients that match the filters: approved ones first, then those online, by id."""
-        search = self.asked.get("name", "").strip().lower()
-        task = self.asked.get("task", "")
+        search = self.filters.get("name", "").strip().lower()
+        task = self.filters.get("task", "")
         state_rank = {"active": 0, "revoked": 1}
 
         def matches(client: ClientView) -> bool:
@@ -216,17 +216,17 @@ class Clients:
     @property
     def page(self) -> int:
         """The page number from the address, or 1 if it has no valid one."""
-        page = self.asked.get("page", "")
+        page = self.filters.get("page", "")
         return max(1, int(page)) if page.isdecimal() and len(page) < 7 else 1
 
     @property
-    def shown(self) -> list[ClientView]:
+    def on_page(self) -> list[ClientView]:
         """The matching clients on the current page."""
-        return self.found[(self.page - 1) * PAGE_ROWS : self.page * PAGE_ROWS]
+        return self.matching[(self.page - 1) * PAGE_ROWS : self.page * PAGE_ROWS]
 
     def address(self, **changes: str) -> str:
         """Return the page's query string with these filters changed. An empty value removes a filter."""
-        return urlencode({name: value for name, value in (self.asked | changes).items() if value})
+        return urlencode({name: value for name, value in (self.filters | changes).items() if value})
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -279,7 +279,7 @@ def overview(console: Console, _: str) -> Overview:
 
     events = [event for event in console.recent_events(None, EVENTS_READ) if event.kind not in ("progress", "secure")]
     run_ids = dict.fromkeys(event.run for event in events if event.run)
-    mentioned_runs = console.some_runs(list(run_ids))
+    mentioned_runs = console.runs_by_ids(list(run_ids))
 
     return Overview(
         now=console.now(),
@@ -306,7 +306,7 @@ def _newest_model(console: Console) -> VersionView | None:
             return console.versions(finished_run.id, most=1)[0]
 
     versions, _count = console.model_versions(PAGE_ROWS, 0)
-    runs_of_versions = console.some_runs(list({version.run for version in versions}))
+    runs_of_versions = console.runs_by_ids(list({version.run for version in versions}))
     with_model = {run.id for run in runs_of_versions if run.recipe.run_kind.rules.produces_model}
     candidates = [version for version in versions if version.run in with_model]
     # An initial model counts only if there is no trained one.
@@ -345,7 +345,7 @@ def clients(console: Console, address: str) -> Clients:
     studies = [study.name for study in console.studies()]
     invitations = console.invitations()
     return Clients(
-        now=console.now(), clients=console.clients(), invitations=invitations, asked=filters, studies=studies
+        now=console.now(), clients=console.clients(), invitations=invitations, filters=filters, studies=studies
     )
 
 

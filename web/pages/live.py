@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 COALESCE_S = 0.5  # events within this time are shown together; agents report about once a second
 PING_S = 15.0  # proxies close connections that are silent for 30 to 60 s
 RETRY_MS = 2000
-MOST_EVENTS = 200  # after more events, everything is considered stale
+MAX_EVENTS = 200  # after more events, everything is considered stale
 
 Render = Callable[[str, str, list[str], str], dict[str, str]]
 """Takes a page, a run, names of fragments and a language, and returns HTML by name. It may use SQL, so it runs in a
@@ -52,7 +52,7 @@ class Fragment:
 
 
 @dataclass(slots=True)
-class Audience:
+class Channel:
     """A channel: the viewers of one page of one run (or of none), in one language, and the fragments they share."""
 
     page: str
@@ -79,7 +79,7 @@ class Live:
     def __init__(self, console: Console, render: Render) -> None:
         self._console = console
         self._render = render
-        self._channels: dict[tuple[str, str, str], Audience] = {}
+        self._channels: dict[tuple[str, str, str], Channel] = {}
         self._follower: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         self._followed_id = 0  # the newest event known to the channels
@@ -133,13 +133,13 @@ class Live:
                     await self._refresh_timed(channel)
 
     @contextlib.asynccontextmanager
-    async def _join(self, page: str, run: str, language: str) -> AsyncGenerator[Audience, None]:
+    async def _join(self, page: str, run: str, language: str) -> AsyncGenerator[Channel, None]:
         """Count a viewer in the channel of its page during the block, and make sure that the follower runs.
 
         A channel is removed when its last viewer leaves, and the follower is cancelled when no channel remains.
         """
         key = (page, run, language)
-        channel = self._channels.setdefault(key, Audience(*key))
+        channel = self._channels.setdefault(key, Channel(*key))
         channel.viewers += 1
 
         try:
@@ -160,7 +160,7 @@ class Live:
         events = self._console.recent_events(None, 1)
         return events[-1].id if events else 0
 
-    async def _catch_up(self, channel: Audience, after: int) -> int:
+    async def _catch_up(self, channel: Channel, after: int) -> int:
         """Render what has changed since event `after`, which a new viewer's page reflects.
 
         Everything is rendered if the viewer has missed too many events, or if `after` is beyond the end of the log.
@@ -169,14 +169,14 @@ class Live:
             `after`, or -1 if the log has no such event, so that the viewer gets every fragment.
         """
         run_filter = channel.run if PAGES[channel.page].one_run else None
-        missed = await run_in_threadpool(self._console.events, after, run_filter, MOST_EVENTS)
+        missed = await run_in_threadpool(self._console.events, after, run_filter, MAX_EVENTS)
         newest_id = await run_in_threadpool(self._newest_event_id)
 
         if after > newest_id:
             await self._refresh(channel, None, newest_id)
             return -1
 
-        if len(missed) >= MOST_EVENTS:
+        if len(missed) >= MAX_EVENTS:
             await self._refresh(channel, None, newest_id)
         elif missed:
             await self._refresh(channel, missed, missed[-1].id)
@@ -191,9 +191,9 @@ class Live:
         try:
             async for announced_id in self._console.changes(after):
                 await asyncio.sleep(COALESCE_S)
-                events = await run_in_threadpool(self._console.events, after, None, MOST_EVENTS)
+                events = await run_in_threadpool(self._console.events, after, None, MAX_EVENTS)
 
-                too_many = len(events) >= MOST_EVENTS
+                too_many = len(events) >= MAX_EVENTS
                 if too_many:
                     after = max(announced_id, await run_in_threadpool(self._newest_event_id))
                 elif events:
@@ -215,7 +215,7 @@ class Live:
             for channel in self._channels.values():
                 channel.wake()
 
-    async def _refresh(self, channel: Audience, events: Iterable[EventView] | None, newest_id: int) -> None:
+    async def _refresh(self, channel: Channel, events: Iterable[EventView] | None, newest_id: int) -> None:
         """Render the fragments that the events make stale, or all if `events` is None.
 
         Fragments that were already rendered for the event `newest_id` are skipped.
@@ -230,7 +230,7 @@ class Live:
             names = [name for name in stale if not self._is_current(channel, name, newest_id)]
             await self._render_fragments(channel, names, newest_id)
 
-    async def _refresh_timed(self, channel: Audience) -> None:
+    async def _refresh_timed(self, channel: Channel) -> None:
         """Render fragments that change with time, unless another viewer's ping has just done so."""
         async with channel.lock:
             cutoff = asyncio.get_running_loop().time() - PING_S / 2
@@ -242,10 +242,10 @@ class Live:
             await self._render_fragments(channel, names, self._followed_id)
 
     @staticmethod
-    def _is_current(channel: Audience, name: str, newest_id: int) -> bool:
+    def _is_current(channel: Channel, name: str, newest_id: int) -> bool:
         return name in channel.fragments and channel.fragments[name].checked_id >= newest_id
 
-    async def _render_fragments(self, channel: Audience, names: list[str], newest_id: int) -> None:
+    async def _render_fragments(self, channel: Channel, names: list[str], newest_id: int) -> None:
         """Render these fragments as of the event `newest_id`, store them in the channel and wake its viewers."""
         if not names:
             return

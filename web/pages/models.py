@@ -19,7 +19,7 @@ from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, Lineage
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..console import Console
-from ..paper.evaluation import current, evaluation_section, versions_table
+from ..paper.evaluation import evaluation_section, select_current_evaluations, versions_table
 from ..paper.report import section_html
 from ..run import summary
 from ..run.model_card import FIGURES
@@ -71,7 +71,9 @@ class Registry:
         ancestors = self._console.versions(id, n=n - 1, most=HISTORY_SHOWN) if n else []
         aliases = self._console.aliases(lineage.run.name)
         evaluations = self._console.evaluations(lineage.version.sha256)
-        evaluation_html = [section_html(evaluation_section(evaluation)) for evaluation in current(evaluations)]
+        evaluation_html = [
+            section_html(evaluation_section(evaluation)) for evaluation in select_current_evaluations(evaluations)
+        ]
 
         # The page shows only the card's text, without the YAML header before it and the images after it.
         card_body = self._console.card(id, n).partition("\n---\n\n")[2]
@@ -186,8 +188,8 @@ class Registry:
         before = self._find_version(old)
         after = self._find_version(new)
 
-        old_settings = recipe_form.filled(before.run.recipe.model_dump(mode="json"))
-        new_settings = recipe_form.filled(after.run.recipe.model_dump(mode="json"))
+        old_settings = recipe_form.field_texts(before.run.recipe.model_dump(mode="json"))
+        new_settings = recipe_form.field_texts(after.run.recipe.model_dump(mode="json"))
         metrics = summary.main_metrics((*before.version.metrics, *after.version.metrics), most=None)
         old_clients = set(before.version.who)
         new_clients = set(after.version.who)

@@ -19,7 +19,7 @@ from murmur.protocol.views.roles import Right
 
 from ..console import Console
 from ..security import base_url
-from ..text.language import _, spoken
+from ..text.language import _, current_language
 from .start_run import Fields
 
 PATH = "/settings/notifications"
@@ -97,7 +97,7 @@ def _parse_subscription(fields: Mapping[str, str], dashboard_url: str) -> Subscr
 
     try:
         return Subscription(
-            topics=topics, destination=destination_type(**values), dashboard=dashboard_url, language=spoken()
+            topics=topics, destination=destination_type(**values), dashboard=dashboard_url, language=current_language()
         )
     except ValidationError as error:
         raise BadRequest("; ".join(map(str, mistakes(error, destination_type)))) from None

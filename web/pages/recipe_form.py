@@ -15,7 +15,7 @@ from murmur.protocol.mistakes import Mistake, mistakes
 from murmur.protocol.recipe import Recipe, with_model_table
 from murmur.protocol.system import toml
 
-from ..text.form_errors import corrected
+from ..text.form_errors import plain_form_error
 from ..text.labels import heading
 
 OPEN_SECTIONS = ("basic",)  # sections that are initially open
@@ -142,7 +142,7 @@ PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their 
 
 
 @cache
-def arranged() -> tuple[FormSection, ...]:
+def form_sections() -> tuple[FormSection, ...]:
     """Return the sections as the form shows them: the basic settings first, then all others."""
     basic = {field.key: field for section in sections() for field in section.fields if field.key in BASIC_SETTINGS}
     form_sections = [
@@ -226,7 +226,7 @@ def _format_value(value: Any, *, raw: bool) -> str:
     return str(value) if raw else toml.value(value)
 
 
-def filled(values: Mapping[str, Any]) -> dict[str, str]:
+def field_texts(values: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of each field, by its dotted key, for a recipe's values, which may be incomplete."""
     texts: dict[str, str] = {}
     for field in _all_fields():
@@ -282,7 +282,7 @@ def _parse_value(text: str) -> Any:
     return document["value"] if len(document) == 1 else text
 
 
-def of_toml(text: str) -> dict[str, Any]:
+def values_from_toml(text: str) -> dict[str, Any]:
     """Return the values of a recipe's text, as `load_recipe` does for a file.
 
     Raises:
@@ -298,7 +298,7 @@ def as_toml(values: Mapping[str, Any]) -> str:
     return toml.document(values) if values else ""
 
 
-def checked(values: dict[str, Any]) -> tuple[Recipe | None, list[Mistake]]:
+def validate_recipe(values: dict[str, Any]) -> tuple[Recipe | None, list[Mistake]]:
     """Validate a recipe's values. Return the recipe and no mistakes, or None and all mistakes."""
     try:
         return Recipe.model_validate(values), []
@@ -314,7 +314,7 @@ def by_field(all_mistakes: Iterable[Mistake]) -> dict[str, list[str]]:
     keys = {field.key for field in _all_fields()}
     messages: dict[str, list[str]] = {}
     for mistake in all_mistakes:
-        messages.setdefault(_field_key_of(mistake, keys), []).append(corrected(mistake.said))
+        messages.setdefault(_field_key_of(mistake, keys), []).append(plain_form_error(mistake.message))
     return messages
 
 
@@ -327,7 +327,7 @@ def _field_key_of(mistake: Mistake, keys: set[str]) -> str:
             return key
 
     # Take the first setting that the message names, by its dotted key or by its name in the mistake's table.
-    for word in re.findall(r"[a-z_]+(?:\.[a-z_]+)*", mistake.said):
+    for word in re.findall(r"[a-z_]+(?:\.[a-z_]+)*", mistake.message):
         for key in (word, f"{mistake.key}.{word}"):
             if "." in key and key in keys:
                 return key

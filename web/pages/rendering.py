@@ -23,12 +23,12 @@ from .. import svg
 from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
-from ..run.participation import left_out, people
+from ..run.participation import left_out, participation_table
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
-from ..text.language import ENGLISH, LANGUAGES, _, many, marked, speaking, spoken
-from ..text.reasons import told
+from ..text.language import ENGLISH, LANGUAGES, _, current_language, many, translate_markup, use_language
+from ..text.reasons import translate_reason
 from ..text.waits import wait_lines, wait_text
 from . import run_table, study_results
 from .content import PAGES
@@ -110,7 +110,7 @@ def environment() -> Environment:
 
     template_globals: dict[str, Any] = env.globals  # Jinja's type annotation only lists its own entries
     filters: dict[str, Any] = env.filters
-    template_globals.update(_=marked, many=many, spoken=spoken, languages=LANGUAGES)
+    template_globals.update(_=translate_markup, many=many, current_language=current_language, languages=LANGUAGES)
     template_globals.update(
         version=__version__,
         asset=asset,
@@ -126,7 +126,7 @@ def environment() -> Environment:
         family_choices=family_choices,
         why_not=partial(SiteStatus.why, words=_),
         timeline=timeline,
-        people=people,
+        participation_table=participation_table,
         left_out=left_out,
         fairness=fairness,
     )
@@ -139,10 +139,10 @@ def environment() -> Environment:
         number=labels.number,
         size=labels.size,
         span=labels.span,
-        took=labels.took,
+        duration=labels.format_duration,
         many=many,
-        said=_,
-        told=told,
+        translate=_,
+        translate_reason=translate_reason,
         metric=labels.metric,
         coded=coded,
         yes_no=_booleans_as_yes_no,
@@ -171,7 +171,7 @@ class Renderer:
         `run` says what the page is about: a run's id, a study's name, a query string, or nothing.
         """
         macros = self._env.get_template(PAGES[page].macros).module
-        with speaking(language):
+        with use_language(language):
             board = PAGES[page].read(self._console, run)
             html_by_name: dict[str, str] = {}
             for name in names:

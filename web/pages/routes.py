@@ -32,9 +32,9 @@ from murmur.protocol.views.task_files import differing_tasks
 from ..console import Console
 from ..rights import authorize
 from ..security import MAX_FORM_BYTES, SESSION_S, SessionCookie, check_form, with_retry
-from ..text.language import _, speaking, spoken
+from ..text.language import _, current_language, use_language
 from ..text.language_button import address, choose, language_of
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 from . import content, models, recipe_form, run_table, study_results
 from .audit import AuditPage
 from .live import Live
@@ -203,7 +203,7 @@ class Pages:
                 call_endpoint = super().get_route_handler()
 
                 async def handle_in_language(request: Request) -> Response:
-                    with speaking(language_of(request)):
+                    with use_language(language_of(request)):
                         return await handle_with_error_pages(request)
 
                 async def handle_with_error_pages(request: Request) -> Response:
@@ -250,7 +250,7 @@ class Pages:
 
     def unknown(self, request: Request) -> Response:
         """Return the 404 page for an address that no route matches."""
-        with speaking(language_of(request)):
+        with use_language(language_of(request)):
             request.state.account = self.console.account(self.cookie.read(request) or "")
             return self._render_problem(request, NotFound(_("There is no page {path}.", path=request.url.path[:200])))
 
@@ -421,7 +421,7 @@ class Pages:
         runs = self.console.run_page(RunQuery()).runs
         if run:  # list the selected run first, even if it is not among the newest
             other_runs = [other for other in runs if other.id != run]
-            runs = (*self.console.some_runs([run]), *other_runs)
+            runs = (*self.console.runs_by_ids([run]), *other_runs)
 
         values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page, "size": content.PAGE_ROWS, "search": name}
         if page > 1 or name:  # only the first page of all models is live
@@ -480,7 +480,7 @@ class Pages:
     def describe_run(self, request: Request, id: str, description: Text = "", tags: Text = "") -> Response:
         # Validate both fields by the rules of a recipe, with placeholders for its required settings.
         fields = {"description": description.strip(), "tags": tags.replace(",", " ").split()}
-        recipe, mistakes = recipe_form.checked({"name": "run", "task": "task", **fields})
+        recipe, mistakes = recipe_form.validate_recipe({"name": "run", "task": "task", **fields})
         if recipe is None:
             raise BadRequest("; ".join(map(str, mistakes)))
 
@@ -523,7 +523,7 @@ class Pages:
                 "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."
             )
         except Conflict as error:
-            problem = told(error.detail)
+            problem = translate_reason(error.detail)
 
         return self._read_live_page(
             request, "clients", "clients.html", invited=invited, problem=problem, **instructions
@@ -565,7 +565,7 @@ class Pages:
             start_id = min(int(last_event_id), MAX_ID)
 
         token = self.cookie.read(request) or ""
-        messages = self.live.stream(page, subject, start_id, spoken())
+        messages = self.live.stream(page, subject, start_id, current_language())
         return StreamingResponse(
             self.console.while_valid(token, messages, SIGNED_OUT),  # the stream ends with the session
             media_type="text/event-stream",

@@ -39,7 +39,7 @@ class RunColumn:
         return self.key.startswith((METRIC, BEST))
 
     @property
-    def shown(self) -> str | Markup:
+    def heading(self) -> str | Markup:
         """Its title; a setting as code, since its name is the same in every language."""
         return self.title if self.measured else Markup("<code>{}</code>").format(self.title)
 
@@ -139,7 +139,7 @@ def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, s
     """Return a run's cell in each column, as its text and a smaller text below it."""
     settings: dict[str, str] = {}
     if any(not column.measured for column in table_columns):
-        settings = recipe_form.filled(run.recipe.model_dump(mode="json"))
+        settings = recipe_form.field_texts(run.recipe.model_dump(mode="json"))
 
     row: list[tuple[str, str]] = []
     for column in table_columns:

@@ -53,7 +53,7 @@ class Listing:
             tasks=self._console.run_tasks(),
             states=labels.RUN,
             groups=column_groups,
-            most=compare.MOST,
+            most=compare.MAX_RUNS,
         )
 
     def comparison(
@@ -64,12 +64,12 @@ class Listing:
         scale: Literal["linear", "log"] = "linear",
     ) -> Response:
         """The selected runs in common charts; without any, only the list to choose from."""
-        run_ids = list(dict.fromkeys(id or ()))[: compare.MOST]
+        run_ids = list(dict.fromkeys(id or ()))[: compare.MAX_RUNS]
         details = [self._read_with_all_metrics(run_id) for run_id in run_ids]
         versions = [self._console.versions(run_id) for run_id in run_ids]
         rounds = [self._console.all_rounds(run_id) for run_id in run_ids]
-        runs = compare.compared(details, versions, rounds)
-        metrics = compare.names(runs)
+        runs = compare.prepare_runs(details, versions, rounds)
+        metrics = compare.metric_names(runs)
 
         # The list to choose from has the selected runs first.
         newest_runs = self._console.run_page(RunQuery(limit=RUNS_OFFERED)).runs
@@ -84,13 +84,13 @@ class Listing:
             charts=charts,
             costs=[(metric, metric_costs) for metric, metric_costs in costs if metric_costs],
             left_out=compare.left_out(runs, metrics[0]) if metrics else {},
-            differing=compare.differing(runs),
+            differing=compare.differing_settings(runs),
             offered=offered,
             by=by,
             scale=scale,
             axes=compare.AXES,
-            most=compare.MOST,
-            too_many=len(id or ()) > compare.MOST,
+            most=compare.MAX_RUNS,
+            too_many=len(id or ()) > compare.MAX_RUNS,
             query="&".join(f"id={quote(run_id, safe='')}" for run_id in run_ids),
         )
 

@@ -17,7 +17,7 @@ from murmur.protocol.views.roles import ROLES, Account, Right, Role
 from ..console import Console
 from ..security import base_url, caller, with_retry
 from ..text.language import _, many
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 
 TOKEN_DAYS = (7, 30, 90, 365)  # choices for a token's lifetime
 
@@ -116,7 +116,9 @@ class SettingsPage:
             self._console.set_password(account, password, before, caller(request))
         except MurmurError as error:
             status = 400 if isinstance(error, NotAuthenticated) else error.status  # the session is still valid
-            return with_retry(self._render(request, status=status, wrong={"password": told(error.detail)}), error)
+            return with_retry(
+                self._render(request, status=status, wrong={"password": translate_reason(error.detail)}), error
+            )
 
         token_count = sum(credential.kind == "api" for credential in self._console.credentials(account.name))
         return self._render(request, changed=True, own_tokens=token_count)
@@ -128,7 +130,7 @@ class SettingsPage:
         try:
             name, token = self._console.add_user(name, role, request.state.account.name)
         except MurmurError as error:
-            return self._render(request, status=error.status, wrong={"user": told(error.detail)})
+            return self._render(request, status=error.status, wrong={"user": translate_reason(error.detail)})
         return self._render_with_link(request, name, token)
 
     def new_link(self, request: Request, user: str) -> Response:
@@ -141,7 +143,9 @@ class SettingsPage:
         try:
             self._console.remove_second_factor(request.state.account, code, caller(request))
         except MurmurError as error:
-            return with_retry(self._render(request, status=error.status, wrong={"factor": told(error.detail)}), error)
+            return with_retry(
+                self._render(request, status=error.status, wrong={"factor": translate_reason(error.detail)}), error
+            )
 
         required = self._console.sign_in_policy().second_factor
         return RedirectResponse("/login/code?next=/settings" if required else "/settings", 303)
@@ -154,7 +158,7 @@ class SettingsPage:
         try:
             self._console.set_sign_in_policy(policy, request.state.account)
         except MurmurError as error:
-            return self._render(request, status=error.status, wrong={"policy": told(error.detail)})
+            return self._render(request, status=error.status, wrong={"policy": translate_reason(error.detail)})
         return self._render(request, done=_("The sign-in policy was saved."))
 
     def set_role(self, request: Request, user: str, role: Annotated[Role, Form()]) -> Response:

@@ -18,7 +18,7 @@ from murmur.protocol.errors import BadRequest, NotAuthenticated, TooManyTries, U
 from ..console import Console
 from ..security import SessionCookie, caller, local_path, with_retry
 from ..text.language import _
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 
 CALLBACK = "/login/callback"
 PROVIDER_SIGN_IN_S = 15 * 60  # the time that a person has to sign in at the provider
@@ -90,7 +90,7 @@ class SignInPage:
         try:
             token = self._console.login(user, password, caller(request))
         except (TooManyTries, Unavailable) as error:
-            return with_retry(self._render_form(request, next, told(error.detail), error.status), error)
+            return with_retry(self._render_form(request, next, translate_reason(error.detail), error.status), error)
         if token is None:
             return self._render_form(request, next, _("Name or password is wrong."), 401)
 
@@ -101,7 +101,7 @@ class SignInPage:
         try:
             response = RedirectResponse(self._console.provider_address(secret), 303)
         except Unavailable as error:
-            return self._render_form(request, next, told(error.detail), error.status)
+            return self._render_form(request, next, translate_reason(error.detail), error.status)
 
         # a strict cookie would not come back with the provider's redirect
         self._state_cookie.put(response, f"{secret}.{quote(next, safe='')}", samesite="lax")
@@ -113,7 +113,7 @@ class SignInPage:
         try:
             token = self._console.provider_login(secret, request.query_params, caller(request))
         except (NotAuthenticated, Unavailable) as error:
-            return self._render_form(request, next, told(error.detail), error.status)
+            return self._render_form(request, next, translate_reason(error.detail), error.status)
 
         response = self._html(request, "onward.html", target=self._page_after_sign_in(token, next))
         self._cookie.put(response, token)
@@ -128,7 +128,9 @@ class SignInPage:
         try:
             token, recovery_codes = self._console.enter_code(self._cookie.read(request) or "", code, caller(request))
         except (BadRequest, TooManyTries, Unavailable) as error:
-            return with_retry(self._render_challenge(request, next, told(error.detail), error.status), error)
+            return with_retry(
+                self._render_challenge(request, next, translate_reason(error.detail), error.status), error
+            )
 
         if recovery_codes:
             response = self._html(request, "second_factor.html", codes=recovery_codes, next=local_path(next))

@@ -47,7 +47,7 @@ class Draft:
         fields: The texts of the form's fields, by the dotted keys of their settings.
         text: The recipe as TOML; None if it is edited as a form.
         model: The SHA-256 of the initial model; empty if a site will create one.
-        wrong: Error messages by field; under "" those that belong to no field.
+        errors: Error messages by field; under "" those that belong to no field.
         estimate: What the run would cost, once the draft has been checked without errors.
         recipe: The recipe, once it has been validated.
     """
@@ -55,7 +55,7 @@ class Draft:
     fields: Mapping[str, str] = field(default_factory=dict[str, str])
     text: str | None = None
     model: str = ""
-    wrong: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    errors: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     estimate: RunEstimate | None = None
     recipe: Recipe | None = None
 
@@ -86,7 +86,7 @@ class Starting:
         # The address can change settings, as in ?train.lr=0.01.
         settings = {field.key for section in recipe_form.sections() for field in section.fields}
         changes = {key: value for key, value in request.query_params.items() if key in settings}
-        fields = recipe_form.filled(values) | changes
+        fields = recipe_form.field_texts(values) | changes
 
         if not fields["task"]:
             tasks = list(self._count_online_by_task())
@@ -109,9 +109,9 @@ class Starting:
             self._check(draft, values)
         if action == "fields" and draft.recipe is not None:
             assert values is not None
-            return self._render(request, Draft(fields=recipe_form.filled(values), model=draft.model))
+            return self._render(request, Draft(fields=recipe_form.field_texts(values), model=draft.model))
 
-        if draft.recipe is None or draft.wrong:
+        if draft.recipe is None or draft.errors:
             return self._render(request, draft, 422)
         if action != "start":
             return self._render(request, draft)
@@ -121,7 +121,7 @@ class Starting:
             run = self._console.start_run(draft.recipe, draft.model or None, by=account.name, owner=account.id)
             return RedirectResponse(f"/runs/{quote(run, safe='')}", 303)
         except MurmurError as error:
-            draft.wrong = _error_by_field(error)
+            draft.errors = _error_by_field(error)
             draft.estimate = None
             return self._render(request, draft, error.status if error.status < 500 else 422)
 
@@ -137,9 +137,9 @@ class Starting:
         text = fields["recipe"].replace("\r\n", "\n")
         draft = Draft(text=text, model=model)
         try:
-            return draft, recipe_form.of_toml(text)
+            return draft, recipe_form.values_from_toml(text)
         except (ValueError, RecursionError) as error:
-            draft.wrong = {"": [_("Invalid TOML: {why}.", why=error)]}
+            draft.errors = {"": [_("Invalid TOML: {why}.", why=error)]}
             return draft, None
 
     def _check(self, draft: Draft, values: dict[str, Any]) -> None:
@@ -147,23 +147,23 @@ class Starting:
 
         Without errors, the draft also gets the run's estimate.
         """
-        draft.recipe, mistakes = recipe_form.checked(values)
-        draft.wrong = recipe_form.by_field(mistakes)
+        draft.recipe, mistakes = recipe_form.validate_recipe(values)
+        draft.errors = recipe_form.by_field(mistakes)
         if draft.model and not DIGEST.fullmatch(draft.model):
             message = _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
-            draft.wrong.setdefault("model", []).append(message)
+            draft.errors.setdefault("model", []).append(message)
         if draft.recipe and draft.recipe.task in self._study_names() and not draft.recipe.strategy.custom:
-            draft.wrong["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
-        if draft.recipe is None or draft.wrong:
+            draft.errors["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
+        if draft.recipe is None or draft.errors:
             return
 
         try:
             draft.estimate = self._console.estimate(draft.recipe, draft.model or None)
         except NotFound:
             message = _("No model with this SHA-256 is stored here ({hash}…).", hash=draft.model[:12])
-            draft.wrong = {"model": [message]}
+            draft.errors = {"model": [message]}
         except MurmurError as error:
-            draft.wrong = _error_by_field(error)
+            draft.errors = _error_by_field(error)
 
     def _render(self, request: Request, draft: Draft, status: int = 200) -> Response:
         """Render the page with a draft, and with the initial models, tasks and sites to choose from."""
@@ -180,7 +180,7 @@ class Starting:
             "start.html",
             status,
             draft=draft,
-            sections=recipe_form.arranged(),
+            sections=recipe_form.form_sections(),
             presets=[(name, urlencode(changes)) for name, changes in recipe_form.PRESETS.items()],
             models=models,
             other="" if is_model_listed else draft.model,
@@ -188,7 +188,7 @@ class Starting:
             chosen=chosen,
             boxes=clients if use_checkboxes else [],
             flower=any(client.info.get("defaults") for client in clients),
-            open=[section.key for section in recipe_form.arranged() if _is_open(section, draft)],
+            open=[section.key for section in recipe_form.form_sections() if _is_open(section, draft)],
         )
 
     def _count_online_by_task(self) -> dict[str, int]:
@@ -235,5 +235,5 @@ def _error_by_field(error: MurmurError) -> dict[str, list[str]]:
 def _is_open(section: recipe_form.FormSection, draft: Draft) -> bool:
     """Return whether a section is initially open, as common ones and those with changes or errors are."""
     has_changes = any(draft.fields.get(field.key, field.default) != field.default for field in section.fields)
-    has_errors = any(field.key in draft.wrong for field in section.fields)
+    has_errors = any(field.key in draft.errors for field in section.fields)
     return section.key in recipe_form.OPEN_SECTIONS or has_changes or has_errors

@@ -17,7 +17,7 @@ from murmur.protocol.studies import SiteStatus, StudyView, question_text, site_s
 from murmur.protocol.study_results import Fit, Result, RiskFit, Summary, read_result
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.protocol.views import RunView
-from murmur.protocol.views.run_lists import MOST, RunQuery
+from murmur.protocol.views.run_lists import MAX_RUNS, RunQuery
 
 from ..charts.forest import NARROW, forest
 from ..charts.histogram import histogram
@@ -97,9 +97,9 @@ def question(run: RunView) -> str:
 
 def analyses(console: Console, study: str) -> list[RunView]:
     """Return all runs of a study's analyses, the newest first."""
-    pages = [console.run_page(RunQuery(task=study, limit=MOST))]
+    pages = [console.run_page(RunQuery(task=study, limit=MAX_RUNS))]
     while pages[-1].after:
-        pages.append(console.run_page(RunQuery(task=study, limit=MOST, after=pages[-1].after)))
+        pages.append(console.run_page(RunQuery(task=study, limit=MAX_RUNS, after=pages[-1].after)))
     return [run for page in pages for run in page.runs if is_study_run(run)]
 
 
@@ -115,7 +115,7 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
 
         try:
             last_version = console.versions(run.id, most=1)[0]
-            result = stored(console.version_file(last_version.sha256))
+            result = read_result_file(console.version_file(last_version.sha256))
         except (MurmurError, LookupError):
             yield run, None
         else:
@@ -124,7 +124,7 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
             yield run, result.with_checks(cohort_sites, cohort)
 
 
-def stored(path: Path) -> Result:
+def read_result_file(path: Path) -> Result:
     """Read the result in a version's file. Raises OperatorError if it has none."""
     return read_result(map_file(path, read_layout(path)))
 
@@ -134,10 +134,10 @@ def answer(console: Console, run: RunView) -> Answer | None:
     if not is_study_run(run):
         return None
     finished = results(console, run.recipe.task, [run])
-    return next((shown(result) for _run, result in finished), None)
+    return next((render_result(result) for _run, result in finished), None)
 
 
-def shown(result: Result | None) -> Answer:
+def render_result(result: Result | None) -> Answer:
     """Render a result for a page, with its files to download.
 
     None stands for a result that was deleted or can't be read, and gives a note that says so.

@@ -14,7 +14,7 @@ from murmur.protocol.evaluation.comparison import (
 )
 
 from ..text.language import _
-from .evaluation import METRICS, VERDICTS, label, text
+from .evaluation import METRICS, VERDICTS, estimate_text, metric_label_of
 from .sections import Section, Table
 
 MODELS = {ALONE: "alone", FEDERATED: "federated", TUNED: "fine-tuned"}
@@ -46,8 +46,8 @@ def site_section(comparison: SiteComparison) -> Section:
             _(
                 "{metric} decides: federated minus alone is {difference}. The true difference probably lies in this "
                 "range.",
-                metric=label(main_gain),
-                difference=text(main_gain),
+                metric=metric_label_of(main_gain),
+                difference=estimate_text(main_gain),
             )
         )
         if main_gain.verdict == "unclear":
@@ -113,7 +113,7 @@ def _models_table(comparison: SiteComparison, metrics: list[str]) -> Table:
     """Return the table with a row for each model and a column for each of these metrics."""
     rows = [[_("Model"), *(_(METRICS[metric]) for metric in metrics)]]
     for model, estimates in comparison.metrics.items():
-        cells = [text(estimates.get(metric)) for metric in metrics]
+        cells = [estimate_text(estimates.get(metric)) for metric in metrics]
         rows.append([_(MODELS[model]), *cells])
 
     caption = _(
@@ -129,7 +129,9 @@ def _differences_table(comparison: SiteComparison, metrics: list[str]) -> Table:
         pair_name = " − ".join(_(MODELS[model]) for model in pair.split(" - "))
         for metric in metrics:
             if difference := differences.get(metric):
-                rows.append([pair_name, label(difference), text(difference), _(VERDICTS[difference.verdict])])
+                rows.append(
+                    [pair_name, metric_label_of(difference), estimate_text(difference), _(VERDICTS[difference.verdict])]
+                )
     return Table("differences", _("Paired differences"), rows)
 
 
@@ -140,7 +142,7 @@ def _clients_table(baselines: Baselines, metric: str, other_models: list[str], c
         row = [name]
         for model in other_models:
             row.append(f"{comparison.metrics[model][metric].value:.3f}" if model in comparison.metrics else "–")
-        return [*row, text(comparison.metrics[FEDERATED][metric]), text(comparison.gain.get(metric))]
+        return [*row, estimate_text(comparison.metrics[FEDERATED][metric]), estimate_text(comparison.gain.get(metric))]
 
     rows = [["client", *other_models, FEDERATED, "federated − alone"]]
     rows += [row_of(client, baselines.clients[client]) for client in clients]

@@ -30,13 +30,13 @@ VERDICTS = {"better": "better", "worse": "worse", "unclear": "no difference show
 AUC_TOLERANCE = 0.002  # a larger possible error of an AUC is stated in a note
 
 
-def label(estimate: Estimate) -> str:
+def metric_label_of(estimate: Estimate) -> str:
     """Return the name of an estimate's metric, with its class if it is about one."""
     metric = _(METRICS[estimate.name])
     return metric if estimate.of is None else _("{metric}, class {n}", metric=metric, n=estimate.of)
 
 
-def text(estimate: Estimate | None) -> str:
+def estimate_text(estimate: Estimate | None) -> str:
     """Return an estimate with its interval, as in "0.812 (0.790 to 0.834)", or a dash for None."""
     if estimate is None:
         return "–"
@@ -50,7 +50,7 @@ def text(estimate: Estimate | None) -> str:
     return _("{value} ({low} to {high})", value=value, low=low, high=high)
 
 
-def current(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
+def select_current_evaluations(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
     """Choose which of a model's evaluations to show. They must be sorted from the newest to the oldest.
 
     Returns:
@@ -190,7 +190,7 @@ def versions_table(evaluations: Sequence[Evaluation]) -> Section | None:
         row = [site]
         for by_site in scores_by_version.values():
             estimate = by_site[site].metric(main_metric) if site in by_site else None
-            row.append(text(estimate))
+            row.append(estimate_text(estimate))
         rows.append(row)
 
     caption = _("{metric} by site", metric=_(METRICS[main_metric]))
@@ -199,8 +199,8 @@ def versions_table(evaluations: Sequence[Evaluation]) -> Section | None:
 
 def _metrics_table(scores: Scores, heading: str, against: str) -> Table:
     """Return a row for each metric. If there is another model, add its value and the difference with its verdict."""
-    other_estimates = {label(estimate): estimate for estimate in scores.against}
-    differences = {label(estimate): estimate for estimate in scores.differences}
+    other_estimates = {metric_label_of(estimate): estimate for estimate in scores.against}
+    differences = {metric_label_of(estimate): estimate for estimate in scores.differences}
 
     header = ["", heading]
     if other_estimates:
@@ -208,12 +208,12 @@ def _metrics_table(scores: Scores, heading: str, against: str) -> Table:
 
     rows = [header]
     for estimate in scores.metrics:
-        metric_label = label(estimate)
-        row = [metric_label, text(estimate)]
+        metric_label = metric_label_of(estimate)
+        row = [metric_label, estimate_text(estimate)]
         if other_estimates:
             difference = differences.get(metric_label)
-            difference_text = f"{text(difference)}: {_(VERDICTS[difference.verdict])}" if difference else "–"
-            row += [text(other_estimates.get(metric_label)), difference_text]
+            difference_text = f"{estimate_text(difference)}: {_(VERDICTS[difference.verdict])}" if difference else "–"
+            row += [estimate_text(other_estimates.get(metric_label)), difference_text]
         rows.append(row)
     return Table("metrics", _("Metrics with 95 % intervals"), rows)
 
@@ -250,14 +250,16 @@ def _scores_by_site_label(evaluation: Evaluation, names: Mapping[str, str]) -> d
 
 def _metric_labels(scores_by_site: Mapping[str, Scores]) -> dict[str, str]:
     """Return the label of each metric that any site has, by the metric's name, with the main metric first."""
-    labels = {estimate.name: label(estimate) for scores in scores_by_site.values() for estimate in scores.metrics}
+    labels = {
+        estimate.name: metric_label_of(estimate) for scores in scores_by_site.values() for estimate in scores.metrics
+    }
     return {metric: labels[metric] for metric in METRICS if metric in labels}
 
 
 def _sites_table(scores_by_site: Mapping[str, Scores], metric_labels: Mapping[str, str]) -> Table:
     rows = [[_("Site"), _("Examples"), *metric_labels.values()]]
     for site, scores in scores_by_site.items():
-        cells = [text(scores.metric(metric)) for metric in metric_labels]
+        cells = [estimate_text(scores.metric(metric)) for metric in metric_labels]
         rows.append([site, f"{scores.examples:,}", *cells])
     return Table("sites", _("Results that sites share"), rows)
 
@@ -274,7 +276,7 @@ def _sites_figure(
     rows: list[tuple[str, Estimate, str]] = []
     for name, scores in scores_by_row.items():
         if estimate := scores.metric(main_metric):
-            rows.append((name, estimate, text(estimate)))
+            rows.append((name, estimate, estimate_text(estimate)))
     if not rows:
         return None
     return Figure("forest", _("{metric} by site", metric=metric_labels[main_metric]), interval_plot(rows))

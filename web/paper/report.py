@@ -18,7 +18,7 @@ from markupsafe import Markup
 from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, Result, Summary, SurvivalCurves
 
-from ..text.language import ENGLISH, speaking
+from ..text.language import ENGLISH, use_language
 from .questions import questions_text
 from .sections import INDENT, Figure, Section, Table, section
 
@@ -66,7 +66,7 @@ def report_files(study: str, results: Sequence[Result]) -> dict[str, bytes]:
         also has a CSV file with all digits, one for each table, and an SVG file for each figure. Their names start
         with the result's number.
     """
-    with speaking(ENGLISH):
+    with use_language(ENGLISH):
         sections = [*_number_captions(map(section, results))]
 
     texts = dict[str, str]()

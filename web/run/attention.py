@@ -13,10 +13,14 @@ from murmur.protocol.views import AssignmentView, RoundView, RunView
 
 from ..text import refusals
 from ..text.language import _
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 from . import summary
 
-NAMES_STATE = (Why.PAUSED_BY, Why.STOPPED_BY, Why.INTERRUPTED)  # these reasons begin with the state of their run
+REASONS_NAMING_STATE = (
+    Why.PAUSED_BY,
+    Why.STOPPED_BY,
+    Why.INTERRUPTED,
+)  # these reasons begin with the state of their run
 QUIET_SHARE = 1 / 3  # a client counts as silent after this share of the time that would get it dropped
 
 
@@ -102,11 +106,11 @@ class Retry:
     """A change of settings that could help a failed run.
 
     Attributes:
-        said: The change as text, such as "train.lr = 0.001".
+        description: The change as text, such as "train.lr = 0.001".
         address: The address of the form that starts a run, filled in with the change.
     """
 
-    said: str
+    description: str
     address: str
 
 
@@ -130,7 +134,9 @@ def retry(run: RunView) -> Retry | None:
         changes = remedy(run.recipe)
         if changes:
             description = ", ".join(f"{key} = {value}" for key, value in changes.items())
-            return Retry(said=description, address=f"/runs/new?source={quote(run.id, safe='')}&{urlencode(changes)}")
+            return Retry(
+                description=description, address=f"/runs/new?source={quote(run.id, safe='')}&{urlencode(changes)}"
+            )
     return None
 
 
@@ -163,17 +169,17 @@ _REMEDIES = (
 )
 
 
-def standing(run: RunView) -> str:
+def describe_run_state(run: RunView) -> str:
     """Return the state of a run with its reason, or only the reason if that already names the state."""
-    if not run.reason or run.why.code in NAMES_STATE:
-        return told(run.why) or run.word
-    return f"{run.word}: {told(run.why)}"
+    if not run.reason or run.why.code in REASONS_NAMING_STATE:
+        return translate_reason(run.why) or run.word
+    return f"{run.word}: {translate_reason(run.why)}"
 
 
-def failure(run: RunView) -> str:
+def describe_failure(run: RunView) -> str:
     """Return a sentence with the first cause of a run's failure and its site; empty if no client was lost."""
     if run.state != "failed" or run.cause is None:
         return ""
 
-    why = refusals.in_words(run.cause.why)
+    why = refusals.client_reason_text(run.cause.why)
     return _("First failure at {client}: {why}.", client=run.cause.client, why=why.rstrip("."))

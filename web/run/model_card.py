@@ -12,10 +12,10 @@ from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views.registry import LineageView
 
-from ..paper.evaluation import current, evaluation_section
+from ..paper.evaluation import evaluation_section, select_current_evaluations
 from ..paper.sections import Figure
 from ..text import labels
-from ..text.language import ENGLISH, speaking
+from ..text.language import ENGLISH, use_language
 
 UNKNOWN_LICENCE = "unknown"  # model hubs' identifier for an unknown license
 MAX_LICENCE_CHARS = 64
@@ -36,7 +36,7 @@ def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence
     if licence and (len(licence) > MAX_LICENCE_CHARS or not licence.replace("-", "").replace(".", "").isalnum()):
         raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
 
-    current_evaluations = current(evaluations)
+    current_evaluations = select_current_evaluations(evaluations)
     images: list[str] = []  # filled while the lines about the evaluations are generated
     sections = [
         _yaml_header(lineage, licence),
@@ -211,7 +211,7 @@ def _evaluation_sections(evaluations: Sequence[Evaluation], images: list[str]) -
     for evaluation in evaluations:
         # The model that it was compared with is named by its hash.
         renamed = evaluation.model_copy(update={"against_name": f"model {evaluation.against[:12]}"})
-        with speaking(ENGLISH):
+        with use_language(ENGLISH):
             section = evaluation_section(renamed, pseudonyms)
 
         yield f"## Evaluation of {labels.date(evaluation.created_at)} UTC"

@@ -11,7 +11,7 @@ from murmur.protocol.views import AssignmentView, RunDetail
 from .. import svg
 from ..text import labels
 from ..text.language import _, many
-from ..text.refusals import in_words
+from ..text.refusals import client_reason_text
 from ..text.refusals import names as list_names
 
 ROUNDS = 60  # maximum length of the strip, the newest rounds
@@ -58,7 +58,7 @@ class Participation:
     absences: str = ""  # a sentence about the clients that missed rounds
 
 
-def people(detail: RunDetail) -> Participation:
+def participation_table(detail: RunDetail) -> Participation:
     """Return how each client took part in the newest committed training rounds of a run.
 
     Clients are sorted by name. If there are more than `ROWS`, those that were missing most often are listed.
@@ -152,7 +152,7 @@ def _explain_miss(assignment: AssignmentView | None) -> str:
         return _("not available")
     if assignment.late:
         return _("too late")
-    return in_words(assignment.why, brief=True) or labels.ASSIGNMENT[assignment.state][0].lower()
+    return client_reason_text(assignment.why, brief=True) or labels.ASSIGNMENT[assignment.state][0].lower()
 
 
 def _round_cell(n: int, assignment: AssignmentView | None) -> svg.Cell:

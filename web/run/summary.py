@@ -15,7 +15,7 @@ from .. import svg
 from ..charts.plot import plot
 from ..text import labels, refusals
 from ..text.language import _, many
-from ..text.reasons import told
+from ..text.reasons import translate_reason
 
 STRIP_CELLS = 120  # with more rounds, neighbours share a cell
 TABLE_CLIENTS = 40  # rows of the cohort's table; the others are only counted
@@ -121,7 +121,7 @@ def position(detail: RunDetail) -> tuple[str, str]:
     return _("Round {n}", n=min(run.round + 1, run.rounds)), _("of {n}", n=run.rounds)
 
 
-def creating(round: RoundView | None) -> str:
+def describe_creator(round: RoundView | None) -> str:
     """Return a sentence about who creates the run's first model."""
     if round is None or not round.assignments:
         return _("Choosing a client to create the first model.")
@@ -151,7 +151,7 @@ def groups(round: RoundView) -> list[tuple[str, str]]:
             status = _("{n} of {clients}", n=group.left, clients=many(group.clients, "client"))
             tone = "warn"
         else:
-            status = told(group.why) or _("lost")
+            status = translate_reason(group.why) or _("lost")
             tone = "bad"
         descriptions.append((_("Group {n}: {said}", n=group.n, said=status), tone))
     return descriptions
@@ -159,12 +159,14 @@ def groups(round: RoundView) -> list[tuple[str, str]]:
 
 def waits_for(round: RoundView | None) -> str:
     """Say why a round waits for clients to come online, before it begins or to unmask its sum; otherwise return ""."""
-    return told(round.why) if round and round.state in ("selecting", "revealing") else ""
+    return translate_reason(round.why) if round and round.state in ("selecting", "revealing") else ""
 
 
 def absent(round: RoundView) -> list[str]:
     """Return lines about the selected clients that did not contribute and their reasons, for a row of a table."""
-    return refusals.absent((assignment.client, assignment.why) for assignment in round.assignments if assignment.lost)
+    return refusals.absence_lines(
+        (assignment.client, assignment.why) for assignment in round.assignments if assignment.lost
+    )
 
 
 def summed_before(round: RoundView) -> bool:
@@ -172,7 +174,7 @@ def summed_before(round: RoundView) -> bool:
     return any(assignment.why.values.get("refusal") == "summed_before" for assignment in round.assignments)
 
 
-def standing(count: CohortCount, *, secure: bool) -> tuple[str, str]:
+def describe_loss_margin(count: CohortCount, *, secure: bool) -> tuple[str, str]:
     """Return a sentence about how many more clients the attempt can lose, and the sentence's tone."""
     if not count.asked:
         return _("The clients of this round are not chosen yet."), "mute"

@@ -16,7 +16,7 @@ from ..charts import gantt
 from ..charts.gantt import Mark, Span
 from ..text import labels
 from ..text.language import _
-from ..text.refusals import in_words
+from ..text.refusals import client_reason_text
 from . import summary
 
 QUIET_SHARE = 1 / 3  # after this share of the time that would get a client dropped, its silence and deadline are shown
@@ -36,14 +36,14 @@ class Row:
     """One client's row in a timeline.
 
     Attributes:
-        part: The client's assignment.
-        said: Its status as a text and a tone.
+        assignment: The client's assignment.
+        status: Its status as a text and a tone.
         why: An explanation of the status; may be empty.
         bar: A picture of its activities over time.
     """
 
-    part: AssignmentView
-    said: tuple[str, str]
+    assignment: AssignmentView
+    status: tuple[str, str]
     why: str
     bar: Markup
 
@@ -111,7 +111,7 @@ def timeline(round: RoundView, now: datetime, *, patience_s: float | None, secur
         activities = ", ".join(dict.fromkeys(span.title for span in bar.spans)) or _("nothing heard yet")
         label = _("{client}: {told}. {said}", client=assignment.client, told=activities, said=status_text)
         picture = gantt.bar(bar.spans, bar.marks, end=axis_end_s, label=label)
-        rows.append(Row(part=assignment, said=status, why=explanation, bar=picture))
+        rows.append(Row(assignment=assignment, status=status, why=explanation, bar=picture))
     return RoundTimeline(rows=rows, scale=gantt.scale(end=axis_end_s))
 
 
@@ -201,7 +201,9 @@ def _outcome_marks(assignment: AssignmentView, clock: _Clock) -> list[Mark]:
     sent_at = _sent_at(assignment)
     if sent_at is not None:
         sent_s = clock.seconds(sent_at)
-        marks.append(Mark(kind="sent", at=sent_s, title=_("Update received after {span}", span=labels.took(sent_s))))
+        marks.append(
+            Mark(kind="sent", at=sent_s, title=_("Update received after {span}", span=labels.format_duration(sent_s)))
+        )
 
     if assignment.late:
         marks.append(Mark(kind="late", at=clock.now_s, title=_("The round had closed")))
@@ -210,14 +212,14 @@ def _outcome_marks(assignment: AssignmentView, clock: _Clock) -> list[Mark]:
         if lost_s is None:
             lost_s = clock.now_s
         state_text, _tone = labels.ASSIGNMENT[assignment.state]
-        title = _("{said} after {span}", said=state_text, span=labels.took(lost_s))
+        title = _("{said} after {span}", said=state_text, span=labels.format_duration(lost_s))
         marks.append(Mark(kind="lost", at=lost_s, title=title))
     return marks
 
 
 def _make_span(kind: str, start_s: float, end_s: float) -> Span:
     activity = _(DOING[kind]) if kind in DOING else kind.capitalize()
-    title = _("{doing} for {span}", doing=activity, span=labels.took(end_s - start_s))
+    title = _("{doing} for {span}", doing=activity, span=labels.format_duration(end_s - start_s))
     return Span(kind=kind, since=start_s, until=end_s, title=title)
 
 
@@ -278,7 +280,7 @@ def _describe_status(
     if assignment.late:
         return status, _("Its work was complete. It will be invited again.")
 
-    reason = in_words(assignment.why) if assignment.reason else ""
+    reason = client_reason_text(assignment.why) if assignment.reason else ""
     if not clock.is_open or assignment.state not in ("offered", "working"):
         return status, reason
 
@@ -297,5 +299,7 @@ def _describe_status(
 
     if typical_s is not None and clock.now_s > SLOW_FACTOR * typical_s:
         status_text, _tone = status
-        return (status_text, "warn"), _("Slower than the others, which took {span}.", span=labels.took(typical_s))
+        return (status_text, "warn"), _(
+            "Slower than the others, which took {span}.", span=labels.format_duration(typical_s)
+        )
     return status, reason

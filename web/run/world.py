@@ -97,7 +97,7 @@ def _draw_chart(detail: RunDetail, metric: str, created_s: dict[int, float]) -> 
                 "Version {n}: {value} after {span}",
                 n=measurement.version,
                 value=labels.number(measurement.value),
-                span=labels.took(time_s),
+                span=labels.format_duration(time_s),
             )
             points.append(svg.Point(x=time_s / unit_s, y=measurement.value, note=note))
 

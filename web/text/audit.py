@@ -80,6 +80,6 @@ AUDIT_DETAILS = (
 )
 
 
-def audited(search_text: str) -> str:
+def stored_action_name(search_text: str) -> str:
     """Return the stored name of the action whose translation a user searches for. Other texts stay as they are."""
     return next((action for action in AUDITED if _(action) == search_text), search_text)

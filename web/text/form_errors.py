@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 
 from .language import _
-from .reasons import told
+from .reasons import translate_reason
 
 NAME_RULE = "Use up to 64 lowercase letters, digits, dots, dashes and underscores, starting with a letter or digit."
 
 # A pattern for each of pydantic's messages, and its replacement. {n} is what the pattern's group has matched.
-SAID = {
+PYDANTIC_MESSAGES = {
     r"Input should be greater than or equal to (\S+)": "Enter {n} or more.",
     r"Input should be greater than (\S+)": "Enter a number above {n}.",
     r"Input should be less than or equal to (\S+)": "Enter {n} or less.",
@@ -58,12 +58,12 @@ def with_study_labels(refusal: str) -> str:
     return re.sub(rf"(?<!\S)(?P<name>{flag_or_command})\b(?:{argument})?", to_label, refusal)
 
 
-def corrected(message: str) -> str:
+def plain_form_error(message: str) -> str:
     """Return a form's error in plain words and in the viewer's language.
 
     A recipe's own errors name settings and are not translated.
     """
-    for pattern, sentence in SAID.items():
+    for pattern, sentence in PYDANTIC_MESSAGES.items():
         if match := re.fullmatch(pattern, message, re.DOTALL):
             return _(sentence, n=match[1]) if match.groups() else _(sentence)
-    return told(message)
+    return translate_reason(message)

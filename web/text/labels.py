@@ -14,13 +14,13 @@ from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.views import AssignmentView, EventView, PrivacyView, RunView, SimulationView
 
 from .form_errors import with_study_labels
-from .language import Spoken, _, many
-from .reasons import told
-from .refusals import in_words
+from .language import TranslatedLabels, _, many
+from .reasons import translate_reason
+from .refusals import client_reason_text
 
 # Each state has a label and a tone, which is a class in app.css: live, ok, warn, bad or mute. Labels are clear without
 # colours.
-RUN = Spoken(
+RUN = TranslatedLabels(
     {
         "running": ("Running", "live"),
         "paused": ("Paused", "warn"),
@@ -30,7 +30,7 @@ RUN = Spoken(
         "stopped": ("Stopped", "warn"),
     }
 )
-CLIENT = Spoken(
+CLIENT = TranslatedLabels(
     {"pending": ("Waiting for approval", "warn"), "active": ("Approved", "ok"), "revoked": ("Revoked", "bad")}
 )
 
@@ -55,7 +55,7 @@ EVALUATE = {
     "aggregating": ("Computing metrics", "Metrics known"),
 }
 
-ASSIGNMENT = Spoken(
+ASSIGNMENT = TranslatedLabels(
     {
         "offered": ("Invited", "mute"),
         "working": ("Working", "live"),
@@ -285,11 +285,11 @@ def _event_values(view: EventView, *, final: bool) -> dict[str, str]:
 
     if "reason" in data:
         if view.kind == "client":
-            values["reason"] = _short_text(in_words(view.why, brief=True))
+            values["reason"] = _short_text(client_reason_text(view.why, brief=True))
         elif view.kind == "run":
             values["reason"] = _short_text(first_sentence(view.why))
         elif view.kind == "phase":
-            values["reason"] = _short_text(told(view.why))
+            values["reason"] = _short_text(translate_reason(view.why))
 
     if view.kind == "run" and data.get("by") == COORDINATOR:
         values["by"] = _("the coordinator")
@@ -375,7 +375,7 @@ def _event_variant(view: EventView, *, final: bool) -> str:
 
 def reason_of(run: RunView) -> str:
     """Return why a run is in its state, and what follows, for a note on its page. It is empty without a reason."""
-    why = told(run.why)
+    why = translate_reason(run.why)
     if run.paused_by is None:  # the run is not paused
         return with_study_labels(why) if run.recipe.run_kind is RunKind.ANALYSIS else why
     if not run.paused_by:  # no person paused it
@@ -390,7 +390,7 @@ def reason_of(run: RunView) -> str:
 def headline(run: RunView) -> str:
     """Return in one line why a run is in its state. For a failed run, name the first client that was lost, and why."""
     if run.state == "failed" and run.cause:
-        why = in_words(run.cause.why, brief=True)
+        why = client_reason_text(run.cause.why, brief=True)
         return _("{client}: {why}", client=run.cause.client, why=why)
     return first_sentence(run.why)
 
@@ -442,7 +442,7 @@ def script() -> str:
 
 def first_sentence(text: str) -> str:
     """Return the first sentence of a reason, translated, for rows and the log. The run's page has all of it."""
-    return told(text).partition(". ")[0].partition("。")[0]
+    return translate_reason(text).partition(". ")[0].partition("。")[0]
 
 
 def _short_text(value: Any) -> str:
@@ -473,7 +473,7 @@ def span(seconds: float) -> str:
     return f"{seconds} {_('s')}"
 
 
-def took(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a duration with up to two units, for tables: 8.4 s, 2 min 5 s, 3 h 20 min, 3 h."""
     _day_unit, hour_unit, minute_unit, second_unit = (_(unit) for unit in UNITS)
     if seconds < 60:
@@ -538,6 +538,6 @@ def change(value: float) -> str:
     return f"{sign}{magnitude:.3f}" if magnitude < 10 else f"{sign}{magnitude:.4g}"
 
 
-def simulated(simulation: SimulationView) -> str:
+def virtual_clients_text(simulation: SimulationView) -> str:
     """Return the number of a simulated run's clients, as in "20 virtual clients"."""
     return many(simulation.clients, "virtual client")

@@ -27,7 +27,7 @@ _language: ContextVar[str] = ContextVar("language", default=ENGLISH)
 
 
 @contextmanager
-def speaking(language: str) -> Generator[None]:
+def use_language(language: str) -> Generator[None]:
     """Use this language for everything rendered inside the block, also in threads started from it."""
     token = _language.set(language)
     try:
@@ -36,12 +36,12 @@ def speaking(language: str) -> Generator[None]:
         _language.reset(token)
 
 
-def spoken() -> str:
+def current_language() -> str:
     """Return the tag of the current language."""
     return _language.get()
 
 
-def preferred(cookie: str | None, accepted: str) -> str:
+def preferred_language(cookie: str | None, accepted: str) -> str:
     """Return the tag of the language for a viewer: the chosen one, else the browser's best supported one, else English.
 
     Args:
@@ -80,20 +80,20 @@ def _weighted_tags(header: str) -> list[tuple[str, float]]:
 def _(text: str, **values: Any) -> str:
     """Translate an English text, and fill its {names} with the values. Without values, braces are literal."""
     # gettext returns the catalogue's header for an empty text
-    translation = _catalogue(spoken()).gettext(text) if text else ""
+    translation = _catalogue(current_language()).gettext(text) if text else ""
     return translation.format(**values) if values else translation
 
 
-def marked(text: str, **values: Any) -> Markup:
+def translate_markup(text: str, **values: Any) -> Markup:
     """Translate a text for a template, where this is called `_`. Markup in the text is kept, and values are escaped."""
-    translation = Markup(_catalogue(spoken()).gettext(text))
+    translation = Markup(_catalogue(current_language()).gettext(text))
     return translation.format(**values) if values else translation
 
 
 def many(count: int, singular: str, plural: str = "") -> str:
     """Return a count with its translated noun, as in "1 client" or "2 clients". By default, the plural adds an s."""
     plural = plural or f"{singular}s"
-    return _catalogue(spoken()).ngettext(COUNT + singular, COUNT + plural, count).format(n=count)
+    return _catalogue(current_language()).ngettext(COUNT + singular, COUNT + plural, count).format(n=count)
 
 
 @cache
@@ -113,7 +113,7 @@ def _catalogue(language: str) -> NullTranslations:
     return GNUTranslations(compiled)
 
 
-class Spoken(Mapping[str, tuple[str, str]]):
+class TranslatedLabels(Mapping[str, tuple[str, str]]):
     """A table of labels and tones that is translated on access; `table` has the English texts."""
 
     def __init__(self, table: Mapping[str, tuple[str, str]]) -> None:

@@ -10,7 +10,7 @@ from starlette.responses import RedirectResponse, Response
 from murmur.protocol.errors import BadRequest
 
 from ..security import local_path
-from .language import LANGUAGES, _, preferred
+from .language import LANGUAGES, _, preferred_language
 
 COOKIE = "murmur-language"  # set when a language was chosen; not secret, and shared by all pages of a host
 COOKIE_S = 365 * 24 * 3600
@@ -18,7 +18,7 @@ COOKIE_S = 365 * 24 * 3600
 
 def language_of(request: Request) -> str:
     """Return the tag of the language in which to answer a request, from its cookie or else its browser's settings."""
-    return preferred(request.cookies.get(COOKIE), request.headers.get("accept-language", ""))
+    return preferred_language(request.cookies.get(COOKIE), request.headers.get("accept-language", ""))
 
 
 def choose(language: str, back: str, *, secure: bool) -> Response:

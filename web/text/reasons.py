@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from murmur.protocol.reasons import Reason, Why, fill, read
 
-from .language import ENGLISH, _, spoken
+from .language import ENGLISH, _, current_language
 
 # How a reason names the state of a round.
 STATES = {
@@ -19,7 +19,7 @@ STATES = {
 UNTRANSLATED = (Why.SITE_FAILED, Why.SITE_REFUSED)  # their templates have no words
 
 
-def told(text: str) -> str:
+def translate_reason(text: str) -> str:
     """Return a stored reason in the current wording and in the viewer's language. An unknown text stays as it is."""
     reason = read(text)
     if reason.code is None:
@@ -27,9 +27,11 @@ def told(text: str) -> str:
 
     template = reason.code.template(reason.values)
     # A value can be a reason too.
-    values = {name: told(value) if isinstance(value, Reason) else value for name, value in reason.values.items()}
+    values = {
+        name: translate_reason(value) if isinstance(value, Reason) else value for name, value in reason.values.items()
+    }
     if "state" in values:
         values["state"] = _(STATES.get(str(values["state"]), str(values["state"])))
-    if spoken() == ENGLISH and str(values.get("n")) == "1":
+    if current_language() == ENGLISH and str(values.get("n")) == "1":
         template = template.replace("{n} clients are", "{n} client is")
     return fill(_(template), values)

@@ -10,12 +10,12 @@ from murmur.protocol.reasons import Why, read
 from murmur.protocol.refusals import REASONS
 
 from .language import _
-from .reasons import told
+from .reasons import translate_reason
 
 MOST_NAMES = 3  # that are listed for one reason; the others are counted
 
 
-def in_words(text: str, *, brief: bool = False) -> str:
+def client_reason_text(text: str, *, brief: bool = False) -> str:
     """Return why a client failed, refused or was dropped, for display: translated, and without internal codes.
 
     Args:
@@ -24,11 +24,11 @@ def in_words(text: str, *, brief: bool = False) -> str:
     """
     reason = read(text)
     if reason.code not in (Why.SITE_FAILED, Why.SITE_REFUSED):
-        return without_markers(told(reason))
+        return without_markers(translate_reason(reason))
 
     detail = cast("str", reason.values["why"])
     if reason.code is Why.SITE_FAILED:
-        return without_markers(told(detail))
+        return without_markers(translate_reason(detail))
 
     refusal_code = str(reason.values["refusal"])
     explanation = REASONS.get(refusal_code)
@@ -37,11 +37,11 @@ def in_words(text: str, *, brief: bool = False) -> str:
 
     sentence = _("refused: {why}", why=_(explanation))
     if detail and not brief:
-        sentence += f" ({told(detail)})"
+        sentence += f" ({translate_reason(detail)})"
     return sentence
 
 
-def absent(clients: Iterable[tuple[str, str]]) -> list[str]:
+def absence_lines(clients: Iterable[tuple[str, str]]) -> list[str]:
     """Return a line for each reason why clients are missing, as in "va, st-mary: no contact for 60 s".
 
     Args:
@@ -49,7 +49,7 @@ def absent(clients: Iterable[tuple[str, str]]) -> list[str]:
     """
     clients_by_reason: dict[str, list[str]] = {}
     for client, reason in clients:
-        clients_by_reason.setdefault(in_words(reason, brief=True), []).append(client)
+        clients_by_reason.setdefault(client_reason_text(reason, brief=True), []).append(client)
 
     lines: list[str] = []
     for reason in sorted(clients_by_reason, key=lambda reason: -len(clients_by_reason[reason])):

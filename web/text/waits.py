@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from murmur.protocol.views import SiteWait
 
 from .language import _
-from .reasons import told
+from .reasons import translate_reason
 
 MOST_LINES = 20  # further sites are counted
 
@@ -22,7 +22,7 @@ def wait_lines(waits: Sequence[SiteWait]) -> list[str]:
 
 def wait_text(wait: SiteWait) -> str:
     """Return why a site is not working, with the run and the contact if they are known, but without its name."""
-    text = told(wait.why)
+    text = translate_reason(wait.why)
     if wait.run:
         text = f"{text} ({wait.run})"
     if wait.contact:

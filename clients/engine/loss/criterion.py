@@ -157,7 +157,7 @@ def _are_equal(first: Any, second: Any) -> bool:
     return first is second or first == second
 
 
-def known(criterion: Criterion) -> KnownLoss | None:
+def recognize_torch_loss(criterion: Criterion) -> KnownLoss | None:
     """Return the single torch loss that a criterion calls, or None for any other criterion."""
     try:
         loss = criterion(_StandIn("output"), _StandIn("target"))

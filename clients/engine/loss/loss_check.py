@@ -19,7 +19,7 @@ from ..data.sources import spread_rows
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..parallel.mesh import Mesh
-from .criterion import known
+from .criterion import recognize_torch_loss
 from .objective import Objective
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
             adds_up = adds_up and _adds_up(objective, select_rows, len(rows))
 
     if objective.undecided:
-        objective.whole = mesh.ranks.least(float(adds_up)) == 0  # on any rank, it does not add up
+        objective.needs_whole_batch = mesh.ranks.minimum(float(adds_up)) == 0  # on any rank, it does not add up
     elif objective.criterion is None and not adds_up:
         objective.advice = (
             "the loss of a batch is not the sum of the losses of its parts, so micro-batches and processes change the "
@@ -125,7 +125,7 @@ def _refuse_broadcast(objective: Objective, output: Any, target: Any) -> None:
         pair_losses.append([loss_of(output_row, target_row) for target_row in rows])
     all_pairs = sum(map(sum, pair_losses))
     matching_pairs = sum(pair_losses[i][i] for i in range(size))
-    if objective.criterion is not None and objective.known is None:
+    if objective.criterion is not None and objective.known_loss is None:
         all_pairs /= size  # a mean over all pairs, times the number of examples; torch's own losses are summed
 
     is_sum_of_all_pairs = math.isclose(batch_loss, all_pairs, rel_tol=1e-3)
@@ -197,7 +197,7 @@ def _refuse_mean(objective: Objective, select_rows: RowSelector | None, size: in
 
 def _warn_about_count(objective: Objective, target: Any, size: int) -> None:
     """Warn about a sum over pixels, tokens or weights that is divided by the number of examples."""
-    torch_loss = known(objective.total) if objective.counts_examples() else None
+    torch_loss = recognize_torch_loss(objective.total) if objective.counts_examples() else None
     if torch_loss is None or torch_loss.reduction != "sum" or not isinstance(target, Tensor):
         return
     if (count := torch_loss.count(target)) > size:

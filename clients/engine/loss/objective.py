@@ -14,17 +14,17 @@ from torch.utils import _pytree
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task, member, optional
-from .criterion import KnownLoss, criterion_of, known
+from .criterion import KnownLoss, criterion_of, recognize_torch_loss
 
 
 class Objective:
     """A task's `criterion`, or its `loss` and `count`, as a sum that can be computed from parts of a batch.
 
     Attributes:
-        whole: Whether the loss depends on all examples of a batch together, so that the outputs of all micro-batches
-            are needed at once.
-        undecided: Whether `whole` can only be determined with examples, which `check_loss` does.
-        known: The torch loss that the criterion uses, if its sum and denominator replace the criterion.
+        needs_whole_batch: Whether the loss depends on all examples of a batch together, so that the outputs of all
+            micro-batches are needed at once.
+        undecided: Whether `needs_whole_batch` can only be determined with examples, which `check_loss` does.
+        known_loss: The torch loss that the criterion uses, if its sum and denominator replace the criterion.
         advice: A warning for the user, or "".
     """
 
@@ -33,26 +33,30 @@ class Objective:
         self.task = task
         self.criterion = criterion_of(task)
         self._count = optional(task, "count")
-        torch_loss = known(self.criterion) if self.criterion is not None and self._count is None else None
-        self.known: KnownLoss | None = torch_loss if torch_loss is not None and torch_loss.reduction == "mean" else None
+        torch_loss = (
+            recognize_torch_loss(self.criterion) if self.criterion is not None and self._count is None else None
+        )
+        self.known_loss: KnownLoss | None = (
+            torch_loss if torch_loss is not None and torch_loss.reduction == "mean" else None
+        )
         self.undecided = self.criterion is not None and self._count is not None
-        self.whole = self.criterion is not None and self.known is None and not self.undecided
+        self.needs_whole_batch = self.criterion is not None and self.known_loss is None and not self.undecided
         self.advice = ""
         self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
-        self.known = None
-        self.whole = True
+        self.known_loss = None
+        self.needs_whole_batch = True
 
     @property
     def total(self) -> Any:
         """The function of (output, target) that returns the sum, without checks."""
         if self.criterion is None:
             return member(self.task, "loss")
-        if self.known is None:
+        if self.known_loss is None:
             return self._mean_times_count
-        return partial(F.cross_entropy, reduction="sum") if self.known.is_cross_entropy else self.known.total
+        return partial(F.cross_entropy, reduction="sum") if self.known_loss.is_cross_entropy else self.known_loss.total
 
     def loss(self, output: Any, target: Any) -> Tensor:
         """Return the sum over the batch, a scalar. Errors from two common mistakes get a note with the remedy.
@@ -104,8 +108,8 @@ class Objective:
         """Return the denominator for these targets: the task's count, torch's, or the number of rows or examples."""
         if self._count is not None:
             return float(self._count(target))
-        if self.known is not None:
-            return self.known.count(target)
+        if self.known_loss is not None:
+            return self.known_loss.count(target)
         return examples if self.criterion is None else examples_of(target)  # an example may have several rows
 
     def counts_examples(self, target: Tensor | None = None) -> bool:
@@ -116,9 +120,9 @@ class Objective:
         """
         if self._count is not None:
             return False
-        if self.known is None:
+        if self.known_loss is None:
             return self.criterion is None or target is not None
-        if not self.known.is_cross_entropy or target is None:
+        if not self.known_loss.is_cross_entropy or target is None:
             return False
         # Cross entropy counts class numbers, except for negative ones, which it may ignore.
         return target.ndim == 1 and not target.is_floating_point() and not bool((target < 0).any())
@@ -131,9 +135,9 @@ class Objective:
 
     def _torch_loss(self) -> KnownLoss | None:
         """Return the torch loss that the task's `criterion` or `loss` calls, if it is known."""
-        if self.known is not None:
-            return self.known
-        return known(self.total) if self.criterion is None else None
+        if self.known_loss is not None:
+            return self.known_loss
+        return recognize_torch_loss(self.total) if self.criterion is None else None
 
 
 def examples_of(target: Any) -> int:

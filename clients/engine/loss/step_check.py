@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ...job import Job
-from ..data.batches import copied, move
+from ..data.batches import clone_tensors, move
 from ..data.sources import Stream, spread_rows
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
@@ -75,7 +75,7 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         """Compute the gradients as the engine does, with the examples divided into this many micro-batches."""
         pieces = [Piece(inputs, target, 1.0, counted=1) for inputs, target in batches(parts)]
         count = sum(objective.count(piece.target, len(rows)) for piece in pieces) or 1
-        if objective.whole and parts > 1:
+        if objective.needs_whole_batch and parts > 1:
             return whole_batch.backward(
                 pieces,
                 model=module,
@@ -110,7 +110,7 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         return
 
     # Compare it with torch's own sum over the undivided batch.
-    if objective.known is not None:
+    if objective.known_loss is not None:
         undivided = _step_fingerprint(model, lambda: engine_step(1), device, seed=0)
         if _steps_differ(expected, undivided):
             objective.call_criterion()
@@ -210,7 +210,7 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
     def output_tensors(model: Model, seed: int) -> list[Tensor]:
         stages = mesh.size("pipeline") if model is split else 1
         with seeded(seed, mesh.ranks.device), torch.no_grad():
-            outputs = model.outputs(copied([inputs] * stages), "fp32") or [None]
+            outputs = model.outputs(clone_tensors([inputs] * stages), "fp32") or [None]
         return [leaf.float() for leaf in _pytree.tree_leaves(outputs[0]) if isinstance(leaf, Tensor)]
 
     split.train(False)
@@ -221,7 +221,7 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
         expected.equal(with_other_seed) and expected.shape == actual.shape and _are_far_apart(expected, actual)
         for expected, with_other_seed, actual in outputs
     )
-    same_on_all_ranks = mesh.ranks.least(float(not differs))
+    same_on_all_ranks = mesh.ranks.minimum(float(not differs))
     if not same_on_all_ranks:
         raise OperatorError(
             "the model gives other outputs when it is split than as a whole: make the task's stages(model, n) or "

@@ -20,7 +20,7 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import copied, move
+from ..data.batches import clone_tensors, move
 from ..parallel.gather import gather
 from ..parallel.ranks import Ranks
 from ..randomness import derive_seed, seeded
@@ -67,7 +67,7 @@ def backward(
         if not has_several_pieces:
             return module(inputs[number])
         with seeded(derive_seed(seed, number), device):  # the same dropout in both passes
-            return module(copied(inputs[number]))
+            return module(clone_tensors(inputs[number]))
 
     outputs: list[Any] = []
     if has_several_pieces:
@@ -118,9 +118,9 @@ def gather_batch(rank_pairs: Sequence[Pair], ranks: Ranks) -> Pair | None:
     `rank_pairs` are this rank's pieces. One of several ranks gets None if it has no pieces.
     """
     if ranks.world == 1:
-        return joined(rank_pairs)
+        return join_pairs(rank_pairs)
 
-    leaves, structure = _pytree.tree_flatten(joined(rank_pairs)) if rank_pairs else ([], None)
+    leaves, structure = _pytree.tree_flatten(join_pairs(rank_pairs)) if rank_pairs else ([], None)
     leaves_by_rank = gather(leaves, ranks)
     if structure is None:
         return None
@@ -129,14 +129,14 @@ def gather_batch(rank_pairs: Sequence[Pair], ranks: Ranks) -> Pair | None:
     parts = [_pytree.tree_unflatten(rank_leaves, structure) for rank_leaves in leaves_by_rank if rank_leaves]
     # Rank r has every n-th example from r on.
     positions = [torch.arange(_row_count(target)) * len(parts) + rank for rank, (_, target) in enumerate(parts)]
-    return joined(parts, torch.cat(positions).argsort())
+    return join_pairs(parts, torch.cat(positions).argsort())
 
 
 def _row_count(value: Any) -> int:
     return next((len(leaf) for leaf in _pytree.tree_leaves(value) if isinstance(leaf, Tensor) and leaf.ndim), 1)
 
 
-def joined(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
+def join_pairs(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
     """Combine outputs and targets of several pieces to one batch.
 
     Args:

@@ -60,7 +60,7 @@ class Graphs:
             cause = getattr(error, "inner_exception", error)  # the error in the compiler's backend
             failure = f"{type(cause).__name__}: {cause}".partition("\n")[0]
 
-        compiled_on_all_ranks = ranks.least(float(not failure))
+        compiled_on_all_ranks = ranks.minimum(float(not failure))
         if not compiled_on_all_ranks:
             fields = {"backend": backend, "why": failure or "another process could not"}
             log.warning("the model could not be compiled and trains as it is", extra=fields)

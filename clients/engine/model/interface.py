@@ -77,7 +77,7 @@ class Model(Protocol):
         ...
 
 
-def not_empty(parameters: list[nn.Parameter]) -> list[nn.Parameter]:
+def require_parameters(parameters: list[nn.Parameter]) -> list[nn.Parameter]:
     """Return the parameters; raises OperatorError if there are none."""
     if not parameters:
         raise OperatorError("no parameter of the task's model has requires_grad: there is nothing to train")

@@ -16,7 +16,7 @@ from murmur.protocol.tensors import read_layout
 
 from ...job import Job
 from ...task import Task
-from ..state import assign, built, map_tensors, named_tensors, parts_of, read_model, write_tensors
+from ..state import assign, build_model, map_tensors, named_tensors, read_model, roles_of, write_tensors
 from .tensor_roles import TensorRoles, local_of
 
 LOCAL = "local/"
@@ -27,7 +27,7 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
 
     Raises OperatorError if they belong to another model; nothing is filled in.
     """
-    stored = read_own(path, LOCAL)
+    stored = read_local_state(path, LOCAL)
     tensors = named_tensors(module)
     expected = {name: (tensors[name].dtype, tensors[name].shape) for name in parts.local}
     if not stored or not expected:
@@ -41,7 +41,7 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
     assign(module, stored)
 
 
-def read_own(path: Path, prefix: str) -> dict[str, Tensor]:
+def read_local_state(path: Path, prefix: str) -> dict[str, Tensor]:
     """Memory-map the tensors of a client's local state whose names have this prefix, and remove it from the names."""
     try:
         stored = map_tensors(path, read_layout(path))
@@ -50,14 +50,14 @@ def read_own(path: Path, prefix: str) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensor for name, tensor in stored.items() if name.startswith(prefix)}
 
 
-def write_own(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
+def write_local_state(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
     """Write tensors with a prefix to the client's local state; tensors with other prefixes are kept.
 
     Raises OperatorError for values that are not finite, because they would break the next round.
     """
     # Start from what this job has already written, or else from the state that it began with.
     source = job.own_after if job.own_after.exists() else job.own
-    stored = read_own(source, "") if source is not None else {}
+    stored = read_local_state(source, "") if source is not None else {}
     state = {name: stored_tensor for name, stored_tensor in stored.items() if not name.startswith(prefix)}
 
     for name, tensor in tensors.items():
@@ -79,8 +79,8 @@ def load_model(task: Task, version: Path | str, own: Path | str | None = None) -
         BadUpdate: The version's file is invalid.
         OperatorError: The version belongs to another model.
     """
-    module = built(task)
-    parts = parts_of(module, local_of(task))
+    module = build_model(task)
+    parts = roles_of(module, local_of(task))
     read_model(module, Path(version), parts)
     if own is not None:
         read_local(module, Path(own), parts)

@@ -12,10 +12,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task
-from ..state import built
+from ..state import build_model
 
 
-def unfilled(task: Task) -> nn.Module:
+def build_without_weights(task: Task) -> nn.Module:
     """Build the task's model with its parameters on the meta device, and with its normal buffers.
 
     Initial values are not drawn then, so random buffers that are not sent would differ from those of a normal model.
@@ -24,15 +24,15 @@ def unfilled(task: Task) -> nn.Module:
     """
     try:
         with _parameters_on_meta():
-            model = built(task, seed="model")
-            other = built(task, seed="another")
+            model = build_model(task, seed="model")
+            other = build_model(task, seed="another")
     except (NotImplementedError, RuntimeError, OperatorError):  # the last one is raised for a base that must be mapped
-        return _drop_weights(built(task))
+        return _drop_weights(build_model(task))
 
     state = model.state_dict(keep_vars=True)
     unsent_buffers = [(name, buffer) for name, buffer in model.named_buffers() if name not in state]
     has_random_buffers = any(not torch.equal(buffer, other.get_buffer(name)) for name, buffer in unsent_buffers)
-    return _drop_weights(built(task)) if has_random_buffers else model
+    return _drop_weights(build_model(task)) if has_random_buffers else model
 
 
 @contextmanager

@@ -120,7 +120,7 @@ def set_extra_state(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
             part.set_extra_state(tensors[name].to(part.get_extra_state().device, copy=True))
 
 
-def still(module: nn.Module, parts: TensorRoles) -> list[nn.Module]:
+def modules_with_frozen_buffers(module: nn.Module, parts: TensorRoles) -> list[nn.Module]:
     """Return the modules with frozen buffers, such as BatchNorm in a frozen part, whose statistics must not change."""
     frozen = set(parts.frozen)
     owners = dict.fromkeys(name.rpartition(".")[0] for name, _ in module.named_buffers() if name in frozen)

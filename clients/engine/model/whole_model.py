@@ -19,20 +19,20 @@ from murmur.protocol.tensors import read_layout
 
 from ...job import Job
 from ...task import Task
-from ..data.batches import copied, move
+from ..data.batches import clone_tensors, move
 from ..data.sources import first_rows
 from ..loaded_task import LoadedTask
-from ..parallel.gradient_exchange import hook
+from ..parallel.gradient_exchange import ddp_hook
 from ..parallel.ranks import Ranks
-from ..parallel.splitting import blocks, keep_inputs_only
+from ..parallel.splitting import blocks, checkpoint_activations
 from ..randomness import seeded
-from ..state import built, named_tensors, parts_of, read_model
+from ..state import build_model, named_tensors, read_model, roles_of
 from ..training.optimizer_step import Precision, autocast, resolve_precision
 from .compiled import Graphs
-from .interface import not_empty
+from .interface import require_parameters
 from .local_state import read_local
 from .side_effects import SMALL, UnsentTensors, attributes, renormalizes, restoring
-from .tensor_roles import TensorRoles, extra_state, local_of, set_extra_state, still
+from .tensor_roles import TensorRoles, extra_state, local_of, modules_with_frozen_buffers, set_extra_state
 
 log = logging.getLogger(__name__)
 
@@ -51,12 +51,12 @@ class WholeModel:
     def __init__(self, task: Task, plan: Parallel, ranks: Ranks) -> None:
         """Build the task's model, and record its initial state, so that each job can start from it."""
         self._ranks = ranks
-        self.module = built(task, ranks.device).to(ranks.device)
+        self.module = build_model(task, ranks.device).to(ranks.device)
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
-                keep_inputs_only(block)
+                checkpoint_activations(block)
         self._graphs = Graphs(self.module)
-        self._initial_roles = parts_of(self.module, local_of(task))
+        self._initial_roles = roles_of(self.module, local_of(task))
         self.roles = self._initial_roles
 
         # Initial local tensors and buffers that are not sent, which every job starts with.
@@ -87,7 +87,7 @@ class WholeModel:
 
     @property
     def parameters(self) -> list[nn.Parameter]:
-        return not_empty([parameter for parameter in self.module.parameters() if parameter.requires_grad])
+        return require_parameters([parameter for parameter in self.module.parameters() if parameter.requires_grad])
 
     @property
     def shared(self) -> dict[str, nn.Parameter]:
@@ -128,7 +128,7 @@ class WholeModel:
         self.unsent = UnsentTensors(self.module, self.roles)
 
     @property
-    def remembers(self) -> bool:
+    def has_leftover_state(self) -> bool:
         """Whether it has stored something that `load` does not reset, such as a cache of a site's data."""
         buffers = dict(self.module.named_buffers())
         resized = any(
@@ -151,7 +151,7 @@ class WholeModel:
     def train(self, mode: bool = True) -> None:
         self.module.train(mode)
         if mode:
-            for module in still(self.module, self.roles):
+            for module in modules_with_frozen_buffers(self.module, self.roles):
                 module.training = False
 
     def outputs(self, inputs: list[Any], precision: Precision) -> list[Any]:
@@ -161,7 +161,7 @@ class WholeModel:
     def exchange(self, wrapped: nn.Module, now: bool) -> AbstractContextManager[None]:
         return nullcontext() if now else wrapped.no_sync()  # pyright: ignore[reportCallIssue]: only DDP is ever told to wait
 
-    def needs_company(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
+    def needs_two_examples(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
         """Return whether a batch of one example is impossible, because BatchNorm would have no variance."""
         if self._needs_company is None:
             norms = (layer for layer in self.module.modules() if isinstance(layer, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
@@ -178,7 +178,7 @@ class WholeModel:
                 return "more than 1 value per channel" not in str(error)
         return True
 
-    def ready(self, task: LoadedTask, dataset: Dataset[Any], job: Job, *, wrap: bool) -> nn.Module:
+    def prepare_training(self, task: LoadedTask, dataset: Dataset[Any], job: Job, *, wrap: bool) -> nn.Module:
         """Return the module to train, compiled if the job says so. The model's tensors do not change.
 
         With `wrap` and several ranks, it is a DDP module, which sums the ranks' gradients in the backward pass.
@@ -222,7 +222,7 @@ class WholeModel:
             find_unused_parameters=self._ranks.sum([unused])[0] > 0,
         )
 
-        if (exchange_bucket := hook(reduce)) is not None:
+        if (exchange_bucket := ddp_hook(reduce)) is not None:
             wrapped.register_comm_hook(None, lambda _, bucket: exchange_bucket(bucket))
         return wrapped
 
@@ -251,10 +251,10 @@ class WholeModel:
             all_tensors = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
 
             self.train(False)
-            self.module(move(copied(inputs), self._ranks.device))
+            self.module(move(clone_tensors(inputs), self._ranks.device))
             self.train()
-            output = self.module(move(copied(inputs), self._ranks.device))
-            changed = all_tensors.changed() or self.remembers or any(map(renormalizes, self.module.modules()))
+            output = self.module(move(clone_tensors(inputs), self._ranks.device))
+            changed = all_tensors.changed() or self.has_leftover_state or any(map(renormalizes, self.module.modules()))
 
             for parameter, value in saved:
                 parameter.copy_(value)

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.loader_state import packed, unpacked
-from ..state import NAMES, TYPES
+from ..data.loader_state import pack_state, unpack_state
+from ..state import DTYPE_NAMES, TORCH_DTYPES
 from .ranks import Ranks
 
 LENGTH_BYTES = 8  # size of the field that holds the header's length
@@ -60,11 +60,11 @@ def _to_bytes(values: Sequence[Any], device: torch.device) -> Tensor:
     The header holds everything but the tensors, and the name, dtype and shape of each tensor.
     """
     try:
-        structure, tensors = packed([*values], "t")
+        structure, tensors = pack_state([*values], "t")
     except TypeError as error:
         raise OperatorError(f"processes cannot exchange this output or target: {error}") from None
 
-    specs = [[name, NAMES[tensor.dtype], *tensor.shape] for name, tensor in tensors.items()]
+    specs = [[name, DTYPE_NAMES[tensor.dtype], *tensor.shape] for name, tensor in tensors.items()]
     header = json.dumps([structure, specs]).encode()
     bodies = [tensor.detach().to(device).contiguous().reshape(-1).view(torch.uint8) for tensor in tensors.values()]
 
@@ -82,8 +82,8 @@ def _from_bytes(message: Tensor) -> list[Any]:
     tensors: dict[str, Tensor] = {}
     offset = header_end
     for name, dtype_name, *shape in specs:
-        dtype = TYPES[dtype_name]
+        dtype = TORCH_DTYPES[dtype_name]
         length = torch.Size(shape).numel() * dtype.itemsize
         tensors[name] = message[offset : offset + length].clone().view(dtype).view(shape)  # the copy is aligned
         offset += length
-    return unpacked(structure, tensors)
+    return unpack_state(structure, tensors)

@@ -1,7 +1,7 @@
 """How the replicas of a client stay synchronized: what they exchange, and how often.
 
 Three of the methods use DistributedDataParallel (DDP), which sums gradients in the backward pass, unchanged or in half
-precision (`hook`). The others are classes here. All methods take the same steps with the same examples.
+precision (`ddp_hook`). The others are classes here. All methods take the same steps with the same examples.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ HALF_PRECISION_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 Hook = Callable[[Any], "torch.futures.Future[Tensor]"]  # its argument is a dist.GradBucket
 
 
-def exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exchange:
+def make_exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exchange:
     """Return the exchange that the job's `parallel.reduce` names.
 
     Args:
@@ -68,7 +68,7 @@ def exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) -> Exch
             return Exchange(ranks)
 
 
-def hook(reduce: str) -> Hook | None:
+def ddp_hook(reduce: str) -> Hook | None:
     """Return the function that DDP calls for a bucket of gradients instead of its all-reduce, or None for the default.
 
     torch has such hooks, too, but its hook for bf16 requires NCCL.

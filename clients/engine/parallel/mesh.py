@@ -56,7 +56,7 @@ class Mesh:
         """Return the length of an axis."""
         return self.sizes[AXES.index(axis)]
 
-    def at(self, axis: str) -> int:
+    def position(self, axis: str) -> int:
         """Return this rank's position on an axis."""
         rank = self.ranks.rank
         for name, size in zip(reversed(AXES), reversed(self.sizes), strict=True):
@@ -73,10 +73,10 @@ class Mesh:
     @property
     def replica(self) -> int:
         """The index of this rank's part of the examples."""
-        return self.at("data") * self.size("shard") + self.at("shard")
+        return self.position("data") * self.size("shard") + self.position("shard")
 
     @property
-    def seats(self) -> Ranks:
+    def replica_ranks(self) -> Ranks:
         """The replicas, each treated as one rank, for dividing examples."""
         return Ranks(rank=self.replica, world=self.replicas, device=self.ranks.device)
 
@@ -86,14 +86,14 @@ class Mesh:
         return self.replicas < self.ranks.world or self.size("shard") > 1
 
     @property
-    def speaks(self) -> bool:
+    def reports_totals(self) -> bool:
         """Whether this rank's totals count: only one rank of each replica has its outputs."""
-        return self.at("tensor") == 0 and self.at("pipeline") == self.size("pipeline") - 1
+        return self.position("tensor") == 0 and self.position("pipeline") == self.size("pipeline") - 1
 
     @property
-    def seat(self) -> int:
+    def seed_index(self) -> int:
         """The index that seeds the model's random choices, equal on ranks with the same layers and examples."""
-        return self.at("pipeline") * self.replicas + self.replica
+        return self.position("pipeline") * self.replicas + self.replica
 
     @property
     def devices(self) -> DeviceMesh:
@@ -104,7 +104,7 @@ class Mesh:
         """Return the group of ranks whose positions differ from this one's only on the given axis."""
         return self.devices[axis].get_group()
 
-    def total(self, tensor: Tensor, axis: str) -> Tensor:
+    def sum_along(self, tensor: Tensor, axis: str) -> Tensor:
         """Replace the tensor by its sum along an axis, in place."""
         if self.size(axis) > 1:
             dist.all_reduce(tensor, group=self.along(axis))
@@ -115,8 +115,8 @@ class Mesh:
         if self.replicas <= 1:
             return
         for tensor in tensors:
-            self.total(tensor, "data")
-            self.total(tensor, "shard")
+            self.sum_along(tensor, "data")
+            self.sum_along(tensor, "shard")
             tensor.div_(self.replicas)
 
 

@@ -37,11 +37,11 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.threads import processors
 
 from ...job import Cancelled, Job
-from ...logs import by_lines
+from ...logs import buffer_stdout_by_line
 from ...task import Task, load_task
 from ...trainer.launchers import LaunchedRank
 from ..loop import run_job
-from ..rank_process import failure
+from ..rank_process import describe_failure
 from ..session import Session
 from .ranks import Ranks, Store
 
@@ -79,12 +79,12 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
         The exit code 0, if the agent ended normally. After a failure among the ranks, the process exits with 1 instead.
     """
     faulthandler.enable()
-    by_lines()
+    buffer_stdout_by_line()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, _raise_rank_ended)
     os.environ |= {"RANK": str(place.rank), "WORLD_SIZE": str(place.world), "LOCAL_RANK": str(place.local)}
     if "OMP_NUM_THREADS" not in os.environ:
-        torch.set_num_threads(max(1, processors() // place.here))
+        torch.set_num_threads(max(1, processors() // place.local_world))
     import_module("torch._dynamo")  # optimizers would import it later, and it would then keep the process group forever
 
     store = _open_store(place)
@@ -94,7 +94,7 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
 
     copies: JobFileCopies | None = None
     try:
-        ranks = Ranks.gather(place, store)
+        ranks = Ranks.join_launched(place, store)
         copies = JobFileCopies(ranks, place, agent.folder if agent else None)
         _run_jobs(ranks, agent, copies)
     except BaseException as error:
@@ -120,7 +120,7 @@ def _report_failure(error: BaseException, place: LaunchedRank, store: Store, age
 
     A report marked "echo" is only the consequence of losing a peer, so it must not hide that peer's error.
     """
-    report = failure(error, place.world)
+    report = describe_failure(error, place.world)
     if agent is not None:
         if isinstance(error, RankEnded):
             agent.report_lost_ranks("the launcher has ended the ranks")
@@ -217,11 +217,11 @@ def _agent_requests(ranks: Ranks, agent: AgentConnection | None) -> Iterator[dic
 def _broadcast(ranks: Ranks, message: bytes) -> bytes:
     """Return rank 0's message on every rank."""
     size = torch.tensor([len(message)])
-    ranks.tell(size)
+    ranks.broadcast(size)
 
     buffer = bytearray(message if ranks.rank == 0 else bytes(int(size)))
     payload = torch.frombuffer(buffer or bytearray(1), dtype=torch.uint8)  # torch refuses an empty buffer
-    ranks.tell(payload)
+    ranks.broadcast(payload)
     return payload.numpy().tobytes()[: int(size)]
 
 
@@ -387,7 +387,7 @@ class JobFileCopies:
             self._folder.mkdir(mode=0o700)
         model = self._copy_to_nodes(job.model, "model")
         local_state = self._copy_to_nodes(job.own, "own") if job.own is not None else None
-        self._ranks.least(0.0)  # a barrier: ranks that are not leaders wait here until the files are complete
+        self._ranks.minimum(0.0)  # a barrier: ranks that are not leaders wait here until the files are complete
 
         update = self._folder / "update" if self._on_remote_node else job.update
         # Each rank would look for its own checkpoint, and the agent could not delete those on other machines.
@@ -396,7 +396,7 @@ class JobFileCopies:
     def release(self) -> None:
         """Wait until all ranks have finished the job, then delete the copies."""
         if not self.shared:
-            self._ranks.least(0.0)  # a barrier
+            self._ranks.minimum(0.0)  # a barrier
             self.remove()
 
     def remove(self) -> None:
@@ -428,7 +428,7 @@ class JobFileCopies:
 
         marker_path = os.fsdecode(_broadcast(self._ranks, os.fsencode(marker)))
         visible_here = Path(marker_path).exists()
-        visible_everywhere = bool(self._ranks.least(float(visible_here)))
+        visible_everywhere = bool(self._ranks.minimum(float(visible_here)))
 
         if folder is not None:
             marker.unlink()

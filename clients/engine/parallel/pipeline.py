@@ -28,7 +28,7 @@ from ..randomness import seeded
 from ..training.optimizer_step import Precision, autocast
 from ..training.training_step import Piece
 from .mesh import Mesh
-from .rebalancing import Stopwatch, better, layer_costs
+from .rebalancing import Stopwatch, find_better_cuts, layer_costs
 from .splitting import rows
 
 SCHEDULES: dict[str, Any] = {
@@ -172,7 +172,7 @@ class Pipeline:
         total = torch.zeros((), dtype=torch.float64, device=self._mesh.ranks.device)
         for piece_loss in losses.values():
             total += piece_loss
-        return self._mesh.total(total, "pipeline")
+        return self._mesh.sum_along(total, "pipeline")
 
     def better_cuts(self) -> list[int] | None:
         """Return better cuts according to the times measured since the last call, or None if no change is worthwhile.
@@ -186,7 +186,7 @@ class Pipeline:
         costs_here = layer_costs(self._stopwatch.medians(), self._cuts)  # 0 for the layers of other ranks
         self._stopwatch.forget()
         mean_costs = self._mesh.ranks.sum([cost / ranks_per_stage for cost in costs_here])
-        return better(mean_costs, self._cuts)
+        return find_better_cuts(mean_costs, self._cuts)
 
     def _rehearse(self, run_step: Callable[[], None]) -> None:
         """Run a new schedule once and undo the effects, if any stage of the pipeline has buffers.
@@ -195,7 +195,7 @@ class Pipeline:
         """
         saved = [(buffer, buffer.clone()) for stage in self._stages.values() for buffer in stage.buffers()]
         has_buffers = torch.tensor(float(bool(saved)), device=self._mesh.ranks.device)
-        ranks_with_buffers = self._mesh.total(has_buffers, "pipeline")
+        ranks_with_buffers = self._mesh.sum_along(has_buffers, "pipeline")
         if not ranks_with_buffers:
             return
 
@@ -248,7 +248,7 @@ class Pipeline:
         is_cached = key in self._cached_schedules
         if self._mesh.replicas > 1:
             # All replicas must take part in determining the shapes, so all build a schedule if one has to.
-            is_cached = bool(self._mesh.ranks.least(float(is_cached)))
+            is_cached = bool(self._mesh.ranks.minimum(float(is_cached)))
         if not is_cached:
             if len(self._cached_schedules) >= MAX_CACHED_SCHEDULES:
                 self._cached_schedules.clear()

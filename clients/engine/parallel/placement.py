@@ -27,12 +27,12 @@ from murmur.protocol.tensors import Layout
 
 from ...task import Task, optional
 from ..host_memory import return_large_blocks
-from ..model.meta_model import unfilled
-from ..model.tensor_roles import local_of, still
-from ..state import TYPES, built, check_model, layout_of, map_tensors, named_tensors, parts_of
+from ..model.meta_model import build_without_weights
+from ..model.tensor_roles import local_of, modules_with_frozen_buffers
+from ..state import TORCH_DTYPES, build_model, check_model, layout_of, map_tensors, named_tensors, roles_of
 from .mesh import Mesh
 from .pipeline import Stage
-from .splitting import blocks, keep_inputs_only, normalizes_batch, shared_parameters, stages, tensor_plan
+from .splitting import blocks, checkpoint_activations, normalizes_batch, shares_parameters, stages, tensor_plan
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -75,7 +75,7 @@ class Placement:
         trained: The same parts by name.
         parts: How each tensor of the whole model is divided, by name.
         size: The number of elements in the whole model's parameters.
-        still: The modules with frozen buffers, which must stay in evaluation mode.
+        frozen_buffer_modules: The modules with frozen buffers, which must stay in evaluation mode.
         stages: The number of stages over all ranks.
         cuts: For a chain of layers, the index of each stage's first layer, followed by the number of layers. Empty
             without a pipeline, or if the task defines its stages.
@@ -99,20 +99,20 @@ class Placement:
         return_large_blocks()
         self.mesh = mesh
         self._plan = plan
-        model = unfilled(task)  # its parameters are on the meta device and take no memory
+        model = build_without_weights(task)  # its parameters are on the meta device and take no memory
         self._check_supported(model, task)
         self.size = sum(parameter.numel() for parameter in model.parameters())
 
         # Frozen tensors are not in a version's file, so their values must come from the task's real model.
         has_frozen = any(not parameter.requires_grad for parameter in model.parameters())
-        source_model = built(task) if has_frozen else model
-        roles = parts_of(source_model)
+        source_model = build_model(task) if has_frozen else model
+        roles = roles_of(source_model)
         frozen_values = named_tensors(source_model)
         frozen_values = {name: frozen_values[name] for name in roles.frozen}
 
         self._model = model
         self._layout = layout_of(model, roles)
-        self.still = still(model, roles)
+        self.frozen_buffer_modules = modules_with_frozen_buffers(model, roles)
         self._specs = {tensor.name: tensor for tensor in self._layout.tensors}
 
         # Record each tensor's name and places first, because dividing the model replaces the tensors.
@@ -125,13 +125,13 @@ class Placement:
         self.stages = len(all_stages)
         self.cuts = self._chain_cuts(task, all_stages)
         positions = self._pipeline_positions(all_stages, name_by_id)
-        untied_blocks = [block for block in blocks(task, model) if not shared_parameters(block, model)]
+        untied_blocks = [block for block in blocks(task, model) if not shares_parameters(block, model)]
         if mesh.size("tensor") > 1:
             self._cut_layers(task)
         self.parts = self._describe_parts(slots, positions)
 
         # Allocate and shard this rank's stages. Stages are assigned to the pipeline's positions in turn.
-        position = mesh.at("pipeline")
+        position = mesh.position("pipeline")
         stages_here = {number: all_stages[number] for number in range(position, len(all_stages), mesh.size("pipeline"))}
         modules_here = {module for stage in stages_here.values() for module in stage.modules()}
         self.modules = {number: self._allocate_stage(stage, untied_blocks) for number, stage in stages_here.items()}
@@ -234,7 +234,7 @@ class Placement:
             if block in stage_modules and block is not root:
                 self._allocate_and_shard(block)
                 if self._plan.activation_checkpoint:
-                    keep_inputs_only(block)
+                    checkpoint_activations(block)
         self._allocate_and_shard(root)
         return root
 
@@ -292,8 +292,8 @@ class Placement:
     @torch.no_grad()
     def _fill(self, tensors: Mapping[str, Tensor]) -> None:
         """Copy this rank's parts of whole tensors into its parameters and buffers."""
-        shard_index = self.mesh.at("shard")
-        tensor_index = self.mesh.at("tensor")
+        shard_index = self.mesh.position("shard")
+        tensor_index = self.mesh.position("tensor")
         for name, destination in (*self._local.items(), *self.named_buffers()):
             if name in tensors:
                 destination.copy_(self._piece(name, tensors[name], shard_index, tensor_index))
@@ -306,10 +306,10 @@ class Placement:
         if self.mesh.ranks.rank == 0:
             return _Gathered(self)
         for tensor in order.tensors:
-            self.bring(tensor.name)
+            self.gather_tensor(tensor.name)
         return {}
 
-    def bring(self, name: str) -> Tensor:
+    def gather_tensor(self, name: str) -> Tensor:
         """Assemble a tensor from its parts on the CPU of rank 0, and return it.
 
         All ranks call this together. The others get a placeholder without meaningful content.
@@ -317,7 +317,7 @@ class Placement:
         part = self.parts[name]
         spec = self._specs[name]
         rank = self.mesh.ranks.rank
-        whole = torch.empty(spec.shape if rank == 0 else (), dtype=TYPES[spec.dtype])
+        whole = torch.empty(spec.shape if rank == 0 else (), dtype=TORCH_DTYPES[spec.dtype])
 
         shard_count = self.mesh.size("shard") if part.sharded else 1
         tensor_count = self.mesh.size("tensor") if part.cut is not None else 1
@@ -374,7 +374,7 @@ class Placement:
         """Make an infinite gradient of one rank infinite on all, so that all skip the step."""
         finite = [parameter.grad.isfinite().all() for parameter in self.parameters if parameter.grad is not None]
         finite_here = not finite or bool(torch.stack(finite).all())
-        finite_everywhere = self.mesh.ranks.least(float(finite_here))
+        finite_everywhere = self.mesh.ranks.minimum(float(finite_here))
         if not finite_everywhere:
             for parameter in self.parameters:
                 if parameter.grad is not None:
@@ -439,7 +439,7 @@ class _Gathered(Mapping[str, Tensor]):
         self._placement = placement
 
     def __getitem__(self, name: str) -> Tensor:
-        return self._placement.bring(name)
+        return self._placement.gather_tensor(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._placement.parts)

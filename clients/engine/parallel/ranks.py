@@ -69,15 +69,17 @@ class Ranks:
         return Ranks(rank=rank, world=world, device=device, local=rank)
 
     @staticmethod
-    def gather(place: LaunchedRank, store: Store) -> Ranks:
+    def join_launched(place: LaunchedRank, store: Store) -> Ranks:
         """Join ranks that a launcher has started, perhaps on several machines.
 
         Raises:
             OperatorError: This machine shows several GPUs, but fewer than it has ranks.
         """
         gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        if 1 < gpus < place.here:  # the launcher may show each rank only its own GPU
-            raise OperatorError(f"{place.here} processes on {gpus} GPUs of a machine: each process needs its own GPU")
+        if 1 < gpus < place.local_world:  # the launcher may show each rank only its own GPU
+            raise OperatorError(
+                f"{place.local_world} processes on {gpus} GPUs of a machine: each process needs its own GPU"
+            )
 
         device = _select_device(place.local if gpus > 1 else 0)
         one_machine = place.host in ("localhost", "127.0.0.1", "::1")
@@ -92,7 +94,7 @@ class Ranks:
         dist.all_reduce(total)
         return total.tolist()
 
-    def least(self, value: float) -> float:
+    def minimum(self, value: float) -> float:
         """Return the smallest of the ranks' values. For 0 and 1, that tells whether a condition holds on all ranks."""
         if self.world == 1:
             return value
@@ -114,7 +116,7 @@ class Ranks:
         if self.world > 1:
             dist.reduce(tensor, dst=0)
 
-    def tell(self, tensor: Tensor) -> None:
+    def broadcast(self, tensor: Tensor) -> None:
         """Replace every rank's tensor by that of rank 0, in place."""
         if self.world > 1:
             dist.broadcast(tensor, src=0)
@@ -153,10 +155,10 @@ class Vote:
     next decision.
     """
 
-    def __init__(self, ranks: Ranks, wished: Callable[[], bool], done: int = 0) -> None:
+    def __init__(self, ranks: Ranks, condition: Callable[[], bool], done: int = 0) -> None:
         """Decide by rank 0's `wished()`, starting after the `done` steps that earlier processes completed."""
         self.ranks = ranks
-        self.wished = wished
+        self.condition = condition
         self._next_vote_step = done + 1
         self._last_vote_time = monotonic()
         self._last_vote_step = done
@@ -164,7 +166,7 @@ class Vote:
     def decided(self, step: int) -> bool:
         """Return whether all ranks act before `step`. Every rank must call this with the same steps."""
         if self.ranks.world == 1:
-            return self.wished()
+            return self.condition()
         if step < self._next_vote_step:
             return False
 
@@ -175,7 +177,7 @@ class Vote:
         # At most twice the last distance, because a job's slow first steps would delay the next decision too much.
         steps_ahead = max(1, min(steps_per_interval, 2 * steps_since_vote))
 
-        announcement = torch.tensor([int(self.wished()), step + steps_ahead])
+        announcement = torch.tensor([int(self.condition()), step + steps_ahead])
         dist.broadcast(announcement, src=0)  # only rank 0's values count
         decision, self._next_vote_step = (int(number) for number in announcement)
         self._last_vote_time = now

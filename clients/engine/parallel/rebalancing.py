@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from .splitting import balanced
+from .splitting import balanced_cuts
 
 UNBALANCED = 1.25  # a stage that takes this many times the mean delays the others
 # New cuts must reduce the longest stage's time to this share, because the model must be distributed again.
@@ -26,7 +26,7 @@ NOISE_FLOOR_S = 1e-3  # if the longest stage takes less per micro-batch, differe
 MAX_MEASUREMENTS = 256  # per median
 
 
-def better(costs: Sequence[float], cuts: Sequence[int]) -> list[int] | None:
+def find_better_cuts(costs: Sequence[float], cuts: Sequence[int]) -> list[int] | None:
     """Return better cuts for a chain of layers, or None if it is balanced or can't be improved much.
 
     Args:
@@ -38,7 +38,7 @@ def better(costs: Sequence[float], cuts: Sequence[int]) -> list[int] | None:
     if longest_s < NOISE_FLOOR_S or longest_s * len(stage_seconds) <= UNBALANCED * sum(stage_seconds):
         return None
 
-    new_cuts = balanced(costs, len(stage_seconds))
+    new_cuts = balanced_cuts(costs, len(stage_seconds))
     new_longest_s = max(_stage_seconds(costs, new_cuts))
     return new_cuts if new_longest_s <= REQUIRED_SHARE * longest_s else None
 

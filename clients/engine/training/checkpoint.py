@@ -40,11 +40,11 @@ from murmur.protocol.system.files import sync_folder
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_chunks
 
 from ...job import Job
-from ..data.loader_state import packed, unpacked
+from ..data.loader_state import pack_state, unpack_state
 from ..data.sources import Stream
 from ..model.tensor_roles import extra_state, set_extra_state
 from ..parallel.ranks import Ranks
-from ..state import NAMES, map_tensors, tensor_bytes
+from ..state import DTYPE_NAMES, map_tensors, tensor_bytes
 from .optimizer_step import Stepper
 
 log = logging.getLogger(__name__)
@@ -102,29 +102,29 @@ class Checkpoints:
     the checkpoint but never the job.
 
     Attributes:
-        on: Whether the job has checkpoints.
+        enabled: Whether the job has checkpoints.
     """
 
     def __init__(self, job: Job, ranks: Ranks, *, parts: bool = False) -> None:
         """Create the job's checkpoint folder if needed. With `parts`, each rank stores its own part of the model."""
         self.ranks = ranks
-        self.on = job.checkpoint is not None and job.checkpoint_s > 0 and job.kind == "train"
+        self.enabled = job.checkpoint is not None and job.checkpoint_s > 0 and job.kind == "train"
         self._folder = job.checkpoint or Path()
         self._every_s = job.checkpoint_s
         self._ranks_train_separately = job.parallel.local
         self._model_is_split = parts
 
         # A checkpoint belongs to this job only if it has these values.
-        self._job = {"format": FORMAT, "digest": job.digest, "world": ranks.world, "device": ranks.device.type}
+        self._job_identity = {"format": FORMAT, "digest": job.digest, "world": ranks.world, "device": ranks.device.type}
         # The site may override these settings, which are not in the run's digest.
-        self._job |= {"micro_batch": job.train.micro_batch, "parallel": job.parallel.model_dump()}
+        self._job_identity |= {"micro_batch": job.train.micro_batch, "parallel": job.parallel.model_dump()}
 
         self._last_write_time = monotonic()
         self._newest_on_disk = -1  # the newest step for which this rank has a complete file
         self._writer: threading.Thread | None = None
         self._saved: Saved | None = None
         self._stream: Stream | None = None
-        if self.on:
+        if self.enabled:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     @property
@@ -152,9 +152,9 @@ class Checkpoints:
             module: The model, whose tensors must have the sizes of the stored ones.
             examples: The number of training examples over all ranks. If it has changed, checkpoints are invalid.
         """
-        if not self.on:
+        if not self.enabled:
             return None
-        self._job["examples"] = examples
+        self._job_identity["examples"] = examples
         contents_by_step = {}
         for path in sorted(self._folder.glob(f"*.{self.ranks.rank}.*.safetensors")):
             try:
@@ -164,9 +164,9 @@ class Checkpoints:
 
         # The candidate is the newest step of the rank that is furthest behind. For that step, each rank needs its own
         # file and the one with the common state.
-        step = int(self.ranks.least(max(contents_by_step, default=-1)))
+        step = int(self.ranks.minimum(max(contents_by_step, default=-1)))
         common_path = self._common_file(step) if step in contents_by_step else None
-        usable_everywhere = bool(self.ranks.least(float(common_path is not None)))
+        usable_everywhere = bool(self.ranks.minimum(float(common_path is not None)))
 
         if self.ranks.rank == 0:
             self._delete_files(except_step=step if usable_everywhere else None)  # no rank reads those any more
@@ -202,7 +202,7 @@ class Checkpoints:
 
         tensors = map_tensors(path, read_layout(path))
         state = json.loads(tensors["state"].numpy().tobytes())
-        for name, expected in (self._job | {"rank": self.ranks.rank}).items():
+        for name, expected in (self._job_identity | {"rank": self.ranks.rank}).items():
             if state[name] != expected:
                 raise ValueError(f"it belongs to another job: {name} is {state[name]}, and here {expected}")
 
@@ -252,15 +252,15 @@ class Checkpoints:
         """Copy the complete state of the job and write it in the background. Call this between two steps."""
         self._last_write_time = monotonic()
         idle = self._writer is None or not self._writer.is_alive()
-        if not self.ranks.least(float(idle)):
+        if not self.ranks.minimum(float(idle)):
             return  # on some rank, the disk is slower than the interval; the current file is sufficient
 
-        last_complete_step = int(self.ranks.least(float(self._newest_on_disk)))
+        last_complete_step = int(self.ranks.minimum(float(self._newest_on_disk)))
         try:
             tensors, state = self._snapshot(tally, module, stepper)
         except TypeError as error:  # occurs on every rank
             log.warning("this training has no checkpoints", extra={"why": str(error)})
-            self.on = False
+            self.enabled = False
             return
 
         arguments = (tally.step, last_complete_step, tensors, state)
@@ -278,9 +278,9 @@ class Checkpoints:
         device = self.ranks.device
         rank = self.ranks.rank
         numpy_generator, numpy_words, *numpy_rest = np.random.get_state()
-        state: dict[str, Any] = self._job | {
+        state: dict[str, Any] = self._job_identity | {
             "rank": rank,
-            "taken": stepper.taken,
+            "taken": stepper.steps_taken,
             "loss_sum": float(tally.loss_sum),
             "loss_count": tally.loss_count,
             "metrics": tally.metrics,
@@ -297,7 +297,7 @@ class Checkpoints:
         stream_position = self._stream.state() if self._stream is not None else None
         if stream_position is not None:
             try:
-                state["stream"], stream_tensors = packed(stream_position, "stream")
+                state["stream"], stream_tensors = pack_state(stream_position, "stream")
                 tensors |= stream_tensors
             except TypeError as error:
                 log.warning("the stream's position is not saved", extra={"why": str(error)})
@@ -324,7 +324,9 @@ class Checkpoints:
         started = monotonic()
         try:
             tensors["state"] = torch.frombuffer(bytearray(json.dumps(state).encode()), dtype=torch.uint8)
-            specs = (TensorSpec(name, NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in tensors.items())
+            specs = (
+                TensorSpec(name, DTYPE_NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in tensors.items()
+            )
             layout = Layout(tuple(specs))
             with temporary.open("wb") as raw:
                 file = _HashingFile(raw)
@@ -426,7 +428,7 @@ def _restore_stepper(saved: Saved, stepper: Stepper) -> None:
     for name, tensor in stepper.rank_state.items():
         tensor.copy_(saved.rank_tensors[f"kept.{name}"])
     stepper.scaler.load_state_dict(common_state["scaler"])
-    stepper.taken = saved.state["taken"]
+    stepper.steps_taken = saved.state["taken"]
 
 
 def _restore_generators(saved: Saved, device: torch.device) -> None:
@@ -444,12 +446,12 @@ def _restore_generators(saved: Saved, device: torch.device) -> None:
 
 def _stream_state(saved: Saved) -> tuple[int, Any] | None:
     """Return the state of this rank's stream, or None if the checkpoint has none."""
-    return unpacked(saved.state["stream"], saved.rank_tensors) if "stream" in saved.state else None
+    return unpack_state(saved.state["stream"], saved.rank_tensors) if "stream" in saved.state else None
 
 
 def _to_storable(tensor: Tensor) -> Tensor:
     """Return the tensor in a dtype that safetensors supports: others, such as complex buffers, are viewed as bytes."""
-    return tensor if tensor.dtype in NAMES else tensor.contiguous().reshape(-1).view(torch.uint8)
+    return tensor if tensor.dtype in DTYPE_NAMES else tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
 def _step_of(path: Path) -> int:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from murmur.aggregation.algorithm.base import Algorithm, Gradients
-from murmur.aggregation.algorithm.declared import declared, to_update, wire_dtype
+from murmur.aggregation.algorithm.declared import declaration_of, to_update, wire_dtype
 from murmur.aggregation.algorithm.files import pack, read_version, unpack
 from murmur.aggregation.algorithm.installed import load
 from murmur.aggregation.algorithm.tensors import Tensors
@@ -28,7 +28,7 @@ from ...task import Task, optional, task_imports
 from ..data.batches import move
 from ..data.sources import as_tensors, sizes
 from ..evaluation import evaluate, evaluation_batches
-from ..model.local_state import LOCAL, read_own, write_own
+from ..model.local_state import LOCAL, read_local_state, write_local_state
 from ..parallel.mesh import Mesh
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
@@ -110,10 +110,10 @@ class EngineSite:
         # Restore what the site kept from its last round.
         self.state: dict[str, Any] = {}
         if job.own is not None:
-            stored_state = unpack(read_own(job.own, STATE))[0]
+            stored_state = unpack(read_local_state(job.own, STATE))[0]
             self.state = {name: _to_device(device, value) for name, value in stored_state.items()}
         if has_model and job.own is not None:
-            assign(session.module, read_own(job.own, BUFFERS))
+            assign(session.module, read_local_state(job.own, BUFFERS))
 
         self.steps = 0
         self.examples = 0
@@ -221,7 +221,7 @@ class EngineSite:
             raise OperatorError(
                 f"{self.algorithm_name} calls site.gradients() outside of the function given to train()"
             )
-        if session.ranks.world > 1 or (session.objective.whole and len(hook.batch) > 1):
+        if session.ranks.world > 1 or (session.objective.needs_whole_batch and len(hook.batch) > 1):
             raise OperatorError(
                 f"{self.algorithm_name} computes gradients again: train with train.micro_batch = 0 in one process"
             )
@@ -318,7 +318,7 @@ class EngineSite:
         # The algorithm must declare the same tensors here as it did when the run started.
         with user_code(self._algorithm, "sends"):
             identity = custom.model_dump(exclude={"options", "model", "sends"})
-            declared_here = declared(self._algorithm, self._version, **identity)
+            declared_here = declaration_of(self._algorithm, self._version, **identity)
         if declared_here != custom:
             raise OperatorError(
                 f"{custom.name} would send other tensors at this site than the run declares: sends() must follow from "
@@ -345,15 +345,15 @@ class EngineSite:
 
     def _write_local_state(self, version_buffers: Tensors, unsent: set[str]) -> None:
         """Store for the next round: the algorithm's state, unsent buffers that changed, and the model's local parts."""
-        write_own(self._job, STATE, pack(self.state, f"{self.algorithm_name}.work"))
+        write_local_state(self._job, STATE, pack(self.state, f"{self.algorithm_name}.work"))
         if unsent:
             current = {name: tensor for name, tensor in named_tensors(self.module).items() if name in unsent}
             changed = {
                 name: buffer for name, buffer in current.items() if not buffer.cpu().equal(version_buffers[name])
             }
-            write_own(self._job, BUFFERS, changed)
+            write_local_state(self._job, BUFFERS, changed)
         if self._has_model and self._session.model.local:
-            write_own(self._job, LOCAL, self._session.model.local)
+            write_local_state(self._job, LOCAL, self._session.model.local)
 
 
 class _AlgorithmHook(FedAvg):

@@ -24,7 +24,7 @@ from murmur.protocol.recipe_training import OPTIMIZER_SETTINGS, Train
 from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional
 from ..evaluation import evaluate, evaluation_batches
-from ..model.local_state import LOCAL, write_own
+from ..model.local_state import LOCAL, write_local_state
 from ..progress_watch import Watch
 from ..randomness import derive_seed
 from ..session import Session
@@ -119,12 +119,12 @@ class Reporter:
             self.report(JobProgress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0))
 
 
-def trains_by_itself(task: Task) -> bool:
+def defines_custom_loop(task: Task) -> bool:
     """Return whether the task has a custom training loop. The `train` of an nn.Module only sets its mode."""
     return optional(task, "train") is not None and not isinstance(task, nn.Module)
 
 
-def train_by_itself(
+def run_custom_loop(
     session: Session, job: Job, examples: int, metrics: Callable[[], Totals], report: Report, stop: StopCheck
 ) -> Result:
     """Evaluate the version, run the task's own training loop if the job trains, and write the update on rank 0.
@@ -158,8 +158,8 @@ def train_by_itself(
         variables = {"RANK": ranks.rank, "LOCAL_RANK": ranks.local, "WORLD_SIZE": ranks.world}
         os.environ.update({name: str(value) for name, value in variables.items()})
 
-    totals = measure_by_itself(session, job, reporter) if session.data("test") is not None else {}
-    if measures_by_itself(task) is None and _has_loss(task):
+    totals = run_custom_evaluate(session, job, reporter) if session.data("test") is not None else {}
+    if custom_evaluate_of(task) is None and _has_loss(task):
         totals = metrics()
     totals |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
     if job.kind != "train":
@@ -173,7 +173,7 @@ def train_by_itself(
     if ranks.rank == 0:
         write_update(session.model.trained(job), job.model, job.update)
         if session.model.local:
-            write_own(job, LOCAL, session.model.local)
+            write_local_state(job, LOCAL, session.model.local)
     seconds = monotonic() - started
     return Result(update=job.update, examples=examples, steps=reporter.step, metrics=totals, seconds=seconds)
 
@@ -222,7 +222,7 @@ def _make_context(session: Session, job: Job, split: str, reporter: Reporter) ->
         round=job.round,
         rounds=job.rounds,
         client=job.client,
-        seed=derive_seed("job", job.seed, job.round, job.client, session.mesh.seat),
+        seed=derive_seed("job", job.seed, job.round, job.client, session.mesh.seed_index),
         settings=job.train,
         steps=reporter.steps,
         checkpoint=_checkpoint_folder(job) if split == "train" else None,
@@ -230,7 +230,7 @@ def _make_context(session: Session, job: Job, split: str, reporter: Reporter) ->
     )
 
 
-def measures_by_itself(task: Task) -> Callable[..., Any] | None:
+def custom_evaluate_of(task: Task) -> Callable[..., Any] | None:
     """Return the task's `evaluate(context)`, or None. A method with other required parameters does not count."""
     measure = optional(task, "evaluate")
     if measure is None or isinstance(task, nn.Module):
@@ -240,9 +240,9 @@ def measures_by_itself(task: Task) -> Callable[..., Any] | None:
     return measure if len(required) == 1 else None
 
 
-def measure_by_itself(session: Session, job: Job, reporter: Reporter | None = None, split: str = "test") -> Totals:
+def run_custom_evaluate(session: Session, job: Job, reporter: Reporter | None = None, split: str = "test") -> Totals:
     """Return the metrics of the task's `evaluate(context)` for a split, or an empty dict if it has no such method."""
-    measure = measures_by_itself(session.task)
+    measure = custom_evaluate_of(session.task)
     if measure is None:
         return {}
 
@@ -273,13 +273,13 @@ def validate(session: Session, job: Job, watch: Watch, reporter: Reporter | None
     if dataset is None:
         return totals
 
-    task_evaluate = measures_by_itself(session.task)
+    task_evaluate = custom_evaluate_of(session.task)
     job = replace(job, metrics=names)
-    if _has_loss(session.task) and not (task_evaluate and trains_by_itself(session.task)):
+    if _has_loss(session.task) and not (task_evaluate and defines_custom_loop(session.task)):
         watch.steps += evaluation_batches(job, dataset, session.mesh)
         totals = evaluate(session, job, dataset, watch)
     if task_evaluate and not session.mesh.splits_model:
-        totals |= measure_by_itself(session, job, reporter, "validation")
+        totals |= run_custom_evaluate(session, job, reporter, "validation")
     return {VALIDATION + name: totals[name] for name in names if name in totals}
 
 

@@ -27,7 +27,7 @@ from murmur.protocol.errors import OperatorError
 
 from ...job import Job
 from ..data.batches import move
-from ..model.tensor_roles import still
+from ..model.tensor_roles import modules_with_frozen_buffers
 from ..model.whole_model import WholeModel
 from ..randomness import SecureRandom, derive_seed, seeded
 from ..session import Session
@@ -62,7 +62,7 @@ def dpsgd(session: Session, job: Job, dataset: Dataset[Any]) -> Generator[DpSgd 
     model = session.model
     assert isinstance(model, WholeModel), "plans that split a model are refused before"
     buffers_before = {name: buffer.clone() for name, buffer in _persistent_buffers(session.module)}
-    frozen_modules = set(still(session.module, model.roles))
+    frozen_modules = set(modules_with_frozen_buffers(session.module, model.roles))
     hooks = _add_opacus_hooks(session.module, frozen_modules)
     try:
         with warnings.catch_warnings():
@@ -142,7 +142,7 @@ class DpSgd:
             for chunk_D in self.sum_D.split(NOISE_CHUNK):
                 noise_D = self._noise.normals(len(chunk_D)).mul_(self.noise_std)
                 chunk_D.copy_(chunk_D.double() + noise_D.to(chunk_D.device))
-        self.ranks.tell(self.sum_D)
+        self.ranks.broadcast(self.sum_D)
 
         for (_, parameter), parameter_sum in zip(self.trained, self._parameter_sums, strict=True):
             parameter.grad = (parameter_sum / self.expected_batch_size).to(parameter.dtype).view_as(parameter)

@@ -20,7 +20,7 @@ from murmur.protocol.evaluation.question import MODELS, Question
 
 from ...job import Job, Result
 from ...task import Task
-from ..model.local_state import LOCAL, read_own
+from ..model.local_state import LOCAL, read_local_state
 from ..predictions import predict
 from ..progress_watch import Watch
 from ..session import Session
@@ -76,7 +76,7 @@ def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: 
         model_path.write_bytes(model_bytes)
         session.load(task, replace(job, model=model_path))
 
-    if session.model.local and not (job.own and read_own(job.own, LOCAL)):
+    if session.model.local and not (job.own and read_local_state(job.own, LOCAL)):
         raise OperatorError(
             "the task has local parts, and this site has none for this model: evaluate the last version of a run at "
             "the sites that trained it, without --against"

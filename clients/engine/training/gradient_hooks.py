@@ -33,13 +33,13 @@ class LocalOutcome:
 
     Attributes:
         tensors: New values of the version's tensors that do not belong to the model, by name.
-        own: The local state for the site's next round.
+        local_state: The local state for the site's next round.
         scale: The factor for the parameters' change in the update.
         effective_steps: FedNova's effective number of steps; 0 for other algorithms.
     """
 
     tensors: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
-    own: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+    local_state: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     scale: float = 1.0
     effective_steps: float = 0.0
 
@@ -127,7 +127,7 @@ class Scaffold(FedAvg):
         """Return the new control variates: those from which the update is computed, and c_i' for the site."""
         sent_controls = {name: tensor for name, tensor in self.version.items() if name.startswith(CONTROL)}
         if not steps:  # fp16 skipped all steps, so nothing is known about the gradient
-            return LocalOutcome(tensors=sent_controls, own=self.site_controls)
+            return LocalOutcome(tensors=sent_controls, local_state=self.site_controls)
 
         site_controls = dict(self.site_controls)
         for (name, correction), trained in zip(self.correction.items(), self.weights, strict=True):
@@ -135,7 +135,7 @@ class Scaffold(FedAvg):
             mean_step = (initial.to(correction.dtype) - trained.to(correction.dtype)) / (steps * self.lr)
             sent_controls[CONTROL + name] = mean_step  # the update holds its difference from c
             site_controls[CONTROL + name] = (mean_step - correction).cpu()
-        return LocalOutcome(tensors=sent_controls, own=site_controls)
+        return LocalOutcome(tensors=sent_controls, local_state=site_controls)
 
 
 class Normalized(FedAvg):

@@ -66,7 +66,7 @@ class Stepper:
     """Applies gradients to weights: unscale, local algorithm, clip, step, reset.
 
     Attributes:
-        taken: The number of optimizer steps, without those that were skipped because fp16 overflowed.
+        steps_taken: The number of optimizer steps, without those that were skipped because fp16 overflowed.
         rank_state: This rank's additional state by name. Checkpoints store it and restore it in place.
     """
 
@@ -90,7 +90,7 @@ class Stepper:
         self.precision: Precision = resolve_precision(train.precision, device)
         self.parameters = parameters
         self.clip_norm = train.clip_norm
-        self.taken = 0
+        self.steps_taken = 0
         self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
         self.optimizer.register_step_post_hook(self._count_step)
         self.local = local
@@ -106,7 +106,7 @@ class Stepper:
         self._clear_gradients()  # a cancelled job may have left gradients
 
     def _count_step(self, *_: object) -> None:
-        self.taken += 1
+        self.steps_taken += 1
 
     def restore_scale(self, stored: Mapping[str, Tensor]) -> None:
         """Start with the loss scale of the client's last round, if there is one."""
@@ -126,7 +126,7 @@ class Stepper:
     @property
     def must_repeat_step(self) -> bool:
         """Whether to repeat a step that fp16 skipped: none was taken yet, and the loss scale can still shrink."""
-        return not self.taken and self.scaler.is_enabled() and self.scaler.get_scale() > SMALLEST_SCALE
+        return not self.steps_taken and self.scaler.is_enabled() and self.scaler.get_scale() > SMALLEST_SCALE
 
     def scaled(self, loss: Tensor, scale: float) -> Tensor:
         """Return the loss times the given scale, and in fp16 also times the loss scale."""

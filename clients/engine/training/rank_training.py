@@ -19,14 +19,14 @@ from murmur.protocol.metrics import Totals
 
 from ...job import Job
 from ..compression import Shaping
-from ..data.batches import PoissonSchedule, RankStep, Schedule, copied
+from ..data.batches import PoissonSchedule, RankStep, Schedule, clone_tensors
 from ..data.sources import Sets, sizes
-from ..evaluation import counted
+from ..evaluation import loss_denominator
 from ..loss import whole_batch
 from ..loss.distillation import Teacher
 from ..loss.objective import examples_of
-from ..model.local_state import read_own
-from ..parallel.gradient_exchange import Exchange, exchange
+from ..model.local_state import read_local_state
+from ..parallel.gradient_exchange import Exchange, make_exchange
 from ..parallel.ranks import Ranks, Vote
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
@@ -81,8 +81,8 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
             f"{job.expected}: the data changed in between"
         )
 
-    fewest = session.ranks.least(examples)
-    most = -session.ranks.least(-examples)
+    fewest = session.ranks.minimum(examples)
+    most = -session.ranks.minimum(-examples)
     if fewest != most:
         raise OperatorError(
             f'the task\'s data("train") has {fewest:.0f} examples on one process and {most:.0f} on another: each '
@@ -132,7 +132,7 @@ def train_model(
     watch = watch or Watch(ranks, schedule.steps)
     checkpoints = checkpoints or Checkpoints(replace(job, checkpoint=None), ranks, parts=mesh.splits_model)
 
-    peers = exchange(job, ranks, model.parameters)
+    peers = make_exchange(job, ranks, model.parameters)
     wrapped = session.prepare_training(dataset, job, wrap=peers.uses_ddp and private is None)
     wrapped.train()
     model.train()
@@ -140,7 +140,7 @@ def train_model(
 
     local = local or local_algorithm(job, model.shared, personal=bool(model.local))
     stepper = Stepper(model.parameters, job.train, local, ranks.device, model.placement)
-    stepper.restore_scale(read_own(job.own, SCALER) if job.own is not None else {})
+    stepper.restore_scale(read_local_state(job.own, SCALER) if job.own is not None else {})
     _configure_optimizer(stepper, session, job)
     stepper.rank_state |= peers.state
     take_step = RankTrainingStep(session, wrapped, stepper, peers, Shaping(session.module, job.train), teacher, private)
@@ -161,7 +161,7 @@ def train_model(
         if job.train_s and tally.step and deadline_vote.decided(tally.step + 1):
             log.info("train_s is over", extra={"steps": tally.step, "of": schedule.steps})
             break
-        if checkpoints.on and checkpoint_vote.decided(tally.step + 1):
+        if checkpoints.enabled and checkpoint_vote.decided(tally.step + 1):
             checkpoints.write(tally, model.held, stepper)
 
         # A pipeline's stages use different random numbers but must see the same examples.
@@ -170,8 +170,8 @@ def train_model(
         watch.before_batch()
 
         # A count is the denominator of the loss. Of the ranks that compute on the same examples, only one reports it.
-        rank_count = counted(session, micro_batches, step)
-        reported_count = rank_count if mesh.speaks else 0
+        rank_count = loss_denominator(session, micro_batches, step)
+        reported_count = rank_count if mesh.reports_totals else 0
         # The exact mean of a batch needs its count before the first backward pass. Ranks that train separately use the
         # mean of their own part.
         batch_count = step.examples
@@ -185,7 +185,7 @@ def train_model(
             follow_schedule(stepper.optimizer, job, tally.step, schedule.steps)
         pieces = _make_pieces(micro_batches, step, scale)
         local.batch = pieces
-        taken_before = stepper.taken
+        taken_before = stepper.steps_taken
         losses = take_step(pieces)
         while stepper.must_repeat_step:  # else rounds of few steps would only look for the loss scale
             losses = take_step(pieces)
@@ -196,14 +196,14 @@ def train_model(
                 step_loss += loss * (reported_count / (batch_count or 1))
             else:
                 step_loss += loss
-        was_skipped = stepper.taken == taken_before
+        was_skipped = stepper.steps_taken == taken_before
         if was_skipped and not step_loss.isfinite():  # fp16 overflowed: neither the step nor its loss counts
             step_loss = torch.zeros_like(step_loss)
             reported_count = 0
 
         tally.step += 1
         peers.weights(tally.step)
-        tally.loss_sum += step_loss * mesh.speaks
+        tally.loss_sum += step_loss * mesh.reports_totals
         tally.loss_count += reported_count
         watch.after_batch(step_loss, rank_count, step.examples)
 
@@ -215,20 +215,20 @@ def _make_pieces(micro_batches: list[tuple[Any, Any]], step: RankStep, scale: fl
     """Pair a step's micro-batches with their loss scale, which is 0 for those that are only padding."""
     return [
         Piece(inputs, target, scale if real_examples else 0.0, examples=len(indices), counted=real_examples)
-        for (inputs, target), indices, real_examples in zip(micro_batches, step.pieces, step.real, strict=True)
+        for (inputs, target), indices, real_examples in zip(micro_batches, step.pieces, step.real_examples, strict=True)
     ]
 
 
 def _finish_training(job: Job, ranks: Ranks, stepper: Stepper, tally: Tally) -> Trained:
     """Sum the loss over the ranks, and collect the state that the site keeps for its next round."""
     loss_sum, loss_count = ranks.sum([float(tally.loss_sum), tally.loss_count])
-    if tally.step and not stepper.taken:
+    if tally.step and not stepper.steps_taken:
         log.info("no training step was taken: fp16 overflowed in each", extra={"steps": tally.step})
 
-    outcome = stepper.local.finish(stepper.taken)
+    outcome = stepper.local.finish(stepper.steps_taken)
     optimizer_state = state_of(stepper.optimizer) if job.train.keep_optimizer else {}
-    outcome = replace(outcome, own={**outcome.own, **stepper.scale(), **optimizer_state})
-    return Trained(steps=stepper.taken, loss=(loss_sum, loss_count), outcome=outcome)
+    outcome = replace(outcome, own={**outcome.local_state, **stepper.scale(), **optimizer_state})
+    return Trained(steps=stepper.steps_taken, loss=(loss_sum, loss_count), outcome=outcome)
 
 
 def _configure_optimizer(stepper: Stepper, session: Session, job: Job) -> None:
@@ -251,7 +251,7 @@ def _configure_optimizer(stepper: Stepper, session: Session, job: Job) -> None:
     if train.grouped:
         apply_groups(stepper.optimizer, session.module, train)
     if train.keep_optimizer and job.own is not None:
-        restore_state(stepper.optimizer, read_own(job.own, OPTIMIZER))
+        restore_state(stepper.optimizer, read_local_state(job.own, OPTIMIZER))
 
 
 class RankTrainingStep(TrainingStep):
@@ -297,7 +297,7 @@ class RankTrainingStep(TrainingStep):
         self.defers_exchange = session.ranks.world > 1 and peers.uses_ddp and private is None
         # The ranks among which a batch is divided.
         self.batch_ranks = Ranks.alone(str(self.device)) if peers.weights_diverge else session.ranks
-        self.needs_whole_batch = session.objective.whole
+        self.needs_whole_batch = session.objective.needs_whole_batch
         # Whether each of several ranks computes the loss of all their examples.
         self.has_whole_batch_loss = self.needs_whole_batch and self.batch_ranks.world > 1
 
@@ -384,7 +384,7 @@ class RankTrainingStep(TrainingStep):
         """Return the task's loss, and the value to differentiate, which adds distillation and an algorithm's term."""
         with autocast(self.optimizer.precision, self.device):
             # The model may change its inputs in place, and the teacher and the term need the original ones.
-            output = self.wrapped(copied(inputs) if self.teacher or self.term else inputs)
+            output = self.wrapped(clone_tensors(inputs) if self.teacher or self.term else inputs)
             loss = self.loss(output, target)
 
             minimized = loss

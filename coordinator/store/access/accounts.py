@@ -11,14 +11,14 @@ from sqlalchemy import delete, func, insert, select, update
 
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound
 from murmur.protocol.reasons import Why
-from murmur.protocol.views.account_names import MOST_CHARS, RESERVED, normalized
+from murmur.protocol.views.account_names import MOST_CHARS, RESERVED, normalize_name
 from murmur.protocol.views.accounts import UserView
 from murmur.protocol.views.roles import Role
 
 from ..sql.database import Database, Transaction
 from ..sql.times import utc
 from ..tables import account, client, credential, invitation, second_factor
-from .audit import note
+from .audit import append_audit_entry
 from .credentials import (
     USABLE,
     Credentials,
@@ -102,7 +102,7 @@ class Accounts:
                     _insert_account(transaction, name, person.role, "coordinator", **identity)
                 elif existing.role != person.role:
                     transaction.execute(update(account).filter_by(name=name).values(role=person.role))
-                    note(transaction, "user changed", name, by="coordinator", role=person.role)
+                    append_audit_entry(transaction, "user changed", name, by="coordinator", role=person.role)
                 factor = "provider" if person.verified else ""
                 open_session(transaction, name, session_hash, lifetime_s, how="provider", factor=factor)
 
@@ -121,7 +121,7 @@ class Accounts:
             _update_local_account(transaction, name, role=role)
             _require_an_admin(transaction)
             transaction.append("audit", action="account changed", account=name, role=role)
-            note(transaction, "user changed", name, by=by, role=role)
+            append_audit_entry(transaction, "user changed", name, by=by, role=role)
 
     def set_password(self, name: str, password_phc: str, *, by: str, session: str = "") -> None:
         """Replace a password, and end the account's sessions and one-time links. Its API tokens remain.
@@ -140,7 +140,7 @@ class Accounts:
             _update_local_account(transaction, name, password=password_phc)
             other_sign_ins = (credential.c.account == name, credential.c.kind != "api", ~has_id(session))
             ended = delete_credentials(transaction, *other_sign_ins)
-            note(transaction, "password changed", name, by=by)
+            append_audit_entry(transaction, "password changed", name, by=by)
         self._credentials.report_ended(ended)
 
     def remove(self, name: str, *, by: str) -> None:
@@ -152,7 +152,7 @@ class Accounts:
                 raise NotFound(Why.NO_USER(user=name))
             _require_an_admin(transaction)
             transaction.append("audit", action="account removed", account=name)
-            note(transaction, "user removed", name, by=by)
+            append_audit_entry(transaction, "user removed", name, by=by)
         self._credentials.report_ended(ended)
 
     def password(self, name: str) -> str | None:
@@ -177,12 +177,12 @@ def _insert_account(
     transaction.execute(insert(account).values(**values, created_at=transaction.now))
     transaction.append("audit", action="account added", account=name, role=role)
     details = {"identity": " ".join(identity.values())} if identity else {}
-    note(transaction, "user added", name, by=by, role=role, **details)
+    append_audit_entry(transaction, "user added", name, by=by, role=role, **details)
 
 
 def _free_name(transaction: Transaction, preferred: str) -> str:
     """Return a valid name like the preferred one, with a number if an account, a client or Murmur itself has it."""
-    printable = "".join(filter(str.isprintable, normalized(preferred)))
+    printable = "".join(filter(str.isprintable, normalize_name(preferred)))
     without_slashes = re.sub(r"[/\\]", "-", printable)
     stem = without_slashes[: MOST_CHARS - 8].strip(". ") or "user"  # leaves space for the number
 

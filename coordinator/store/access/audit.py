@@ -16,7 +16,7 @@ from ..tables import audit
 BATCH = 500  # entries read at a time
 
 
-def note(transaction: Transaction, action: str, subject: str, *, by: str, **details: str) -> None:
+def append_audit_entry(transaction: Transaction, action: str, subject: str, *, by: str, **details: str) -> None:
     """Append an entry to the audit log, if and only if the transaction commits.
 
     Each entry includes the hash of the previous one, so that a later change breaks the chain.
@@ -48,7 +48,9 @@ class Audit:
         """Record failed sign-ins from an address, naming at most ten of the existing `accounts` that were tried."""
         with self._db.write() as transaction:
             account_names = ", ".join(accounts[:10])
-            note(transaction, "sign-in failed", address, by="nobody", tries=f"{tries}", accounts=account_names)
+            append_audit_entry(
+                transaction, "sign-in failed", address, by="nobody", tries=f"{tries}", accounts=account_names
+            )
 
     def newest(self, *, by: str = "", what: str = "", skip: int = 0, limit: int = 50) -> tuple[list[AuditView], int]:
         """Return a page of entries, newest first, and the number of all matches.

@@ -15,12 +15,12 @@ from murmur.protocol.errors import Conflict, NotFound, Unavailable
 from murmur.protocol.reasons import Why
 from murmur.protocol.views.account_names import OPERATOR
 from murmur.protocol.views.accounts import CredentialView, SignInPolicy
-from murmur.protocol.views.roles import Account, Owner, Role, least
+from murmur.protocol.views.roles import Account, Owner, Role, lesser_role
 
 from ..sql.database import Database, Transaction
 from ..sql.times import utc
 from ..tables import account, credential, second_factor, sign_in_policy
-from .audit import note
+from .audit import append_audit_entry
 
 Kind = Literal["session", "link", "api", "pending"]
 ID_DIGITS = 16  # of a token's hash as its id; 64 bits identify it but can't be used to sign in
@@ -94,7 +94,7 @@ class Credentials:
             elif name is not None:  # a link for an account
                 require_local(transaction, name)
                 ended += delete_credentials(transaction, credential.c.account == name, credential.c.kind == "link")
-                note(transaction, "sign-in link created", name, by=by or OPERATOR)
+                append_audit_entry(transaction, "sign-in link created", name, by=by or OPERATOR)
             elif policy_of(transaction).second_factor:  # a link for the operator, who has no authenticator app
                 raise Conflict(Why.LINK_LACKS_FACTOR())
 
@@ -112,11 +112,11 @@ class Credentials:
             transaction.execute(new_credential)
 
             holder = name or OPERATOR
-            acts_as = least(account_role, role)
+            acts_as = lesser_role(account_role, role)
             if kind == "api":
                 transaction.append("audit", action="API token made", account=holder)
                 details = {"account": holder, "role": acts_as, "until": f"{utc(expires_at):%Y-%m-%d}", "name": label}
-                note(transaction, "token made", token_hash[:ID_DIGITS], by=by or holder, **details)
+                append_audit_entry(transaction, "token made", token_hash[:ID_DIGITS], by=by or holder, **details)
 
         self.report_ended(ended)
         return CredentialView(
@@ -296,7 +296,7 @@ def open_session(
 
     if not pending:
         details = {key: value for key, value in (("how", how), ("factor", factor)) if value}
-        note(transaction, "signed in", name or OPERATOR, by=name or OPERATOR, **details)
+        append_audit_entry(transaction, "signed in", name or OPERATOR, by=name or OPERATOR, **details)
 
 
 def policy_of(connection: Connection | Transaction) -> SignInPolicy:
@@ -356,7 +356,7 @@ def _owner_of(row: RowMapping) -> Owner:
 def _effective_role(row: RowMapping) -> Role:
     """Return the lower of the account's role and the credential's own, if it has one."""
     account_role = "admin" if row["account"] is None else row["own"]
-    return least(account_role, row["role"])
+    return lesser_role(account_role, row["role"])
 
 
 def _with_descendants(*conditions: ColumnElement[bool]) -> Any:
@@ -381,5 +381,5 @@ def revoke_credentials(transaction: Transaction, by: str, *conditions: ColumnEle
     for row in rows:
         action = "token taken back" if row["kind"] == "api" else "session ended"
         details = {"account": row["account"] or OPERATOR, "name": row["name"]}
-        note(transaction, action, row["token_hash"][:ID_DIGITS], by=by, **details)
+        append_audit_entry(transaction, action, row["token_hash"][:ID_DIGITS], by=by, **details)
     return delete_credentials(transaction, *conditions)

@@ -13,7 +13,7 @@ from murmur.protocol.views.accounts import SignInPolicy
 
 from ..sql.database import Database, Transaction
 from ..tables import account, credential, second_factor, sign_in_policy
-from .audit import note
+from .audit import append_audit_entry
 from .credentials import (
     DAY_S,
     OF_MACHINE,
@@ -74,7 +74,7 @@ class SecondFactors:
 
             values = {"secret": self._vault.encrypt(secret), "step": step, "recovery": list(recovery_hashes)}
             transaction.execute(insert(second_factor).values(account=name, **values, failures=0, retry_at=0))
-            note(transaction, "second factor added", name, by=name)
+            append_audit_entry(transaction, "second factor added", name, by=name)
 
             others_without_factor = (credential.c.account == name, USABLE, ~credential.c.verified, ~has_id(session))
             ended = revoke_credentials(transaction, name, *others_without_factor)
@@ -107,7 +107,7 @@ class SecondFactors:
             if code_hash in row.recovery:
                 unused_codes = [other for other in row.recovery if other != code_hash]
                 transaction.execute(update_factor.values(recovery=unused_codes, failures=0, retry_at=0))
-                note(transaction, "recovery code used", name, by=name, left=f"{len(unused_codes)}")
+                append_audit_entry(transaction, "recovery code used", name, by=name, left=f"{len(unused_codes)}")
                 return "recovery code"
 
             remaining_wait_s = math.ceil(row.retry_at - transaction.now)
@@ -122,7 +122,7 @@ class SecondFactors:
             failures = row.failures + 1
             retry_at = transaction.now + _wait_after(failures) if failures >= FREE_TRIES else 0
             transaction.execute(update_factor.values(failures=failures, retry_at=retry_at))
-            note(transaction, "wrong code", name, by="nobody", address=address, tries=f"{failures}")
+            append_audit_entry(transaction, "wrong code", name, by="nobody", address=address, tries=f"{failures}")
             return None
 
     def complete(self, old_hash: str, new_hash: str, *, factor: str, lifetime_s: float) -> None:
@@ -143,7 +143,7 @@ class SecondFactors:
                 raise NotFound(Why.NO_SECOND_FACTOR(user=name) if exists else Why.NO_USER(user=name))
             other_sign_ins = (credential.c.account == name, credential.c.kind != "api", ~has_id(session))
             ended = delete_credentials(transaction, *other_sign_ins)
-            note(transaction, "second factor removed", name, by=by)
+            append_audit_entry(transaction, "second factor removed", name, by=by)
         self._credentials.report_ended(ended)
 
     def policy(self) -> SignInPolicy:
@@ -171,7 +171,7 @@ class SecondFactors:
             transaction.execute(insert(sign_in_policy).values(id=1, **policy.model_dump()))
             required = "required" if policy.second_factor else "optional"
             days = f"{policy.token_days or 'unlimited'}"
-            note(transaction, "sign-in policy changed", "sign-in", by=by, factor=required, days=days)
+            append_audit_entry(transaction, "sign-in policy changed", "sign-in", by=by, factor=required, days=days)
 
             ended = _enforce_policy(transaction, policy, by)
         self._credentials.report_ended(ended)

@@ -37,7 +37,7 @@ def open_engine(url: str) -> Engine:
         return _postgres_engine(parsed.set(drivername="postgresql+psycopg"))
     if parsed.get_backend_name() != "sqlite":
         raise OperatorError(f"{parsed.get_backend_name()} is not supported: use a sqlite:/// or postgresql:// URL")
-    if problem := old_sqlite():
+    if problem := sqlite_version_problem():
         raise OperatorError(problem)
     return _sqlite_engine(parsed)
 
@@ -65,7 +65,7 @@ def wait_for_server(engine: Engine) -> None:
             time.sleep(1)
 
 
-def old_sqlite() -> str:
+def sqlite_version_problem() -> str:
     """Return why this Python's SQLite can't be used, with advice; an empty string if it can."""
     if sqlite3.sqlite_version_info >= MIN_SQLITE_VERSION:
         return ""

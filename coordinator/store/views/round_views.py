@@ -14,7 +14,7 @@ from sqlalchemy import Connection, RowMapping, and_, func, select
 from murmur.protocol.messages import COMPARE, ROUNDS
 from murmur.protocol.views import AssignmentView, MetricPoint, Phase, RoundView, SiteReport
 
-from ..attempts import WANTS, Key, in_attempt, same_attempt
+from ..attempts import STATE_FOR_ANSWER, Key, in_attempt, same_attempt
 from ..sql.times import utc
 from ..tables import answer, assignment, attempt, client, metric, round_, upload, version
 from ..tables import update as arrived
@@ -136,7 +136,7 @@ def _with_excused(connection: Connection, run_id: str, view: RoundView) -> Round
 
 def _with_answers(connection: Connection, run_id: str, view: RoundView) -> RoundView:
     """If the attempt is in a step of secure aggregation, mark the clients that have finished that step."""
-    kind = next((kind for kind, state in WANTS.items() if state == view.state), None)
+    kind = next((kind for kind, state in STATE_FOR_ANSWER.items() if state == view.state), None)
     if kind is None:
         return view
     key = Key(run_id, view.n, view.attempt)

@@ -24,7 +24,7 @@ from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, SimulationView
 from murmur.protocol.views.registry import BestVersion
-from murmur.protocol.views.run_lists import BEST, METRIC, MOST, RunPage, RunQuery, cursor, place
+from murmur.protocol.views.run_lists import BEST, MAX_RUNS, METRIC, RunPage, RunQuery, cursor, decode_cursor
 
 from ..attempts import AT_FAULT, same_attempt
 from ..results import directions_of
@@ -62,7 +62,7 @@ def page(connection: Connection, query: RunQuery, *, deleted: bool = False) -> R
     reads_descending = descending != backwards
     statement = select(run.c.id, sort_key.label("key")).select_from(tables).where(*conditions)
     if start_cursor := query.before or query.after:
-        start = tuple_(*map(literal, place(start_cursor, sort_key.type.python_type)))
+        start = tuple_(*map(literal, decode_cursor(start_cursor, sort_key.type.python_type)))
         position = tuple_(sort_key, run.c.id)
         statement = statement.where(position < start if reads_descending else position > start)
     order = (sort_key.desc(), run.c.id.desc()) if reads_descending else (sort_key, run.c.id)
@@ -87,7 +87,7 @@ def page(connection: Connection, query: RunQuery, *, deleted: bool = False) -> R
 
 def iter_runs(connection: Connection, query: RunQuery, *, deleted: bool = False) -> Iterator[RunView]:
     """Yield all runs that match a query, reading them page by page."""
-    query = query.model_copy(update={"limit": MOST})
+    query = query.model_copy(update={"limit": MAX_RUNS})
     while True:
         current_page = page(connection, query, deleted=deleted)
         yield from current_page.runs

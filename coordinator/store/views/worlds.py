@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
-from murmur.protocol.reasons import Why, stored
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.views import AssignmentView, Phase, WorldRound
 
 Fate = Literal["heard", "late", "partial", "stale", "left", "hours", "crashed"]
@@ -55,7 +55,7 @@ def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[da
     return AssignmentView(
         client=client,
         state="counted" if delivered else "dropped",
-        **stored(REASONS.get(fate, "")),
+        **reason_fields(REASONS.get(fate, "")),
         bytes=sent_bytes,
         started_at=times[0] if times else None,
         phases=tuple(Phase(name=name, at=at) for name, at in begun),

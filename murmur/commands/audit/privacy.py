@@ -51,7 +51,7 @@ def audit_privacy(
 
     Uses the recipe's settings, including differential privacy.
     """
-    from murmur.protocol.recipe import changed, load_recipe, parse_recipe
+    from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
 
     if unit not in ("example", "client"):
         raise typer.BadParameter("example or client", param_hint="--unit")
@@ -69,7 +69,7 @@ def audit_privacy(
     if recipe_file.exists():
         recipe = load_recipe(recipe_file, **changes)
     else:
-        recipe = parse_recipe(changed({"name": "audit", "task": "audit"}, changes))
+        recipe = parse_recipe(apply_changes({"name": "audit", "task": "audit"}, changes))
 
     shows_spinner = out.is_terminal and not json_
     with out.status("auditing: one run with canaries") if shows_spinner else nullcontext():

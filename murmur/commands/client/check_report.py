@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from murmur.clients.checks.check_result import CheckResult, Report
-from murmur.clients.checks.site_check import SiteUnderCheck, check, inspect, size_text, world
+from murmur.clients.checks.site_check import SiteUnderCheck, check, check_world_size, inspect, size_text
 from murmur.clients.settings import FILE, Settings, TaskEntry, absolute_reference, load_settings
 from murmur.clients.task import BUILT_IN
 from murmur.output import FAILED, out, plain, print_beside, print_json, print_table
@@ -106,7 +106,7 @@ def plan_command(site: SiteUnderCheck, *, as_json: bool) -> int:
     """
     report = Report()
     with TemporaryDirectory(prefix="murmur-plan-") as folder:
-        process_count = world(site, report)  # 0 if the parallel plan is impossible here
+        process_count = check_world_size(site, report)  # 0 if the parallel plan is impossible here
         if process_count:
             inspect(site, report, Path(folder))
     plan = resolve_plan(site, report)

@@ -69,11 +69,11 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
     from murmur.clients.settings import load_settings
     from murmur.clients.site.record import FILE, Record
 
-    from .site import running
+    from .site import agent_pid
 
     with exit_on_error(), closing(Record(directory / FILE)) as record:
         # The request of a run that has just started, or got more rounds, may still be on its way.
-        receives_requests = load_settings(directory).policy.ask and running(directory)
+        receives_requests = load_settings(directory).policy.ask and agent_pid(directory)
         wait_s = REQUEST_WAIT_S if approved and receives_requests else 0
         deadline = time.monotonic() + wait_s
         while True:

@@ -88,12 +88,12 @@ def add_task(
 ) -> None:
     """Add a task to client.toml. Paths are relative to the current folder."""
     from murmur.commands.client.enroll import install_task
-    from murmur.commands.client.site import running
+    from murmur.commands.client.site import agent_pid
 
     with exit_on_error():
         name = install_task(directory, task, parse_values(option))
     check_command = shell_command("murmur", "client", "check", "--task", name, "--dir", directory)
-    restart_hint = " Restart the agent, so that it offers the task." if running(directory) else ""
+    restart_hint = " Restart the agent, so that it offers the task." if agent_pid(directory) else ""
     out.print(f"Added {name}.{restart_hint} Test it: {check_command}", soft_wrap=True)
 
 

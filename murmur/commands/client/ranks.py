@@ -26,10 +26,10 @@ def ranks(
     again then, for example in a loop in the batch script.
     """
     from murmur.clients import logs
-    from murmur.clients.trainer.launchers import place
+    from murmur.clients.trainer.launchers import read_launched_rank
 
     with exit_on_error():
-        launched = place(os.environ, rendezvous)  # this process's rank, from the launcher's variables
+        launched = read_launched_rank(os.environ, rendezvous)  # this process's rank, from the launcher's variables
         is_rank_0 = launched.rank == 0
         logs.to_stderr(logging.INFO if is_rank_0 else logging.WARNING)
         agent_socket = _agent_socket(directory, task) if is_rank_0 else None  # only rank 0 talks to the agent

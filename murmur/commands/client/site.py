@@ -12,7 +12,7 @@ from typing import Any
 
 from murmur.clients.agent.work_folders import current_work
 from murmur.clients.checks.check_result import CheckResult, Report, green, red, yellow
-from murmur.clients.checks.connection_check import reach
+from murmur.clients.checks.connection_check import check_connection
 from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
 from murmur.clients.site.record import FILE as RECORD
@@ -84,7 +84,7 @@ def show_status(directory: Path, *, as_json: bool) -> int:
     settings = load_settings(directory)
     report = Report((lambda finding: None) if as_json else show_finding)
     report.add(*_local_status(settings))
-    reach(settings, report, bandwidth=False)  # a transfer would slow down a current upload
+    check_connection(settings, report, bandwidth=False)  # a transfer would slow down a current upload
     if as_json:
         findings = [asdict(finding) for finding in report.findings]
         print_json(report.to_json() | {"client": settings.name, "findings": findings})
@@ -117,7 +117,7 @@ def _local_status(settings: Settings) -> list[CheckResult]:
     identity = load_identity(settings.key_file)
     findings = [green("client", f"{settings.name}, key {identity.fingerprint}")]
 
-    if pid := running(settings.directory):
+    if pid := agent_pid(settings.directory):
         findings.append(green("agent", f"running, process {pid}"))
         findings += [green("work", _format_progress(work)) for work in current_work(settings.workdir)]
     else:
@@ -155,7 +155,7 @@ def _waiting_requests(settings: Settings) -> dict[str, list[tuple[str, str]]]:
         return requests
 
 
-def running(directory: Path, locks: Path = Path("/proc/locks")) -> int | None:
+def agent_pid(directory: Path, locks: Path = Path("/proc/locks")) -> int | None:
     """Return the process id of the agent that has locked a client's folder, or None if there is none.
 
     It reads the kernel's lock table, because trying the lock could disturb the agent.

@@ -122,14 +122,14 @@ def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
 
 
 def _next_step(directory: Path, *, fits: bool) -> str:
-    from murmur.commands.client.site import running
+    from murmur.commands.client.site import agent_pid
 
     if not fits:
         return (
             "The site can't take part in analyses that need a red column, but may join for the others. Correct the "
             f"table or map.toml, then: {_client_command('check', directory)}"
         )
-    return "The agent is already running." if running(directory) else f"Next: {_client_command('join', directory)}"
+    return "The agent is already running." if agent_pid(directory) else f"Next: {_client_command('join', directory)}"
 
 
 def _note_new_dictionary(settings: Settings, name: str, path: Path) -> None:
@@ -169,7 +169,7 @@ def recorded_link(settings: Settings) -> Generator[Link]:
     identity = load_identity(settings.key_file)
     link = Link(settings.coordinator, name=settings.name, identity=identity, ca=ca, proxy=settings.proxy)
     record = Record(settings.directory / RECORD)
-    link.before_sending = record.leaves
+    link.before_sending = record.add_outgoing
 
     try:
         yield link
@@ -208,12 +208,12 @@ def _write_dictionary(folder: Path, study: Study) -> list[str]:
 
 def _ask_about_suggestion(study: Study, suggestion: Suggestion) -> None:
     """Ask whether each guess is right, and for units that the table does not determine. Update `suggestion`."""
-    from murmur.tables.study import confirmed
+    from murmur.tables.study import mark_confirmed
 
     for name, source in suggestion.columns.items():
         column = study.columns[name]
         if source.guess and typer.confirm(f"{name}: {suggestion.question(name)}. Is that right?", default=False):
-            source = confirmed(source)
+            source = mark_confirmed(source)
         if name in suggestion.doubts and column.unit:
             question = f"unit of {source.from_ or name!r} in your table"
             unit = typer.prompt(question, default=source.unit or column.unit, type=str).strip()

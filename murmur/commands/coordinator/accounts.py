@@ -54,7 +54,7 @@ def sign_in_link(data: Path | None, name: str | None = None, *, to: str = "", li
     return url
 
 
-def migrated(data: Path | None) -> tuple[str, str]:
+def upgrade_database(data: Path | None) -> tuple[str, str]:
     """Upgrade a coordinator's database, and return its schema revision before and after."""
     settings = _prepare_to_open(data)
     database = Database(settings.database_url, clock=time.time)

@@ -75,12 +75,12 @@ def serve(
     import logging
 
     from murmur.browser_studies import BrowserStudies
-    from murmur.clients.logs import of_service
+    from murmur.clients.logs import start_service_log
     from murmur.coordinator.serve import Address
     from murmur.coordinator.serve import serve as serve_until_stopped
     from murmur.coordinator.settings import Settings
 
-    of_service(logging.INFO)
+    start_service_log(logging.INFO)
     logging.getLogger("alembic").setLevel(logging.WARNING)
 
     # A flag that is None leaves its setting to the environment and murmur.toml.
@@ -467,10 +467,10 @@ def restore_backup(
 @coordinator.command("migrate")
 def migrate_database(data: Data = None) -> None:
     """Migrate the database without starting the coordinator. `serve` does this too."""
-    from murmur.commands.coordinator.accounts import migrated
+    from murmur.commands.coordinator.accounts import upgrade_database
 
     with exit_on_error():
-        before, after = migrated(data)
+        before, after = upgrade_database(data)
     change = "unchanged" if before == after else f"before it was {before or 'none'}"
     out.print(f"database schema: {after}, {change}")
 
@@ -504,7 +504,7 @@ def connected(data: Path | None) -> Any:
 
 
 @contextmanager
-def knowing(data: Path | None, *runs: str) -> Generator[Client]:
+def connect_for_runs(data: Path | None, *runs: str) -> Generator[Client]:
     """Connect for a command about these runs, and exit on errors. For an unknown id, suggest a completion."""
     from murmur.protocol.errors import NotFound
 

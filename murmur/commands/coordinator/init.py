@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from murmur.commands.recipe import explained
+from murmur.commands.recipe import with_comment
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 from murmur.protocol.system.folders import is_empty
@@ -61,4 +61,4 @@ def _template_lines(settings: type[Settings]) -> Iterator[str]:
             default = os.fspath(default)
         assignment = f"{name} = {toml.value(default)}"
         line = assignment if name == "data" else f"# {assignment}"
-        yield from explained(line, field.description or "")
+        yield from with_comment(line, field.description or "")

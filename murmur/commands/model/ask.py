@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from murmur.commands.coordinator.group import Data
-from murmur.commands.model.tuned import RecipeFile, TaskName, opened
+from murmur.commands.model.tuned import RecipeFile, TaskName, open_version
 from murmur.options import Json, Option, parse_values
 from murmur.output import exit_on_error, out, plain, print_json
 
@@ -23,7 +23,7 @@ def ask(
     json_: Json = False,
 ) -> None:
     """Show the answers of the base and of the tuned model. Both run on this machine."""
-    with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
+    with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as tuned:
         answer, model = tuned.hook("answer")
         answers: dict[str, str] = answer(model, question, tokens)
 

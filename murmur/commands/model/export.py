@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from murmur.commands.coordinator.group import Data, connected
-from murmur.commands.model.tuned import RecipeFile, Tuned, opened
+from murmur.commands.model.tuned import OpenedVersion, RecipeFile, open_version
 from murmur.options import Json, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
@@ -81,7 +81,7 @@ def export(
     if merged and hf is None:
         fail("--merged is for --hf FOLDER", USAGE)
 
-    with exit_on_error(), opened(version, task, parse_values(option), recipe, data) as tuned:
+    with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as tuned:
         if hf is not None:
             return _export_folder(tuned, hf, license_, merged, data, json_)
 
@@ -92,12 +92,14 @@ def export(
             return _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
 
         exported = compress(
-            tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, of=tuned.name
+            tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, version_name=tuned.name
         )
     _print_export(exported, json_)
 
 
-def _export_folder(tuned: Tuned, to: Path, licence: str, merged: bool, data: Path | None, as_json: bool) -> None:
+def _export_folder(
+    tuned: OpenedVersion, to: Path, licence: str, merged: bool, data: Path | None, as_json: bool
+) -> None:
     """Write a version as a folder for model hubs, and print where it is.
 
     A task with `save_pretrained` writes its library's format. Otherwise, the folder gets the plain weights and a
@@ -173,7 +175,7 @@ def compress(
     bf16: bool = False,
     task: str = "",
     options: dict[str, Any] | None = None,
-    of: str = "",
+    version_name: str = "",
 ) -> Export:
     """Write a smaller copy of a model's file. With a task, evaluate both on its test data.
 
@@ -185,35 +187,35 @@ def compress(
         bf16: Whether to convert float32 and float64 tensors to bfloat16.
         task: The task's reference, such as "file.py:Class"; empty for no evaluation.
         options: The task's options.
-        of: The version's name for the result; by default the original's path.
+        version_name: The version's name for the result; by default the original's path.
 
     Raises:
         BadUpdate: The file is invalid.
         OperatorError: The task has another model, or no test data.
     """
     from murmur.clients.engine.compression import (
-        narrowed,
-        pruned,
-        quantized,
+        prune_weights,
+        quantize_weights,
         read_tensors,
-        weights,
+        to_bfloat16,
+        weight_names,
     )
     from murmur.clients.engine.state import write_tensors
 
     tensors, buffers = read_tensors(original)
     if prune:
-        tensors = pruned(tensors, buffers, prune)
+        tensors = prune_weights(tensors, buffers, prune)
     if int8:
-        compressed = quantized(tensors, buffers)
+        compressed = quantize_weights(tensors, buffers)
     elif bf16:
-        compressed = narrowed(tensors)
+        compressed = to_bfloat16(tensors)
     else:
         compressed = tensors
     file_bytes = write_tensors(compressed, to, buffers).file_bytes
 
     # Count the zeros in the written file, because rounding adds some.
     reloaded, _ = read_tensors(to)
-    weight_tensors = [reloaded[name] for name in weights(reloaded, buffers)]
+    weight_tensors = [reloaded[name] for name in weight_names(reloaded, buffers)]
     zero_count = sum(int((tensor == 0).sum()) for tensor in weight_tensors)
     weight_count = sum(tensor.numel() for tensor in weight_tensors)
 
@@ -221,7 +223,7 @@ def compress(
     after = measure(to, task, options or {}) if task else {}
     return Export(
         file=to,
-        version=of or str(original),
+        version=version_name or str(original),
         original_bytes=original.stat().st_size,
         bytes=file_bytes,
         zeros=zero_count / max(1, weight_count),

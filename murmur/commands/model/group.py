@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, connected, knowing
+from murmur.commands.coordinator.group import Data, connect_for_runs, connected
 from murmur.commands.model.ask import ask
 from murmur.commands.model.evaluate import evaluate
 from murmur.commands.model.export import export
@@ -46,7 +46,7 @@ def list_models(
     """List model versions, newest first."""
     table_limit = limit or DEFAULT_LIMIT
     run_ids = [run_id] if run_id else []
-    with knowing(data, *run_ids) as client:  # connects, and suggests a similar id for an unknown run
+    with connect_for_runs(data, *run_ids) as client:  # connects, and suggests a similar id for an unknown run
         if run_id:
             client.run(run_id, rounds=0)  # raises an error for an unknown run
         # One version more than the table has shows whether the list is cut off.

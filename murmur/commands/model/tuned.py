@@ -25,7 +25,7 @@ RecipeFile = Annotated[Path | None, typer.Option("--recipe", help="the run's rec
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Tuned:
+class OpenedVersion:
     """A version's file on this machine, and what is needed to load its task.
 
     Attributes:
@@ -67,9 +67,9 @@ class Tuned:
 
 
 @contextmanager
-def opened(
+def open_version(
     version: str, task: str, options: dict[str, Any], recipe: Path | None, data: Path | None
-) -> Generator[Tuned]:
+) -> Generator[OpenedVersion]:
     """Provide a version as a file. One from the coordinator is downloaded, and deleted when the block ends.
 
     Args:
@@ -99,4 +99,4 @@ def opened(
         if run_recipe:
             task = task or built_in(run_recipe)
             options = options | run_recipe.task_options
-        yield Tuned(name=version, file=file, reference=task, options=options, lineage=lineage)
+        yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage)

@@ -7,7 +7,7 @@ from contextlib import closing
 from pydantic import TypeAdapter, ValidationError
 
 from murmur.client import Client
-from murmur.coordinator.sinks import SinkSettings, open_sink, tell
+from murmur.coordinator.sinks import SinkSettings, open_sink, send_events
 from murmur.output import err, plain
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import explain
@@ -33,12 +33,12 @@ def export(client: Client, run: str, to: str, where: str, *, follow: bool) -> No
     client.run(run)  # raises an error for an unknown run
 
     with closing(open_sink(settings)) as sink:
-        # Past events are sent all at once, because each call of `tell` reads the run again and waits for the disk.
+        # Send past events at once, because each call of `send_events` reads the run again and waits for the disk.
         past_events = list(client.history(run))
-        rejections = tell(sink, client, client.pull, past_events, note=_print_note)
+        rejections = send_events(sink, client, client.pull, past_events, note=_print_note)
         if follow and not any(map(_ends_run, past_events)):
             for event in client.watch(run, past_events[-1].id):
-                rejections += tell(sink, client, client.pull, [event], note=_print_note)
+                rejections += send_events(sink, client, client.pull, [event], note=_print_note)
     if rejections:
         raise OperatorError(f"exported; rejected: {'; '.join(rejections[:MAX_LISTED_REJECTIONS])}")
 

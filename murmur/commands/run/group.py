@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, connected, knowing
+from murmur.commands.coordinator.group import Data, connect_for_runs, connected
 from murmur.options import Json, Option, Set, parse_changes, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
@@ -51,7 +51,7 @@ def start_run(
 ) -> None:
     """Start a run. One site creates its first model, unless --task or --init gives one."""
     from murmur.clients.task_code import code_digest
-    from murmur.commands.run.report import beginning, warn_of_memory
+    from murmur.commands.run.report import prepare_first_model, warn_of_memory
 
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe
@@ -63,7 +63,7 @@ def start_run(
         with _initial_weights(init, data) as weights_file:
             # Both give the first model's file and the recipe, to which a task may add defaults.
             if task or weights_file:
-                first_model = beginning(task, parse_values(option), run_recipe, weights_file)
+                first_model = prepare_first_model(task, parse_values(option), run_recipe, weights_file)
             else:
                 first_model = nullcontext((None, run_recipe))  # a site creates the model
 
@@ -142,8 +142,8 @@ def list_runs(
     json_: Json = False,
 ) -> None:
     """List runs, newest first."""
-    from murmur.commands.run.watch import standing
-    from murmur.web.run.attention import failure
+    from murmur.commands.run.watch import describe_run_state
+    from murmur.web.run.attention import describe_failure
 
     query: dict[str, Any] = {"search": search, "state": state, "task": task, "sort": sort, "after": after}
     with exit_on_error(), connected(data) as client:
@@ -156,7 +156,7 @@ def list_runs(
     _print_run_table(page.runs, sort)
     for view in page.runs:
         if view.state == "failed":
-            out.print(f"[red]{view.id}[/]: {plain(failure(view) or standing(view))}", soft_wrap=True)
+            out.print(f"[red]{view.id}[/]: {plain(describe_failure(view) or describe_run_state(view))}", soft_wrap=True)
     if page.after:
         out.print(f"{len(page.runs)} of {page.total:,} runs. Next page: --after {page.after}", soft_wrap=True)
 
@@ -188,7 +188,7 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Show a run: its rounds, and who took part in the latest version."""
     from murmur.commands.run.report import show
 
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         detail = client.run(run_id)
         newest = next(iter(client.versions(run_id, limit=1)), None)
     if json_:
@@ -201,7 +201,7 @@ def watch_run(run_id: RunId, timeout: Timeout = None, data: Data = None, json_: 
     """Follow a run until it ends. Exit code 1 if it fails."""
     from murmur.commands.run.watch import watch
 
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         raise typer.Exit(watch(client, run_id, as_json=json_, timeout_s=timeout))
 
 
@@ -215,7 +215,7 @@ def log_of_run(
     """Print the events of a run, oldest first. With --json, one event per line."""
     from murmur.commands.run.watch import log_line
 
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         rounds = client.run(run_id, rounds=0).run.rounds  # raises an error for an unknown run
         events = client.watch(run_id) if follow else client.history(run_id)
         for event in events:
@@ -237,7 +237,7 @@ def compare_runs(
     """Compare runs: different settings, and the cost of reaching the same metric."""
     from murmur.commands.run.report import show_comparison
 
-    with knowing(data, *run_ids) as client:
+    with connect_for_runs(data, *run_ids) as client:
         details = [client.run(run_id) for run_id in run_ids]
         versions = [client.versions(run_id) for run_id in run_ids]
         show_comparison(details, versions, metric, json_)
@@ -254,7 +254,7 @@ def export_run(
     """Export a run as CSV, JSON Lines, TensorBoard files, or to an MLflow server."""
     from murmur.commands.run.export import export
 
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         export(client, run_id, to, out_, follow=follow)
     out.print(f"{plain(run_id)} is in {plain(out_)}", soft_wrap=True)
 
@@ -262,7 +262,7 @@ def export_run(
 @run.command("stop")
 def stop_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Stop a run. Its versions stay."""
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         detail = client.stop_run(run_id)
     _print_state(detail.run, json_)
 
@@ -270,7 +270,7 @@ def stop_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
 @run.command("pause")
 def pause_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Pause a run. Clients may finish and upload current work; deadlines are suspended."""
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         detail = client.pause_run(run_id)
     _print_state(detail.run, json_)
 
@@ -283,7 +283,7 @@ def resume_run(
     rounds: Annotated[int | None, typer.Option(min=1, help="a new, larger total for a run that has ended")] = None,
 ) -> None:
     """Continue a paused, failed or stopped run from its last version, or give a finished one more rounds."""
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         detail = client.resume_run(run_id, rounds=rounds)
     _print_state(detail.run, json_)
 
@@ -333,6 +333,6 @@ def prune_runs(
 @run.command("delete")
 def delete_run(run_id: RunId, data: Data = None) -> None:
     """Delete an ended run with its model files. Its privacy budget and its entries in the audit log stay."""
-    with knowing(data, run_id) as client:
+    with connect_for_runs(data, run_id) as client:
         client.delete_run(run_id)
     out.print(f"run {plain(run_id)} deleted")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from murmur.client import Client
 from murmur.clients.initial_weights import as_model_file
-from murmur.commands.run.watch import describe_updates, standing
+from murmur.commands.run.watch import describe_run_state, describe_updates
 from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
@@ -18,11 +18,11 @@ from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
-from murmur.web.run.attention import failure
+from murmur.web.run.attention import describe_failure
 from murmur.web.run.site_warnings import site_warnings
-from murmur.web.text.labels import headline, many, size, took
-from murmur.web.text.reasons import told
-from murmur.web.text.refusals import in_words
+from murmur.web.text.labels import format_duration, headline, many, size
+from murmur.web.text.reasons import translate_reason
+from murmur.web.text.refusals import client_reason_text
 from murmur.web.text.waits import wait_lines
 
 if TYPE_CHECKING:
@@ -32,12 +32,14 @@ if TYPE_CHECKING:
 @contextmanager
 def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
     """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
-    with beginning(task, options, recipe, init) as (path, _):
+    with prepare_first_model(task, options, recipe, init) as (path, _):
         yield path
 
 
 @contextmanager
-def beginning(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[tuple[Path, Recipe]]:
+def prepare_first_model(
+    task: str, options: dict[str, Any], recipe: Recipe, init: Path | None
+) -> Generator[tuple[Path, Recipe]]:
     """Yield a run's initial model as a file, which may be temporary, and its recipe with the task's defaults.
 
     The command exits if there is neither a task nor `init`.
@@ -119,17 +121,17 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     """
     run = detail.run
     summary = f"{run.recipe.strategy.name}, {describe_updates(run)}, round {run.round} of {run.rounds}"
-    out.print(f"[bold]{run.id}[/]  {summary}, {plain(standing(run))}", soft_wrap=True)
+    out.print(f"[bold]{run.id}[/]  {summary}, {plain(describe_run_state(run))}", soft_wrap=True)
     warn(detail)
     for line in wait_lines(detail.waits):
         out.print(f"waiting for {plain(line)}", soft_wrap=True)
 
     if newest is None:
-        reason = headline(run) or told(detail.current.why if detail.current else "")
+        reason = headline(run) or translate_reason(detail.current.why if detail.current else "")
         message = f"no first model: {reason}" if reason else "a site is creating the first model"
         return out.print(plain(message), soft_wrap=True)
 
-    if cause := failure(run):
+    if cause := describe_failure(run):
         out.print(plain(cause), soft_wrap=True)
     _show_best_version(run)
     if run.simulation:
@@ -140,7 +142,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     _show_rounds(detail)
     if detail.rounds and detail.rounds[-1].groups:
         last_round = detail.rounds[-1]
-        rows = ((group.n, group.clients, group.left, told(group.why)) for group in last_round.groups)
+        rows = ((group.n, group.clients, group.left, translate_reason(group.why)) for group in last_round.groups)
         print_table(f"Groups of round {last_round.n}", ("group", "clients", "left", "reason"), rows)
     show_contributors(newest)
 
@@ -166,11 +168,13 @@ def _show_rounds(detail: RunDetail) -> None:
     for round_ in detail.rounds:
         label = round_.n if round_.kind == "train" else "final"
         counted = sum(assignment.state == "counted" for assignment in round_.assignments)
-        world_cells = _of_world(round_) if world_rounds else ()
+        world_cells = _simulated_round_cells(round_) if world_rounds else ()
         # The clients of round n measure version n - 1, before they train it.
         accuracy = metric_values.get((round_.n - 1, "accuracy"))
         loss = metric_values.get((round_.n - 1, "loss"))
-        rows.append((label, round_.state, round_.attempt, counted, *world_cells, accuracy, loss, told(round_.why)))
+        rows.append(
+            (label, round_.state, round_.attempt, counted, *world_cells, accuracy, loss, translate_reason(round_.why))
+        )
 
     world_columns = ("after", "took", "late", "lost") if world_rounds else ()
     columns = ("round", "state", "attempt", "counted", *world_columns, "accuracy before", "loss before", "reason")
@@ -179,17 +183,17 @@ def _show_rounds(detail: RunDetail) -> None:
     if world_rounds:
         downloaded = size(sum(world.down_bytes for world in world_rounds))
         uploaded = size(sum(world.up_bytes for world in world_rounds))
-        duration = took(world_rounds[-1].ends_s)
+        duration = format_duration(world_rounds[-1].ends_s)
         out.print(f"{duration} of simulated time, {downloaded} to the clients, {uploaded} from them")
 
 
-def _of_world(round_: RoundView) -> tuple[object, ...]:
+def _simulated_round_cells(round_: RoundView) -> tuple[object, ...]:
     """Return a round's end and duration in simulated time, and its numbers of late and of otherwise lost clients."""
     if round_.world is None:
         return ("",) * 4
     late = sum(assignment.late for assignment in round_.assignments)
     lost = sum(assignment.lost for assignment in round_.assignments) - late  # a late assignment is also a lost one
-    return took(round_.world.ends_s), took(round_.world.seconds), late, lost
+    return format_duration(round_.world.ends_s), format_duration(round_.world.seconds), late, lost
 
 
 def show_privacy(privacy: PrivacyView) -> None:
@@ -234,7 +238,7 @@ def show_contributors(version: VersionView) -> None:
     count = f"{version.contributors} of {cohort_size} clients"
     out.print(f"version {version.n} has updates of {count}: {plain(', '.join(version.who))}", soft_wrap=True)
     if version.missing:
-        rows = ((absent.client, in_words(absent.why)) for absent in version.missing)
+        rows = ((absent.client, client_reason_text(absent.why)) for absent in version.missing)
         print_table(f"Missing from version {version.n}", ("client", "reason"), rows)
 
 
@@ -252,14 +256,14 @@ def show_comparison(
     Raises:
         OperatorError: No run has this metric.
     """
-    from murmur.web.pages.compare import MOST, compared, costs, differing, left_out, names
+    from murmur.web.pages.compare import MAX_RUNS, costs, differing_settings, left_out, metric_names, prepare_runs
 
-    if not 2 <= len(details) <= MOST:
-        fail(f"name two to {MOST} runs", USAGE)
-    runs = compared(details, versions)
+    if not 2 <= len(details) <= MAX_RUNS:
+        fail(f"name two to {MAX_RUNS} runs", USAGE)
+    runs = prepare_runs(details, versions)
     run_ids = [detail.run.id for detail in details]
 
-    available_metrics = names(runs)
+    available_metrics = metric_names(runs)
     if metric and parse_metric(metric)[0] not in available_metrics:
         raise OperatorError(f"no run has the metric {metric!r}; there are {', '.join(available_metrics) or 'none'}")
     metric = metric or next(iter(available_metrics), "")
@@ -267,7 +271,7 @@ def show_comparison(
     target_and_costs = costs(runs, metric) if metric else None
     target, run_costs = target_and_costs or (None, [])
     metric_name = parse_metric(metric)[0] if metric else ""
-    different_settings = differing(runs)
+    different_settings = differing_settings(runs)
     absent_clients = left_out(runs, metric_name)  # by run: those that measured the metric, but not for its result
 
     if as_json:
@@ -303,4 +307,4 @@ def _cost_row(cost: Cost) -> tuple[object, ...]:
     first = cost.first
     if first is None:
         return run_id, cost.best, None, None, None, cost.run.epsilon
-    return run_id, cost.best, first.version, took(first.seconds), size(first.bytes), cost.run.epsilon
+    return run_id, cost.best, first.version, format_duration(first.seconds), size(first.bytes), cost.run.epsilon

@@ -20,12 +20,14 @@ from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors
 from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView
-from murmur.web.run.attention import NAMES_STATE, failure, standing
-from murmur.web.text.reasons import told
-from murmur.web.text.refusals import in_words
+from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
+from murmur.web.text.reasons import translate_reason
+from murmur.web.text.refusals import client_reason_text
 from murmur.web.text.waits import wait_lines
 
-EVERY_S = 1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
+REFRESH_INTERVAL_S = (
+    1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
+)
 MAX_CLIENT_ROWS = 20  # in the live view
 SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 TONE_COLOURS = {"ok": "green", "bad": "red", "warn": "yellow", "live": "cyan"}
@@ -60,7 +62,7 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
         detail = _fetch_run_when_available(client, run_id)
         latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
         out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
-        if cause := failure(detail.run):
+        if cause := describe_failure(detail.run):
             out.print(plain(cause), soft_wrap=True)
     return 0 if state == "finished" else FAILED
 
@@ -74,13 +76,13 @@ def _fetch_run_when_available(client: Client, run_id: str, before: int | None = 
         try:
             return client.run(run_id, rounds=1, before=before)
         except Unavailable:
-            time.sleep(EVERY_S)
+            time.sleep(REFRESH_INTERVAL_S)
 
 
 def describe_state(run: RunView) -> str:
     """Return a sentence with a run's id and state, such as "heart-1a2b is running" or "heart-1a2b failed: …"."""
     verb = "" if run.state == "failed" else "is "
-    return f"{run.id} {verb}{standing(run)}"
+    return f"{run.id} {verb}{describe_run_state(run)}"
 
 
 def describe_updates(run: RunView) -> str:
@@ -177,9 +179,9 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
         else:
             round_name = "first model"
         if data["state"] in ("selecting", "revealing") and data.get("reason"):
-            yield f"{round_name} waits: {plain(told(event.why))}"
+            yield f"{round_name} waits: {plain(translate_reason(event.why))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):
-        yield f"[yellow]{plain(data['client'])}[/]: {plain(in_words(event.why))}"
+        yield f"[yellow]{plain(data['client'])}[/]: {plain(client_reason_text(event.why))}"
     elif event.kind == "model" and (remark := _new_version_line(data)):
         yield remark
     elif event.kind == "run" and (line := _pause_or_resume_line(event)):
@@ -206,10 +208,10 @@ def _new_version_line(data: Mapping[str, Any]) -> str:
 def _pause_or_resume_line(event: EventView) -> str:
     """Return the line for an event that pauses or resumes a run, and "" for any other."""
     by = plain(event.data.get("by", ""))
-    reason = plain(told(event.why))
+    reason = plain(translate_reason(event.why))
     if event.data.get("state") == "paused":
         # Some reasons already begin with the state, as in "paused by ada".
-        return f"[yellow]{reason}[/]" if event.why.code in NAMES_STATE else f"[yellow]paused: {reason}[/]"
+        return f"[yellow]{reason}[/]" if event.why.code in REASONS_NAMING_STATE else f"[yellow]paused: {reason}[/]"
     if event.data.get("state") == "running" and "name" not in event.data:  # only the start of a run names it
         return f"resumed by {'the coordinator' if by == 'coordinator' else by}"
     return ""
@@ -250,7 +252,7 @@ def _live_view(client: Client, detail: RunDetail, screen: Console) -> Generator[
                     screen.print(f"waiting for {plain(line)}", soft_wrap=True)
 
     def refresh_until_ended() -> None:
-        while not ended.wait(EVERY_S):
+        while not ended.wait(REFRESH_INTERVAL_S):
             refresh()
 
     with live or nullcontext():
@@ -270,7 +272,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
     run = detail.run
     current = detail.current
     secure = run.recipe.secure.on
-    title = f"[bold]{run.id}[/]  {run.recipe.strategy.name}, {describe_updates(run)}, {plain(standing(run))}"
+    title = f"[bold]{run.id}[/]  {run.recipe.strategy.name}, {describe_updates(run)}, {plain(describe_run_state(run))}"
     rows: list[RenderableType] = [title]
 
     progress_row = Table.grid(padding=(0, 2))
@@ -294,7 +296,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
 
 def _describe_phase(current: RoundView) -> str:
     """Return the state of the current round, or the reason why it is still selecting clients."""
-    phase = told(current.why) if current.state == "selecting" and current.reason else current.state
+    phase = translate_reason(current.why) if current.state == "selecting" and current.reason else current.state
     if current.n == 0:
         return f"first model: {plain(phase)}"
     if current.kind == "evaluate":

@@ -15,7 +15,7 @@ from ..base import Unsuited
 from .examples import Member
 
 
-def compare(
+def check_joint_loss(
     members: Sequence[Member],
     output_R: Tensor,
     target_R: Tensor,

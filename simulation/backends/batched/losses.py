@@ -41,7 +41,7 @@ def is_cross_entropy(loss: Loss) -> bool:
         return False
 
 
-def suits(output_RC: Tensor, target_R: Tensor) -> bool:
+def supports_fast_cross_entropy(output_RC: Tensor, target_R: Tensor) -> bool:
     """Return whether `cross_entropy` supports these tensors: on a CPU, with few classes and valid class numbers."""
     return (
         output_RC.device.type == "cpu"

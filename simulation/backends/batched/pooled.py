@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from .numba_available import usable
+from .numba_available import can_use_kernels
 
 LEAST = 32  # minimum width of a kernel's row times input channels; below, torch is faster
 
@@ -39,7 +39,7 @@ def pooled(convolution: nn.Module, pool: nn.Module) -> Callable[..., Tensor] | N
         return None
     if pool.stride != pool.kernel_size or pool.padding or pool.dilation != 1 or pool.return_indices or pool.ceil_mode:
         return None
-    if kernel_width * convolution.in_channels < LEAST or not usable("kernels.pooled"):
+    if kernel_width * convolution.in_channels < LEAST or not can_use_kernels("kernels.pooled"):
         return None
     return partial(_apply_pooled, padding[0], pool.kernel_size)
 

@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from murmur.aggregation.flower import installed as flowers
 from murmur.aggregation.flower import probe
 from murmur.aggregation.flower.installed import build, names
-from murmur.aggregation.flower.replies import Reply, of_all, of_file
+from murmur.aggregation.flower.replies import Reply, reply_from_file, reply_from_mean
 from murmur.aggregation.flower.state import read_state, write_state
 from murmur.aggregation.flower.strategy import flower_step
 from murmur.aggregation.server import server_step
@@ -56,7 +56,7 @@ def recipe(make: str | Callable[..., Any], options: Mapping[str, Any] | None = N
 
 
 def find(recipe: Recipe, layout: Layout = LAYOUT) -> probe.ProbeResult:
-    return probe.find(recipe, layout)
+    return probe.probe_strategy(recipe, layout)
 
 
 def check_flower(recipe: Recipe) -> None:
@@ -76,7 +76,7 @@ class Rounds:
         version, state = self.folder / f"version-{self.n}", self.folder / f"state-{self.n}"
         moved = self.version, self.layout, mean
         if strategy.flower:
-            given = replies if replies is not None else [of_all(mean, {})]
+            given = replies if replies is not None else [reply_from_mean(mean, {})]
             kept = flower_step(*moved, given, strategy, self.state, version, state, round=self.n)
         else:
             kept = server_step(*moved, strategy, self.state, version, state)
@@ -162,7 +162,7 @@ def test_a_strategy_that_needs_individual_updates_gets_all_their_tensors(tmp_pat
     for k, (moved, steps) in enumerate([(1.0, 1), (2.0, 2), (4.0, 3), (64.0, 90)]):  # all are exact in bfloat16
         values = to_bf16(np.full(2, moved, np.float32))
         write_file(tmp_path / f"c{k}", {"w": values, "mean": values, "counter": np.asarray(steps)}, wire)
-        replies.append(of_file(f"c{k}", tmp_path / f"c{k}", wire, 1.0, {}))
+        replies.append(reply_from_file(f"c{k}", tmp_path / f"c{k}", wire, 1.0, {}))
     new = Rounds(tmp_path, BATCH_NORM, start).step(flower("fedmedian"), {}, replies)
     # 7.5, rounded half to even
     assert (new["w"].tolist(), new["mean"].tolist(), int(new["counter"])) == ([4, 4], [3, 3], 8)

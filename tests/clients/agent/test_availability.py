@@ -9,7 +9,7 @@ import pytest
 
 from murmur.clients.agent import agent as agent_module
 from murmur.clients.agent import availability, conversation
-from murmur.clients.agent.model_cache import KEPT, ModelCache
+from murmur.clients.agent.model_cache import MAX_CACHED_MODELS, ModelCache
 from murmur.clients.agent.turns import Turns
 from murmur.clients.engine.state import initial_model
 from murmur.clients.site.record import Record, terms_of
@@ -191,20 +191,20 @@ def test_runs_take_turns_and_a_study_does_not_wait_for_them():
         run: stack.enter_context(turns.queued(A.model_copy(update={"run": run, "task": run})))
         for run, stack in jobs.items()
     }
-    assert first["a"]() and first["s"]() and turns.behind() == {"b", "c"}
+    assert first["a"]() and first["s"]() and turns.waiting_runs() == {"b", "c"}
     jobs["a"].close()
     with turns.queued(A.model_copy(update={"run": "a"})):
-        assert first["b"]() and turns.behind() == {"c", "a"}
+        assert first["b"]() and turns.waiting_runs() == {"c", "a"}
 
 
 def test_the_models_of_waiting_jobs_stay(tmp_path):
     cache, paths = ModelCache(tmp_path), []
     with ExitStack() as waiting:
-        for data in (bytes([n]) for n in range(KEPT + 2)):
+        for data in (bytes([n]) for n in range(MAX_CACHED_MODELS + 2)):
             a = A.model_copy(update={"model": hashlib.sha256(data).hexdigest()})
             waiting.enter_context(cache.holding(a))
             cache.keep(a, b64(data))
             paths.append(cache.fetch(a, link=None))
         assert all(path.exists() for path in paths)
     cache.fetch(a, link=None)
-    assert len([*tmp_path.iterdir()]) == KEPT
+    assert len([*tmp_path.iterdir()]) == MAX_CACHED_MODELS

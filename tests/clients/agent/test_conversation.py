@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from murmur.clients.agent import conversation as conversation_module
-from murmur.clients.agent.agent_state import coarse
+from murmur.clients.agent.agent_state import coarse_progress
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import AnswerKind, Kind, Total
@@ -400,11 +400,11 @@ def test_a_masked_rounds_progress_does_not_say_how_many_steps(double, party, mas
 
 
 def test_the_progress_of_a_masked_round_is_finer_where_it_takes_long():
-    assert coarse(0, 111, 0.0) == (0, 100)
-    assert coarse(37, 111, 10.0) == (33, 100)
-    assert coarse(111, 111, 30.0) == (100, 100)
-    assert coarse(37, 111, 1201.0) == (333, 1000)  # 111 / 37 * 1201 s is more than an hour
-    assert coarse(37, 0, 37.0) == (37, 0)  # progress of a job without a known end
+    assert coarse_progress(0, 111, 0.0) == (0, 100)
+    assert coarse_progress(37, 111, 10.0) == (33, 100)
+    assert coarse_progress(111, 111, 30.0) == (100, 100)
+    assert coarse_progress(37, 111, 1201.0) == (333, 1000)  # 111 / 37 * 1201 s is more than an hour
+    assert coarse_progress(37, 0, 37.0) == (37, 0)  # progress of a job without a known end
 
 
 def test_one_site_trains_one_job_at_a_time(double, party, tmp_path, identities):
@@ -446,6 +446,6 @@ def test_files_of_a_killed_agent_are_deleted(party):
 
 def test_a_task_frees_the_gpu_when_another_one_trains(double, party):
     coordinator, before = double(), FakeTrainer()
-    party.site("alpha").trained = before
+    party.site("alpha").last_trainer = before
     party.talk(coordinator)
     assert (before.freed, party.trainers["alpha"].freed) == (1, 0)

@@ -2,7 +2,7 @@ import re
 
 import pytest
 
-from murmur.clients.agent.failure_report import CHARACTERS, describe, for_site, scrub
+from murmur.clients.agent.failure_report import CHARACTERS, describe, full_error_text, scrub
 from murmur.clients.trainer.trainer import OutOfMemory, TrainerFailed
 from murmur.protocol.errors import BadUpdate, PrivacyRefusal
 from murmur.protocol.messages import Failure
@@ -67,13 +67,15 @@ def test_how_many_examples_a_site_has_does_not_follow_from_its_refusal():
 
 def test_the_site_reads_one_line_and_the_traceback_below_it():
     failed = TrainerFailed(0, "KeyError", TRACEBACK, headline="KeyError: 'patient 123' at xray.py, line 31, in loss")
-    assert for_site(failed).splitlines()[:2] == [
+    assert full_error_text(failed).splitlines()[:2] == [
         failed.headline,
         "rank 0: KeyError: Traceback (most recent call last):",
     ]
-    assert for_site(TrainerFailed(1, "died", "it was ended by SIGKILL")) == "rank 1: died: it was ended by SIGKILL"
-    assert for_site(BadUpdate("element 3 is nan")) == "element 3 is nan"
-    assert for_site(KeyError("patient 123")).startswith("KeyError: 'patient 123'\n")
+    assert (
+        full_error_text(TrainerFailed(1, "died", "it was ended by SIGKILL")) == "rank 1: died: it was ended by SIGKILL"
+    )
+    assert full_error_text(BadUpdate("element 3 is nan")) == "element 3 is nan"
+    assert full_error_text(KeyError("patient 123")).startswith("KeyError: 'patient 123'\n")
 
 
 def test_the_agents_own_error_has_a_place_as_well():

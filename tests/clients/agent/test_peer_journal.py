@@ -186,7 +186,7 @@ def test_a_key_file_with_other_values_stops_the_agent(tmp_path, peers):
 
 
 def test_the_journal_does_not_grow_for_ever(tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_module, "KEPT", 3)
+    monkeypatch.setattr(memory_module, "MAX_ENTRIES", 3)
     memory = PeerJournal(tmp_path)
     for i in range(5):
         memory.join(str(i))
@@ -199,7 +199,7 @@ def test_the_journal_does_not_grow_for_ever(tmp_path, monkeypatch):
 
 
 def test_entries_are_appended_until_the_log_is_full(tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_module, "LOGGED", 2)
+    monkeypatch.setattr(memory_module, "MAX_LOG_LINES", 2)
     memory, lines = PeerJournal(tmp_path), []
     for name in "abcde":
         memory.join(name)

@@ -129,7 +129,7 @@ def test_many_threads_renew_a_token_once():
         return ok({})
 
     link = Link("http://127.0.0.1:1", name="alpha", identity=Identity(KEY), transport=Wire(handle))
-    link._renewed("")
+    link._renew_token("")
     threads = [threading.Thread(target=link.poll, args=(POLL,)) for _ in range(8)]
     for thread in threads:
         thread.start()

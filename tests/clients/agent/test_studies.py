@@ -41,7 +41,7 @@ def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_long
 ):
     accepted = load_study(tmp_path / "study.toml").sha256
     studies.check(asked(accepted))
-    assert studies.look() == {"heart": SiteStudy(sha256=accepted)}
+    assert studies.summaries() == {"heart": SiteStudy(sha256=accepted)}
     with pytest.raises(
         NotAllowed, match=f"the run has the dictionary {'a' * 12}, this site has accepted {accepted[:12]}"
     ):
@@ -66,11 +66,11 @@ def test_a_table_is_read_again_only_if_a_file_has_changed(
         return SiteStudy(), TableReport()
 
     monkeypatch.setattr(module, "_check", check)
-    studies.look()
-    studies.look()
+    studies.summaries()
+    studies.summaries()
     assert len(read) == 1
     (tmp_path / "study.toml").write_text(STUDY + "# changed\n")
-    studies.look()
+    studies.summaries()
     assert len(read) == 2
 
 
@@ -95,12 +95,12 @@ def test_a_database_is_checked_again_until_it_fits(
     answers = iter([SiteStudy(), SiteStudy(sha256="a" * 64)])
     monkeypatch.setattr(module, "_check", lambda path: (next(answers), TableReport()))
     monkeypatch.setattr(module, "RETRY_S", 0)
-    assert [studies.look()["heart"].ready for _ in range(3)] == [False, True, True]
+    assert [studies.summaries()["heart"].ready for _ in range(3)] == [False, True, True]
 
 
 def test_a_category_that_a_site_lacks_is_yellow_only_there(studies: SiteStudies, tmp_path: Path):
     (tmp_path / "t.csv").write_text("age,sex\n61,f\n47,f\n33,f\n")
-    assert studies.report("heart").columns["sex"][0] == "yellow" and studies.look()["heart"].yellow == ()
+    assert studies.report("heart").columns["sex"][0] == "yellow" and studies.summaries()["heart"].yellow == ()
 
 
 @pytest.mark.usefixtures("studies")

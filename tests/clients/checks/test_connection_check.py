@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from murmur.clients.checks.check_result import Report
-from murmur.clients.checks.connection_check import LEAST_BYTES, reach
+from murmur.clients.checks.connection_check import LEAST_BYTES, check_connection
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import Settings, parse_settings
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound
@@ -57,7 +57,7 @@ def said(
 ) -> tuple[dict[str, Any], Report]:
     report = Report()
     report.facts |= facts
-    reach(settings(folder), report, transport=Wire(handle))
+    check_connection(settings(folder), report, transport=Wire(handle))
     return {f.subject: (f.level, f.said, f.todo) for f in report.findings}, report
 
 
@@ -126,7 +126,7 @@ def test_a_clock_that_is_wrong_is_yellow_before_anything_is_refused(tmp_path: Pa
 
 def test_an_unreachable_address_is_red(tmp_path: Path):
     report = Report()
-    reach(settings(tmp_path), report)  # nothing listens at port 1
+    check_connection(settings(tmp_path), report)  # nothing listens at port 1
     assert [(f.subject, f.level) for f in report.findings if f.level == "red"] == [("coordinator", "red")]
     assert "cannot be reached" in report.findings[-1].said
 
@@ -138,7 +138,7 @@ def test_the_certificates_last_day_is_reported_and_another_ca_is_red(tmp_path: P
             report = Report()
             site = settings(tmp_path / level, url)
             site.ca_file.write_bytes(authority.pem)
-            reach(site, report)
+            check_connection(site, report)
             found = {f.subject: f for f in report.findings}
             assert found["TLS"].level == level and report.ok == (level == "yellow")
             assert ("valid until 20" if level == "yellow" else "is not trusted") in found["TLS"].said

@@ -11,7 +11,7 @@ import torch
 
 from murmur.clients.checks import site_check as checking
 from murmur.clients.checks.check_result import CheckResult, Report
-from murmur.clients.checks.site_check import SiteUnderCheck, inspect, train, world
+from murmur.clients.checks.site_check import SiteUnderCheck, check_world_size, inspect, train
 from murmur.clients.engine.inspect.inspection import Inspection
 from murmur.clients.engine.inspect.memory_estimate import footprint
 from murmur.clients.engine.parallel.ranks import Ranks
@@ -196,7 +196,9 @@ def test_what_goes_wrong_only_in_training_names_the_line_and_says_what(tmp_path:
 
 def test_a_plan_that_the_site_cannot_have_is_red(tmp_path: Path):
     report = Report()
-    assert not world(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe(parallel={"data": 64})), report)
+    assert not check_world_size(
+        SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe(parallel={"data": 64})), report
+    )
     assert report.findings[0].level == "red" and "parallel.data = 64 needs" in report.findings[0].said
 
 
@@ -214,11 +216,11 @@ def test_a_recipe_that_the_policy_refuses_is_red(tmp_path: Path, policy: Any, ta
         entry=TaskEntry(reference=WARD), recipe=recipe(**tables), settings=parse_settings(values, tmp_path)
     )
     report = Report()
-    checking.terms(site, report)
+    checking.check_policy(site, report)
     assert [f.level for f in report.findings] == ["red"] and said in report.findings[0].said
     right = Report()
     allowed = parse_settings(values | {"policy": {}}, tmp_path)
-    checking.terms(SiteUnderCheck(entry=site.entry, recipe=recipe(), settings=allowed), right)
+    checking.check_policy(SiteUnderCheck(entry=site.entry, recipe=recipe(), settings=allowed), right)
     assert right.ok
 
 
@@ -227,7 +229,7 @@ def test_needed_disk_space_is_computed_from_the_model(monkeypatch: pytest.Monkey
     monkeypatch.setattr(shutil, "disk_usage", lambda path: type("Usage", (), {"free": free}))
     report = Report()
     report.facts |= {"model_bytes": 1000, "update_bytes": 1000, "memory": {"optimizer": 2000}}
-    checking.disk(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe()), report)
+    checking.check_disk(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe()), report)
     # 4 models, 2 updates, 2 checkpoints of model and optimizer: 4 + 2 + 2 * 3 thousand
     assert report.facts["disk_needed_bytes"] == 12_000
     assert [f.level for f in report.findings] == [level]
@@ -239,9 +241,9 @@ def test_a_round_is_predicted_from_what_was_measured():
                      "down_bytes_per_s": 100.0, "up_bytes_per_s": 50.0, "model_bytes": 300,
                      "update_bytes": 200}  # fmt: skip
     site = SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe(train={"epochs": 2}))
-    checking.predict(site, report)
+    checking.estimate_round(site, report)
     assert report.facts["round_s"] == 20 + 2 + 3 + 4
-    checking.predict(replace(site, recipe=recipe(train={"steps": 5, "batch_size": 8})), report)
+    checking.estimate_round(replace(site, recipe=recipe(train={"steps": 5, "batch_size": 8})), report)
     assert report.facts["round_s"] == 4 + 2 + 3 + 4
 
 

@@ -8,12 +8,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from murmur.clients.engine.compression import (
-    narrowed,
-    pruned,
-    quantized,
+    prune_weights,
+    quantize_weights,
     read_tensors,
-    rounded,
-    weights,
+    round_to_int8,
+    to_bfloat16,
+    weight_names,
 )
 from murmur.clients.engine.data.sampling import epoch_order
 from murmur.clients.engine.loop import run_job
@@ -39,8 +39,8 @@ def in_float(path):
 
 def test_the_smallest_half_of_all_weights_becomes_zero(model):
     tensors, buffers = read_tensors(model)
-    found = pruned(tensors, buffers, 0.5)
-    names = weights(tensors, buffers)
+    found = prune_weights(tensors, buffers, 0.5)
+    names = weight_names(tensors, buffers)
     assert names == ["0.weight", "3.weight", "4.weight"]
     flat, cut = (torch.cat([t[name].flatten() for name in names]) for t in (tensors, found))
     assert int((cut == 0).sum()) == round(len(flat) / 2)
@@ -52,7 +52,7 @@ def test_the_smallest_half_of_all_weights_becomes_zero(model):
 
 def test_int8_is_what_the_formula_says(tmp_path):
     weight = torch.tensor([[1.27, -0.6, 0.004], [0.0, 0.0, 0.0], [-254.0, 100.0, 3.0]])
-    found = quantized({"w": weight, "b": torch.tensor([0.3])}, frozenset())
+    found = quantize_weights({"w": weight, "b": torch.tensor([0.3])}, frozenset())
     assert found["w"].tolist() == [[127, -60, 0], [0, 0, 0], [-127, 50, 2]]  # 0.4 levels, 1.5 to the even 2
     assert found["w.scale"].tolist() == pytest.approx([0.01, 1, 2])
     size = write_tensors(found, tmp_path / "int8").file_bytes
@@ -62,32 +62,34 @@ def test_int8_is_what_the_formula_says(tmp_path):
     }  # fmt: skip
     back = in_float(tmp_path / "int8")
     assert back.keys() == {"w", "b"}
-    assert torch.equal(back["w"], rounded(weight))
+    assert torch.equal(back["w"], round_to_int8(weight))
 
 
 def test_an_int8_file_is_a_third_at_most_and_each_weight_half_a_level_off(model, tmp_path):
     tensors, buffers = read_tensors(model)
-    size = write_tensors(quantized(tensors, buffers), tmp_path / "int8", buffers).file_bytes
+    size = write_tensors(quantize_weights(tensors, buffers), tmp_path / "int8", buffers).file_bytes
     assert size <= 0.35 * model.stat().st_size
     back = in_float(tmp_path / "int8")
     assert back.keys() == tensors.keys()
     for name in tensors:
         error = (back[name] - tensors[name]).abs()
-        level = tensors[name].flatten(1).abs().amax(1) / 127 if name in weights(tensors, buffers) else torch.zeros(1)
+        level = (
+            tensors[name].flatten(1).abs().amax(1) / 127 if name in weight_names(tensors, buffers) else torch.zeros(1)
+        )
         assert (error.flatten(1).amax(1) if error.ndim > 1 else error).le(level.max() * 0.5 + 1e-6).all()
 
 
 def test_a_pruned_int8_file_keeps_its_zeros(model, tmp_path):
     tensors, buffers = read_tensors(model)
-    cut = pruned(tensors, buffers, 0.8)
-    write_tensors(quantized(cut, buffers), tmp_path / "both", buffers)
+    cut = prune_weights(tensors, buffers, 0.8)
+    write_tensors(quantize_weights(cut, buffers), tmp_path / "both", buffers)
     back = in_float(tmp_path / "both")
-    assert all(bool((back[name][cut[name] == 0] == 0).all()) for name in weights(cut, buffers))
+    assert all(bool((back[name][cut[name] == 0] == 0).all()) for name in weight_names(cut, buffers))
 
 
 def test_bf16_halves_the_floats_and_leaves_counters_and_the_header_canonical(model, tmp_path):
     tensors, buffers = read_tensors(model)
-    write_tensors(narrowed(tensors), tmp_path / "bf16", buffers)
+    write_tensors(to_bfloat16(tensors), tmp_path / "bf16", buffers)
     layout = read_layout(tmp_path / "bf16")
     assert {t.dtype for t in layout.tensors} == {"BF16", "I64"} and layout.buffers == buffers
     assert torch.equal(in_float(tmp_path / "bf16")["0.weight"], tensors["0.weight"].bfloat16())
@@ -108,9 +110,9 @@ def test_a_file_written_again_as_it_is_has_the_same_bytes(model, tmp_path):
 )
 def test_what_int8_cannot_hold_is_refused(tensors, words):
     with pytest.raises(OperatorError, match=words):
-        quantized(tensors, frozenset())
+        quantize_weights(tensors, frozenset())
     with pytest.raises(OperatorError, match="nothing to prune"):
-        pruned({"b": torch.ones(3)}, frozenset(), 0.5)
+        prune_weights({"b": torch.ones(3)}, frozenset(), 0.5)
 
 
 # During training
@@ -127,7 +129,7 @@ def test_quantization_aware_training_is_a_loop_with_rounded_weights_in_the_forwa
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1, **job.train.optimizer_options)
     for epoch in range(2):
         for index in epoch_order(job, epoch, 63).split(16):
-            seen = {n: p + (rounded(p) - p).detach() if p.ndim > 1 else p for n, p in module.named_parameters()}
+            seen = {n: p + (round_to_int8(p) - p).detach() if p.ndim > 1 else p for n, p in module.named_parameters()}
             loss = nn.functional.cross_entropy(torch.func.functional_call(module, seen, inputs[index]), target[index])
             pull = sum(((p - start[n]) ** 2).sum() for n, p in module.named_parameters())
             optimizer.zero_grad()
@@ -152,16 +154,16 @@ def test_two_ranks_train_quantized_as_one(alone, in_ranks):
 def test_zeros_of_a_pruned_model_stay_zero_through_a_round(optimizer, task, make_job):
     job = make_job("Rows", keep_zeros=True, mu=0.3, **(HARD if optimizer == "SGD" else {"optimizer": "AdamW"}))
     tensors, buffers = read_tensors(job.model)
-    cut = pruned(tensors, buffers, 0.5)
+    cut = prune_weights(tensors, buffers, 0.5)
     write_tensors(cut, job.model, buffers)
     run_job(task("Rows"), job)
     update = in_float(job.update)
-    for name in weights(cut, buffers):
+    for name in weight_names(cut, buffers):
         assert bool((update[name][cut[name] == 0] == 0).all())
         assert bool((update[name][cut[name] != 0] != 0).any())
     free = replace(job, train=job.train.model_copy(update={"keep_zeros": False}))
     run_job(task("Rows"), free)
-    assert any(bool((in_float(job.update)[n][cut[n] == 0] != 0).any()) for n in weights(cut, buffers))
+    assert any(bool((in_float(job.update)[n][cut[n] == 0] != 0).any()) for n in weight_names(cut, buffers))
 
 
 def test_biases_that_begin_at_zero_do_train(task, make_job):

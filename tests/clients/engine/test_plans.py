@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 
 from murmur.clients.engine.loop import run_job
-from murmur.clients.engine.state import built, initial_model, map_tensors
+from murmur.clients.engine.state import build_model, initial_model, map_tensors
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
@@ -311,7 +311,9 @@ def test_adapters_of_a_frozen_base_equal_those_of_one_process(plan, compare):
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", [*EACH, {"shard": 2, "activation_checkpoint": True}], ids=name)
 def test_a_mapped_base_and_frozen_layers_are_split_as_well(plan, compare, tmp_path):
-    save_file({n: t.clone() for n, t in built(load_task(f"{TASKS}:Deep", {})).state_dict().items()}, tmp_path / "base")
+    save_file(
+        {n: t.clone() for n, t in build_model(load_task(f"{TASKS}:Deep", {})).state_dict().items()}, tmp_path / "base"
+    )
     assert compare("Tuned", plan, 2, {"base": str(tmp_path / "base")}, **HARD) <= 1e-6
     if "pipeline" not in plan:
         assert compare("PartlyFrozen", plan, 2, **HARD) <= 1e-6

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from murmur.clients.engine.rank_process import failure
+from murmur.clients.engine.rank_process import describe_failure
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
 
@@ -24,19 +24,19 @@ def raised(error: Exception) -> Exception:
 
 def test_a_lost_peer_is_distinguished_from_an_own_error():
     lost = raised(RuntimeError("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:538] Connection closed by peer"))
-    assert failure(lost, world=2)["echo"]
-    assert failure(raised(dist.DistBackendError("NCCL communicator was aborted on rank 0")), world=2)["echo"]
-    assert not failure(lost, world=1)["echo"]
-    assert not failure(raised(RuntimeError("mat1 and mat2 shapes cannot be multiplied")), world=2)["echo"]
-    assert not failure(raised(LookupError("the connection closed file is missing")), world=2)["echo"]
+    assert describe_failure(lost, world=2)["echo"]
+    assert describe_failure(raised(dist.DistBackendError("NCCL communicator was aborted on rank 0")), world=2)["echo"]
+    assert not describe_failure(lost, world=1)["echo"]
+    assert not describe_failure(raised(RuntimeError("mat1 and mat2 shapes cannot be multiplied")), world=2)["echo"]
+    assert not describe_failure(raised(LookupError("the connection closed file is missing")), world=2)["echo"]
 
 
 def test_our_errors_travel_as_they_are_and_others_with_the_end_of_their_traceback():
-    told = failure(raised(OperatorError("set this to that")), world=1)
+    told = describe_failure(raised(OperatorError("set this to that")), world=1)
     assert told["problem"].pop("public").startswith(OperatorError.title)
     assert told["problem"].pop("cause") == "NoneType"
     assert told == {"problem": OperatorError("set this to that").problem()}
-    told = failure(raised(ValueError("x" * 10_000)), world=1)
+    told = describe_failure(raised(ValueError("x" * 10_000)), world=1)
     assert (told["kind"], len(told["detail"])) == ("ValueError", 3000)
 
 
@@ -49,10 +49,10 @@ def test_what_gloo_says_when_a_peer_is_killed_is_known_for_an_echo(make_job, tmp
         group.send({"job": job.to_json()})
         heard = []
         while not any("progress" in message for _, message in heard):
-            heard += group.hear(1.0)
+            heard += group.receive(1.0)
         os.kill(trainer.pids[1], signal.SIGKILL)
         while not any(rank == 0 and "failed" in message for rank, message in heard):
-            heard += group.hear(1.0)
+            heard += group.receive(1.0)
         told = next(message["failed"] for rank, message in heard if rank == 0 and "failed" in message)
         print(told["detail"][-300:])
         assert told["echo"]

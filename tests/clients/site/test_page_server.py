@@ -17,7 +17,7 @@ from murmur.clients.site import page_content
 from murmur.clients.site.page_links import is_link, signed_link
 from murmur.clients.site.page_routes import _Site, site_app
 from murmur.clients.site.page_server import SitePage, new_link
-from murmur.clients.site.policy_text import in_words
+from murmur.clients.site.policy_text import describe_policy
 from murmur.clients.site.privacy_ledger import training_event
 from murmur.clients.site.receipt import verify_receipt
 from murmur.clients.site.record import terms_of
@@ -112,7 +112,7 @@ def test_every_answer_has_the_policy_that_keeps_scripts_out(somebody):
 
 def test_the_first_page_has_the_runs_the_messages_and_the_policy(somebody):
     text = somebody.get("/").text
-    assert 'href="/runs/r"' in text and "Refusal or error" in text and in_words(SitePolicy())[0] in text
+    assert 'href="/runs/r"' in text and "Refusal or error" in text and describe_policy(SitePolicy())[0] in text
     assert "&lt;b&gt;it is late&lt;/b&gt;" in text and "<b>it" not in text  # messages are escaped
     assert "x:y" not in text  # codes are for programs; pages have texts
 
@@ -204,7 +204,7 @@ def test_each_setting_of_the_policy_has_its_sentence():
     }  # fmt: skip
     assert other.keys() == SitePolicy.model_fields.keys()
     for name, value in other.items():
-        assert in_words(SitePolicy.model_validate({name: value})) != in_words(SitePolicy()), name
+        assert describe_policy(SitePolicy.model_validate({name: value})) != describe_policy(SitePolicy()), name
 
 
 # Language and accessibility

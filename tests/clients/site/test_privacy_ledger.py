@@ -12,7 +12,7 @@ import pytest
 
 from murmur.clients.settings import SitePolicy, TaskEntry, parse_settings, write_settings
 from murmur.clients.site.policy import check_assignment
-from murmur.clients.site.privacy_ledger import FILE, SiteLedger, best, spent, training_event
+from murmur.clients.site.privacy_ledger import FILE, SiteLedger, pld_epsilon, spent, training_event
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
@@ -61,7 +61,7 @@ def test_published_epsilons_come_out_of_a_ledger_of_many_rows(z, batch, examples
     assert (event.count, event.rate) == (per_epoch, min(1, batch / examples))
     for number in range(min(epochs, 3)):  # the first rounds individually, the others as one long training
         count = per_epoch * (1 if number < 2 else epochs - 2)
-        ledger.leaves(ledger.reserve(assignment(number + 1), "all", replace(event, count=count), SitePolicy()), count)
+        ledger.finalize(ledger.reserve(assignment(number + 1), "all", replace(event, count=count), SitePolicy()), count)
     if rest:
         ledger.reserve(assignment(99), "all", replace(event, count=rest), SitePolicy())
     found = spent(ledger.charges(), delta)
@@ -71,7 +71,7 @@ def test_published_epsilons_come_out_of_a_ledger_of_many_rows(z, batch, examples
 
 
 def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_path):
-    ledger.leaves(ledger.reserve(assignment(1, "one"), "all", HALF, BOUND), 25)
+    ledger.finalize(ledger.reserve(assignment(1, "one"), "all", HALF, BOUND), 25)
     ledger = SiteLedger(tmp_path / FILE)
     ledger.reserve(assignment(1, "two"), "all", HALF, BOUND)  # 6.4524, though RDP alone says 7.18
     with pytest.raises(PrivacyRefusal, match=r"bring epsilon to 6\.\d+ at delta 0.001, and this site allows 6.46"):
@@ -84,25 +84,25 @@ def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_
 
 def test_what_was_reserved_is_settled_for_the_steps_taken_or_given_back(ledger):
     first, second = (ledger.reserve(assignment(n), "all", HALF, SitePolicy()) for n in (1, 2))
-    ledger.leaves(first, 20)
+    ledger.finalize(first, 20)
     ledger.release(first)  # no effect, because the update has been sent
     ledger.release(second)
     assert [(c.state, c.event.count) for c in ledger.charges()] == [("left", 20), ("void", 25)]
-    assert spent(ledger.charges(), 1e-3).value == best([replace(HALF, count=20)], 1e-3).value
+    assert spent(ledger.charges(), 1e-3).value == pld_epsilon([replace(HALF, count=20)], 1e-3).value
     with pytest.raises(PrivacyRefusal, match="given up"):
-        ledger.leaves(second, 25)
+        ledger.finalize(second, 25)
 
 
 def test_the_same_assignment_again_replaces_what_did_not_leave_and_adds_to_what_did(ledger):
     first = ledger.reserve(assignment(), "all", HALF, BOUND)
     second = ledger.reserve(assignment(), "all", replace(HALF, count=30), BOUND)
-    assert states(ledger) == ["void", "reserved"] and ledger.charged(assignment()) == second
+    assert states(ledger) == ["void", "reserved"] and ledger.newest_charge(assignment()) == second
     with pytest.raises(PrivacyRefusal):  # the first reservation still exists and would deliver
-        ledger.leaves(first, 25)
-    ledger.leaves(second, 30)
-    ledger.leaves(second, 30)  # the same update, sent again after a restart
+        ledger.finalize(first, 25)
+    ledger.finalize(second, 30)
+    ledger.finalize(second, 30)  # the same update, sent again after a restart
     third = ledger.reserve(assignment(), "all", replace(HALF, count=20), BOUND)  # trained again, with other noise
-    assert states(ledger) == ["void", "left", "reserved"] and ledger.charged(assignment()) == third
+    assert states(ledger) == ["void", "left", "reserved"] and ledger.newest_charge(assignment()) == third
     with pytest.raises(PrivacyRefusal):
         ledger.reserve(assignment(2), "all", HALF, BOUND)
 
@@ -156,7 +156,7 @@ def test_the_command_prints_each_data_sets_epsilon_with_what_it_rests_on(tmp_pat
     write_settings(parse_settings({"name": "a", "coordinator": "https://x:1", "policy": policy}, tmp_path))
     assert "no training" in command(tmp_path)
     ledger = SiteLedger(tmp_path / FILE)
-    ledger.leaves(ledger.reserve(assignment(1), "xrays", HALF, SitePolicy()), 25)
+    ledger.finalize(ledger.reserve(assignment(1), "xrays", HALF, SitePolicy()), 25)
     ledger.reserve(assignment(2, "s"), "xrays", HALF, SitePolicy())
     ledger.release(ledger.reserve(assignment(3), "xrays", HALF, SitePolicy()))
     ledger.reserve(assignment(4), "bare", replace(HALF, noise_multiplier=0.0), SitePolicy())

@@ -97,7 +97,7 @@ def test_of_a_plain_round_the_record_has_the_weight_and_the_metrics_that_left(do
 def test_a_message_is_on_the_record_before_its_first_byte_leaves(open_record):
     record, seen = open_record(), []
     script = Script(lambda request: seen.append([m.kind for m in record.sent()]) or ok({"accepted": True}))
-    script.link.before_sending = record.leaves
+    script.link.before_sending = record.add_outgoing
     script.link.signed("/v1/assignments/r.1.1.alpha/failure", b'{"fence":1,"code":"x","detail":"y"}', Accepted)
     assert seen == [["failure"]]
     assert record.sent()[0].said == {"code": "x", "detail": "y"}
@@ -106,7 +106,7 @@ def test_a_message_is_on_the_record_before_its_first_byte_leaves(open_record):
 def test_nothing_is_sent_that_cannot_be_recorded(tmp_path, open_record):
     (tmp_path / FILE).write_text("no database" * 100)
     script = Script(ok({"accepted": True}))
-    script.link.before_sending = open_record().leaves
+    script.link.before_sending = open_record().add_outgoing
     with pytest.raises(OperatorError, match="cannot be used"):
         script.link.signed("/v1/assignments/r.1.1.alpha/answers/advert", b"{}", Accepted)
     assert script.requests == [] and script.tokens == 0
@@ -116,13 +116,13 @@ def test_a_thread_that_outlives_the_agent_sends_nothing(open_record):
     record = open_record()
     record.close()
     with pytest.raises(Unavailable, match="the agent is stopping"):
-        record.leaves(httpx.Request("POST", "http://c/v1/agent/poll", content=b"{}"))
+        record.add_outgoing(httpx.Request("POST", "http://c/v1/agent/poll", content=b"{}"))
 
 
 def test_the_same_bytes_again_are_one_row_with_one_more_try(open_record):
     record = open_record()
     script = Script(httpx.ConnectError("away"), httpx.ReadError("lost"), ok({"accepted": True}))
-    script.link.before_sending = record.leaves
+    script.link.before_sending = record.add_outgoing
     script.link.signed("/v1/assignments/r.1.1.alpha/answers/advert", b"12345", Accepted)
     (row,) = record.sent()
     assert (row.tries, row.size, row.bytes) == (3, 5, 15)

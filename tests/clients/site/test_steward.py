@@ -55,7 +55,7 @@ def site(tmp_path, party, answers):
     site = AgentState(load_settings(tmp_path), party.identities["alpha"])
     options = {"transport": httpx.MockTransport(answer), "sleep": lambda seconds: None}
     site.link = Link("https://coordinator.example", name="alpha", identity=site.identity, **options)
-    site.record.asked(MASKED)
+    site.record.add_assignment(MASKED)
     site.record.consent(MASKED)
     yield site
     site.record.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from murmur.clients.trainer.launchers import first_host, place, tasks_per_node
+from murmur.clients.trainer.launchers import first_host, read_launched_rank, tasks_per_node
 from murmur.protocol.errors import OperatorError
 
 # The third process of torchrun --nnodes 2 --nproc-per-node 2, as set by torch 2.13.
@@ -21,29 +21,29 @@ SLURM = {
 
 
 def test_torchrun_says_all():
-    found = place(TORCHRUN)
-    assert (found.rank, found.world, found.local, found.here, found.node, found.nodes) == (2, 4, 0, 2, 1, 2)
+    found = read_launched_rank(TORCHRUN)
+    assert (found.rank, found.world, found.local, found.local_world, found.node, found.nodes) == (2, 4, 0, 2, 1, 2)
     assert (found.host, found.port, found.served, found.start) == ("node0", 29500, True, "run/3")
 
 
 def test_slurm_says_all_but_where_to_meet_which_is_the_first_node_at_a_port_of_the_job():
-    found = place(SLURM)
-    assert (found.rank, found.world, found.local, found.here, found.node, found.nodes) == (8, 9, 0, 1, 2, 3)
+    found = read_launched_rank(SLURM)
+    assert (found.rank, found.world, found.local, found.local_world, found.node, found.nodes) == (8, 9, 0, 1, 2, 3)
     assert (found.host, found.port, found.served, found.start) == ("gpu07", 24567, False, "1234567.4")
 
 
 def test_a_step_may_have_fewer_nodes_than_its_allocation():
     step = {"SLURM_STEP_NODELIST": "gpu08", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_TASKS_PER_NODE": "2"}
-    found = place(SLURM | step | {"SLURM_PROCID": "1", "SLURM_LOCALID": "1", "SLURM_NODEID": "0"})
-    assert (found.world, found.here, found.nodes, found.host) == (2, 2, 1, "gpu08")
+    found = read_launched_rank(SLURM | step | {"SLURM_PROCID": "1", "SLURM_LOCALID": "1", "SLURM_NODEID": "0"})
+    assert (found.world, found.local_world, found.nodes, found.host) == (2, 2, 1, "gpu08")
 
 
 def test_torchrun_inside_of_slurm_counts():
-    assert place(SLURM | TORCHRUN).rank == 2
+    assert read_launched_rank(SLURM | TORCHRUN).rank == 2
 
 
 def test_another_meeting_place_is_held_by_rank_0_and_not_by_the_launcher():
-    found = place(TORCHRUN, "10.0.0.1:4000")
+    found = read_launched_rank(TORCHRUN, "10.0.0.1:4000")
     assert (found.host, found.port, found.served) == ("10.0.0.1", 4000, False)
 
 
@@ -73,4 +73,4 @@ def test_tasks_of_each_node():
 )
 def test_what_is_missing_or_wrong_is_named(environment, rendezvous, words):
     with pytest.raises(OperatorError, match=words):
-        place(environment, rendezvous)
+        read_launched_rank(environment, rendezvous)

@@ -67,7 +67,7 @@ def ranks(folder):
             port = free.getsockname()[1]
         places = [
             LaunchedRank(
-                rank=r, world=2, local=0, here=1, node=r, nodes=2, host="127.0.0.1", port=port, start=str(port)
+                rank=r, world=2, local=0, local_world=1, node=r, nodes=2, host="127.0.0.1", port=port, start=str(port)
             )
             for r in range(2)
         ]

@@ -109,7 +109,7 @@ def test_another_clients_assignment_is_refused(parts: Parts, callers: list[Calle
 
 
 def test_the_next_step_is_waited_for(callers: list[Caller], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(agents_api, "PARK_S", 0.5)
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.5)
     assignment, began = callers[0].poll(), time.monotonic()
     assert callers[0].get(f"/v1/assignments/{assignment.id}/step?fence=1").status_code == 204
     assert time.monotonic() - began >= 0.5
@@ -234,7 +234,7 @@ def test_a_secure_answer_in_a_plain_round_is_refused(callers: list[Caller]):
 def test_a_cloned_agent_is_refused_and_the_first_one_is_notified(
     http: TestClient, parts: Parts, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(agents_api, "PARK_S", 0.01)
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.01)
     caller = enrolled(http, parts, "a")
 
     def poll(process: str, n: int) -> httpx.Response:
@@ -253,4 +253,4 @@ def test_an_agents_features_are_known_before_its_first_poll(http: TestClient, pa
     dialogue.perform(parts, {"do": "invite", "client": "a", "token": token})
     link = dialogue.link_over("a", dialogue.Recorder(http, "a", []))
     link.enrol(Enrol(token=token, name="a", public_key=key, info=dialogue.INFO))
-    assert parts.store.clients.all_know(["a"], WIDE_RING)
+    assert parts.store.clients.all_have_feature(["a"], WIDE_RING)

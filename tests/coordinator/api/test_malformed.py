@@ -144,7 +144,7 @@ def begin_again(store: Store, assignment: str) -> None:
 
 def test_the_check_takes_right_files_only(holder: Agent):
     draw, taken, world = random.Random(14), 0, holder.world
-    attempt, _ = world.conversation._mine(holder.assignment.id, holder.name)
+    attempt, _ = world.conversation._load_assignment(holder.assignment.id, holder.name)
     message = Complete(fence=1, sha256="0" * 64, weight=1.0, metrics={"loss": Total(sum=1.0, count=1.0)})
     path = world.folder / "upload"
     before = 0

@@ -22,7 +22,7 @@ CASES = 3  # per address and role, about 200 in total
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agents_api, "PARK_S", 0.01)
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.01)
 
 
 @pytest.fixture

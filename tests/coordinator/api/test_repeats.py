@@ -36,7 +36,7 @@ BOTH = pytest.mark.parametrize("which", ["masked", pytest.param("plain", marks=p
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agents_api, "PARK_S", 0.02)
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.02)
 
 
 def facts(parts: Parts) -> dict[str, Any]:

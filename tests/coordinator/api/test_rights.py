@@ -10,7 +10,7 @@ from fastapi.dependencies.models import Dependant
 from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 
-from murmur.coordinator.api.http import Parts, person
+from murmur.coordinator.api.http import Parts, account_of_api_token
 from murmur.protocol.views.roles import Right
 
 from ..http_agents import BASE
@@ -150,7 +150,7 @@ def test_every_route_needs_the_right_that_the_table_says(app: FastAPI):
             assert rights == {table[name]}, name
         else:
             assert method == "GET" or name in READS, f"{name} changes something: which right does it need?"
-            assert rights == {Right.READ} or person in asked, f"{name} is open to everybody"
+            assert rights == {Right.READ} or account_of_api_token in asked, f"{name} is open to everybody"
     assert set(table) <= found
 
 

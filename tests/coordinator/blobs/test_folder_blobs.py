@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from murmur.coordinator.blobs import FolderBlobs, digests, hash_file
-from murmur.coordinator.blobs.disk import RESERVE_BYTES, Disk, in_words
+from murmur.coordinator.blobs.disk import RESERVE_BYTES, Disk, format_bytes
 from murmur.protocol.errors import BadUpdate, StorageFull
 
 from ...small_disk import small_disk
@@ -201,7 +201,7 @@ def test_a_reserve_is_left_for_the_database(tmp_path: Path, total: int, reserve:
     [(0, "0 bytes"), (999, "999 bytes"), (1000, "1.0 kB"), (12_345_678, "12.3 MB"), (2e15, "2000.0 TB")],
 )
 def test_sizes_are_shown_in_readable_units(size: int, words: str):
-    assert in_words(size) == words
+    assert format_bytes(size) == words
 
 
 def test_an_upload_that_came_in_one_life_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -219,7 +219,7 @@ def test_an_upload_that_came_in_one_life_is_not_read_again(tmp_path: Path, monke
 
 
 def test_the_hashes_of_too_many_uploads_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(digests, "REMEMBERED", 2)
+    monkeypatch.setattr(digests, "MAX_HASHERS", 2)
     blobs = FolderBlobs(tmp_path)
     for part in "uvw":
         blobs.append(part, 0, b"hel", limit_bytes=5)

@@ -28,8 +28,8 @@ def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
         given = blobs.adopt(file), HOSPITALS, blobs, ({}, 60.0)
     options = options_of(plan.statistics(load_study(example_folder() / "data" / "study.toml")))
     recipe = recipe_of(name="study.statistics", options=options)
-    expected = aggregation_worker.begin_apart(recipe, *given)
-    monkeypatch.setattr(aggregation_worker, "_apart", Mock(return_value="apart"))
+    expected = aggregation_worker.begin_in_new_process(recipe, *given)
+    monkeypatch.setattr(aggregation_worker, "_call_in_new_process", Mock(return_value="apart"))
 
     with closing(aggregation_worker.AggregationWorker(blobs)) as worker:
         assert worker.begin(recipe, *given) == expected

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from murmur.aggregation.algorithm.installed import PAGES, digest
+from murmur.aggregation.algorithm.installed import INCLUDED_ALGORITHMS, digest
 from murmur.coordinator.core.algorithms import Algorithms, begin
-from murmur.protocol.algorithms import stated
+from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
@@ -17,7 +17,7 @@ from murmur.protocol.tensors import Layout, TensorSpec, write_file
 from ..harness import ALGORITHMS, Agent, World, plain_round
 
 PLAIN = {"on": False}
-FEDDYN = stated("feddyn", digest(str(PAGES / "feddyn.py")))
+FEDDYN = header_entry("feddyn", digest(str(INCLUDED_ALGORITHMS / "feddyn.py")))
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def agents(world: World, count: int, *knows: str) -> list[Agent]:
 
 def test_only_clients_with_the_same_file_are_asked(world: World) -> None:
     able, other = agents(world, 3, FEDDYN), world.agent("other")
-    other.knows = (*other.knows, stated("feddyn", "0" * 64))
+    other.knows = (*other.knows, header_entry("feddyn", "0" * 64))
     other.poll()
     run = world.start(secure=PLAIN, strategy={"name": "feddyn"})
     world.tick()

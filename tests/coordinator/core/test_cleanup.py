@@ -10,7 +10,7 @@ from ..harness import Agent, World
 
 
 def test_a_run_is_paused_on_a_full_disk_and_resumes(world: World, agents: list[Agent], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(janitor, "ROOM_S", 0.0)
+    monkeypatch.setattr(janitor, "SPACE_CHECK_S", 0.0)
     run = world.start(rounds=1, secure={"on": False})
     world.tick()
     for agent in agents:

@@ -12,7 +12,7 @@ from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
 from murmur.clients.site.record import terms_of
 from murmur.coordinator.sinks.files import CsvSink
-from murmur.coordinator.sinks.following import tell
+from murmur.coordinator.sinks.following import send_events
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, TooLarge
 from murmur.protocol.messages import CREATE, Complete, Failure, Kind, UploadOffer
 from murmur.protocol.reasons import Why
@@ -137,6 +137,6 @@ def test_the_hash_of_a_stored_version_does_not_replace_its_upload(world: World, 
 def test_trackers_get_past_a_run_without_a_model_and_a_deleted_one(world: World, tmp_path: Path):
     run, console, sink = start(world, []), service(world), CsvSink(tmp_path / "metrics.csv")
     console.stop_run(run, "ada")
-    assert tell(sink, console, lambda *_: None, console.events(0)) == []
+    assert send_events(sink, console, lambda *_: None, console.events(0)) == []
     console.delete_run(run, "ada")
-    assert len(tell(sink, console, lambda *_: None, console.events(0))) == 2  # its start and its end
+    assert len(send_events(sink, console, lambda *_: None, console.events(0))) == 2  # its start and its end

@@ -11,7 +11,7 @@ from murmur.coordinator.core import masked_round
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store.attempts import Attempt, Key
 from murmur.privacy import bodies
-from murmur.privacy.graph import Near, neighbours
+from murmur.privacy.graph import Neighbours, neighbours
 from murmur.protocol.messages import AnswerKind
 
 from ..harness import Agent, World, masked_up_to
@@ -32,7 +32,7 @@ def patience_ends(world: World) -> None:
     world.tick(seconds=11)
 
 
-def near_of(attempt: Attempt) -> Near:
+def near_of(attempt: Attempt) -> Neighbours:
     deals = attempt.answers(AnswerKind.SHARES)
     session = bodies.load_shares(next(iter(deals.values())), 100).fields["session"]
     return neighbours(bytes.fromhex(session), attempt.answers(AnswerKind.ADVERT), masked_round.degree(attempt))

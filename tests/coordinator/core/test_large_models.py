@@ -99,7 +99,7 @@ def test_only_the_newest_server_state_stays(world: World, agents: list[Agent], m
     world.now += cleanup.STATE_S
     world.store.rounds.resume()
     world.tick()
-    assert len(world.blobs.stored()) == 4 + 1 and world.blobs.stored() == world.store.rounds.named_blobs()
+    assert len(world.blobs.stored()) == 4 + 1 and world.blobs.stored() == world.store.rounds.referenced_blobs()
     plain_round(world, agents, [0.5] * 4, [1.0] * 4)
     assert world.store.runs.versions("run0")[0].n == 4
 

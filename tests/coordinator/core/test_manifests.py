@@ -127,7 +127,7 @@ def test_a_sum_that_is_taken_again_gives_the_same_bytes(world: World, agents: li
             getattr(agent, stage)()
     key = Key(run, 2, 1)
     attempt, identities = world.store.rounds.load(key), world.store.clients.identities(("a", "b", "c", "d"))
-    before = aggregate(world.store.rounds.to_sum(attempt), identities, world.blobs).manifest
+    before = aggregate(world.store.rounds.prepare_for_sum(attempt), identities, world.blobs).manifest
     world.restart()
     world.tick()
     assert world.store.manifests.text(run, 2) == before

@@ -20,12 +20,12 @@ Pair = list[tuple[Hub, ClonedAgents]]
 
 @pytest.fixture
 def pair(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    monkeypatch.setattr(postgres_wakeups, "AGAIN_S", 0.02)
+    monkeypatch.setattr(postgres_wakeups, "INTERVAL_S", 0.02)
     made = [(Hub(), ClonedAgents(lambda: 0.0)) for _ in range(2)]
     with ExitStack() as stack:
         for n, (hub, cloned) in enumerate(made):
             stack.enter_context(closing(postgres_wakeups.Bus(world.store.db, hub, cloned, me=str(n))))
-        wait_until(lambda: all(hub.woken("anyone") for hub, _ in made), 10, "a notification")
+        wait_until(lambda: all(hub.last_wakeup("anyone") for hub, _ in made), 10, "a notification")
         yield made
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from murmur.clients.updates import clip_update, float_pieces, private_words
+from murmur.clients.updates import clip_update, float_pieces, make_dp_encoder
 from murmur.coordinator.core.conductor import Conductor
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.service.model_registry import lineage
@@ -70,7 +70,7 @@ def upload_private(agent: Agent, value: float) -> None:
     trained = agent.world.folder / "trained"
     trained.write_bytes(plain_file(layout.update(), value))
     assert agent.assignment.secure
-    encoder, bit = private_words(trained, agent.assignment, layout, agent.assignment.secure)
+    encoder, bit = make_dp_encoder(trained, agent.assignment, layout, agent.assignment.secure)
     aux = agent.block(layout).encode(weight=1, clipped=bit, metrics={"loss": (2.0, 1.0)})
     masked = agent.session.mask(float_pieces(trained, layout), weight=1, aux=aux, encoder=encoder)
     agent.send(masked_layout(context.dim, context.aux).header() + b"".join(bytes(c) for c in masked))

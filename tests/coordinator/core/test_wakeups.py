@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from murmur.coordinator.core.wakeups import ALL, EVERYBODY, STEPS, Hub
+from murmur.coordinator.core.wakeups import ALL, PAGES, STEPS, Hub
 
 
 def test_a_wake_reaches_only_requests_that_wait_under_the_name():
@@ -12,7 +12,7 @@ def test_a_wake_reaches_only_requests_that_wait_under_the_name():
         hub = Hub()
         hub.attach(asyncio.get_running_loop())
         hub.wake(["a"])  # nothing is waiting yet
-        with hub.parked("a") as a, hub.parked("b") as b, hub.parked(EVERYBODY) as page:
+        with hub.waiter("a") as a, hub.waiter("b") as b, hub.waiter(PAGES) as page:
             early = await a.wait(0.01)
             await asyncio.to_thread(hub.wake, ["a", "gone"])
             named = [await a.wait(60), await b.wait(0.01)]
@@ -27,19 +27,19 @@ def test_a_wake_reaches_only_requests_that_wait_under_the_name():
 def test_a_name_has_a_new_number_after_each_wake_of_it_or_of_all():
     hub = Hub()
     hub.wake(["a"])
-    first = hub.woken("a")
+    first = hub.last_wakeup("a")
     hub.wake(["b"])
-    assert hub.woken("a") == first > hub.woken("c") == 0
+    assert hub.last_wakeup("a") == first > hub.last_wakeup("c") == 0
     hub.wake([ALL])
-    assert hub.woken("a") == hub.woken("b") == hub.woken("c") > first
+    assert hub.last_wakeup("a") == hub.last_wakeup("b") == hub.last_wakeup("c") > first
 
 
 def test_a_new_state_wakes_the_requests_for_steps_and_not_the_polls():
     async def wait() -> list[bool]:
         hub = Hub()
         hub.attach(asyncio.get_running_loop())
-        with hub.parked("a") as poll, hub.parked("a", "a" + STEPS) as step:
-            hub.moved(["a"])
+        with hub.waiter("a") as poll, hub.waiter("a", "a" + STEPS) as step:
+            hub.wake_step_requests(["a"])
             moved = [await step.wait(60), await poll.wait(0.01)]
             hub.wake(["a"])
             return [*moved, await step.wait(60), await poll.wait(60)]

@@ -91,7 +91,7 @@ def test_runs_of_one_name_share_aliases_and_a_rollback_crosses_them(world: World
     world.store.registry.promote(other, 0, "production", by="ada")
     world.store.registry.promote(other, 0, "staging", by="ada")
     assert (points(world), points(world, "staging")) == ("run1@0", "run1@0")
-    versions = model_registry.named(world.store, world.store.runs.versions())
+    versions = model_registry.with_aliases(world.store, world.store.runs.versions())
     assert [(v.run, v.n, v.aliases) for v in versions if v.aliases] == [("run1", 0, ("production", "staging"))]
     world.store.registry.rollback("t", "production", by="ada")
     assert points(world) == "run0@2"
@@ -127,7 +127,7 @@ def test_what_is_not_there_is_not_found(world: World, run: str):
 def test_what_an_alias_names_or_may_go_back_to_is_never_removed(world: World, run: str):
     world.store.registry.promote(run, 1, "production", by="ada")
     world.store.registry.promote(run, 2, "production", by="ada")
-    world.blobs.sweep(world.store.rounds.named_blobs, set(), grace_s=0, now=time.time() + 1e9)
+    world.blobs.sweep(world.store.rounds.referenced_blobs, set(), grace_s=0, now=time.time() + 1e9)
     for n in (1, 2):
         version = next(v for v in world.store.runs.versions(run) if v.n == n)
         assert world.blobs.path(version.sha256).is_file()

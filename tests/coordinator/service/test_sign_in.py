@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, event, text
 from murmur.coordinator.service.sign_in import People
 from murmur.coordinator.service.sign_in_limits import FailedSignIns
 from murmur.coordinator.store import Store
-from murmur.coordinator.store.access.audit import note
+from murmur.coordinator.store.access.audit import append_audit_entry
 from murmur.coordinator.store.sql.migrate import _config, migrate
 from murmur.protocol.errors import Conflict, NotAuthenticated, NotFound, OperatorError, TooManyTries, Unavailable
 from murmur.protocol.views.audit import verify_log
@@ -58,7 +58,7 @@ def test_entries_of_many_connections_make_one_chain_without_a_gap(world: World):
     def write() -> None:
         for _ in range(5):
             with world.store.db.write() as t:
-                note(t, "run stopped", "run", by="ada")
+                append_audit_entry(t, "run stopped", "run", by="ada")
 
     at_once(4, write)
     entries = list(world.store.audit.entries())
@@ -68,7 +68,7 @@ def test_entries_of_many_connections_make_one_chain_without_a_gap(world: World):
 
 def test_an_entry_is_there_only_if_its_transaction_is(store: Store):
     with pytest.raises(ZeroDivisionError), store.db.write() as t:
-        note(t, "run stopped", "run", by="ada")
+        append_audit_entry(t, "run stopped", "run", by="ada")
         _ = 1 / 0
     assert said(store) == []
 

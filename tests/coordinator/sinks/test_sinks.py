@@ -20,13 +20,13 @@ from typing import Any
 import httpx
 import pytest
 
-from murmur.coordinator.sinks import Follower, tell
+from murmur.coordinator.sinks import Follower, send_events
 from murmur.coordinator.sinks.answers import check
 from murmur.coordinator.sinks.files import CsvSink, JsonlSink
 from murmur.coordinator.sinks.mlflow import MlflowSink
 from murmur.coordinator.sinks.settings import MlflowSettings, WebhookSettings
 from murmur.coordinator.sinks.tensorboard import TensorboardSink
-from murmur.coordinator.sinks.webhook import NEWS_S, WebhookSink
+from murmur.coordinator.sinks.webhook import MAX_EVENT_AGE_S, WebhookSink
 from murmur.protocol.errors import BadRequest, Unavailable
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.system.delivery import signature
@@ -104,7 +104,7 @@ def test_a_csv_file_has_each_number_once_after_repeated_events(tmp_path: Path):
     path = tmp_path / "a" / "runs.csv"
     for _ in range(2):
         sink = CsvSink(path)
-        tell(sink, Coordinator(), pull, EVENTS)
+        send_events(sink, Coordinator(), pull, EVENTS)
         sink.close()
     rows = [*csv.DictReader(path.read_text().splitlines())]
     assert {(r["version"], r["metric"]): float(r["value"]) for r in rows} == NUMBERS and len(rows) == len(NUMBERS)
@@ -122,7 +122,7 @@ def test_a_privacy_that_was_read_later_is_not_an_earlier_rounds(tmp_path: Path):
             return found.model_copy(update={"run": found.run.model_copy(update={"round": 2}), "rounds": rounds})
 
     sink = CsvSink(tmp_path / "runs.csv")
-    tell(sink, Longer(), pull, EVENTS[:6])
+    send_events(sink, Longer(), pull, EVENTS[:6])
     sink.close()
     rows = csv.DictReader((tmp_path / "runs.csv").read_text().splitlines())
     assert [r["version"] for r in rows if r["metric"] == "epsilon"] == ["2"]
@@ -138,7 +138,7 @@ def test_a_run_is_read_again_for_a_round_that_was_not_there_at_the_last_look(tmp
             return found.model_copy(update={"rounds": found.rounds[: self.looks - 1]})
 
     source, sink = Growing(), CsvSink(tmp_path / "runs.csv")
-    tell(sink, source, pull, EVENTS[:6])
+    send_events(sink, source, pull, EVENTS[:6])
     sink.close()
     assert "round_s" in (tmp_path / "runs.csv").read_text() and source.looks == 3  # at the start, and for each round
 
@@ -146,12 +146,12 @@ def test_a_run_is_read_again_for_a_round_that_was_not_there_at_the_last_look(tmp
 def test_a_line_that_was_cut_by_a_kill_is_written_whole(tmp_path: Path):
     path = tmp_path / "events.jsonl"
     sink = JsonlSink(path)
-    tell(sink, Coordinator(), pull, EVENTS)
+    send_events(sink, Coordinator(), pull, EVENTS)
     whole = path.read_bytes()  # exported events are written before the sink is closed
     sink.close()
     path.write_bytes(whole[:-30])
     sink = JsonlSink(path)
-    tell(sink, Coordinator(), pull, EVENTS)
+    send_events(sink, Coordinator(), pull, EVENTS)
     sink.close()
     assert path.read_bytes() == whole
     assert [json.loads(line)["id"] for line in whole.splitlines()] == [1, 2, 3, 4, 5, 6, 7]
@@ -178,10 +178,10 @@ def test_a_full_disk_costs_no_line(tmp_path: Path, name: str):
                     while file.write(bytes(4096)):
                         pass
                 with pytest.raises(OSError, match="No space left"):
-                    tell(sink, Coordinator(), pull, EVENTS)
+                    send_events(sink, Coordinator(), pull, EVENTS)
             else:
                 filler.unlink()
-                tell(sink, Coordinator(), pull, EVENTS)
+                send_events(sink, Coordinator(), pull, EVENTS)
         if name == "events.jsonl":
             lines = (small / name).read_text().splitlines()
             assert [json.loads(line)["id"] for line in lines] == [1, 2, 3, 4, 5, 6, 7]
@@ -194,9 +194,9 @@ def test_after_a_rotation_the_new_file_gets_the_new_lines(tmp_path: Path, name: 
     kinds = {"runs.csv": CsvSink, "events.jsonl": JsonlSink, "tensorboard": TensorboardSink}
     path, old = tmp_path / name, tmp_path / f"old-{name}"
     sink = kinds[name](path)
-    tell(sink, Coordinator(), pull, EVENTS[:5])
+    send_events(sink, Coordinator(), pull, EVENTS[:5])
     path.rename(old)
-    tell(sink, Coordinator(), pull, EVENTS[5:])
+    send_events(sink, Coordinator(), pull, EVENTS[5:])
     if name == "events.jsonl":
         ids = [[json.loads(line)["id"] for line in file.read_text().splitlines()] for file in (old, path)]
         assert ids == [[1, 2, 3, 4, 5], [6, 7]]
@@ -209,7 +209,7 @@ def test_tensorboards_own_reader_finds_each_number_once_after_repeated_events(tm
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     for _ in range(2):
         sink = TensorboardSink(tmp_path)
-        tell(sink, Coordinator(), pull, EVENTS)
+        send_events(sink, Coordinator(), pull, EVENTS)
         sink.close()
     assert len([*(tmp_path / "r").iterdir()]) == 2
     read = accumulator.EventAccumulator(str(tmp_path / "r"))
@@ -230,7 +230,7 @@ def test_tensorboards_files_are_complete_during_the_run_and_closed(tmp_path: Pat
         return sum(Path(f"/proc/self/fd/{fd}").resolve().is_relative_to(tmp_path) for fd in os.listdir("/proc/self/fd"))
 
     for _ in range(2):  # the second time, everything is exported again
-        tell(sink, Coordinator(), pull, EVENTS[:4])
+        send_events(sink, Coordinator(), pull, EVENTS[:4])
         read = accumulator.EventAccumulator(str(tmp_path / "r"))
         read.Reload()
         assert [e.value for e in read.Scalars("round_s")] == [7.0] and still_open() == 0
@@ -294,7 +294,7 @@ def test_mlflow_has_one_run_with_settings_metrics_and_model_after_repeated_event
     for _ in range(2):
         settings = MlflowSettings(kind="mlflow", url="http://mlflow")
         sink = MlflowSink(settings, transport=httpx.MockTransport(server))
-        tell(sink, Coordinator(), pull, EVENTS)
+        send_events(sink, Coordinator(), pull, EVENTS)
         sink.close()
     assert server.runs[0]["tags"][0] == {"key": "murmur.run", "value": "r"} and server.made == 1
     assert server.params["train.lr"] == "0.01" and server.params["strategy.name"] == "fedavg"
@@ -331,7 +331,7 @@ def mlflow_sink(server: Callable[[httpx.Request], httpx.Response]) -> MlflowSink
 )
 def test_the_model_goes_to_the_run_s_artifact_location(root: str):
     server = Mlflow(f"{root}/team no. 1/abc/artifacts")
-    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS) == []
+    assert send_events(mlflow_sink(server), Coordinator(), pull, EVENTS) == []
     assert [*server.files] == ["mlflow-artifacts/artifacts/team no. 1/abc/artifacts/model/model.safetensors"]
     assert server.models[0]["source"] == f"{server.artifacts}/model"
 
@@ -339,10 +339,10 @@ def test_the_model_goes_to_the_run_s_artifact_location(root: str):
 @pytest.mark.parametrize("location", ["/srv/abc", "s3://bucket/abc", "mlflow-artifacts://other.example/abc"])
 def test_a_model_that_mlflow_s_server_cannot_take_is_left_out_with_a_note(location: str):
     server, notes = Mlflow(location), list[str]()
-    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS, note=notes.append) == []
+    assert send_events(mlflow_sink(server), Coordinator(), pull, EVENTS, note=notes.append) == []
     assert (server.status, server.metrics, server.files, server.models) == ("FINISHED", NUMBERS, {}, [])
     assert len(notes) == 1 and location in notes[0] and "--serve-artifacts" in notes[0]
-    assert tell(mlflow_sink(server), Coordinator(), pull, EVENTS) == [f"event 7: {notes[0]}"]  # for the overview
+    assert send_events(mlflow_sink(server), Coordinator(), pull, EVENTS) == [f"event 7: {notes[0]}"]  # for the overview
 
 
 def test_more_metrics_than_mlflow_takes_at_once_all_arrive():
@@ -368,7 +368,9 @@ def test_an_event_that_mlflow_rejects_is_skipped_and_the_others_are_not():
         return httpx.Response(400, json={"message": "no such step"}) if rejected else server(request)
 
     sink = MlflowSink(MlflowSettings(kind="mlflow", url="http://mlflow"), transport=httpx.MockTransport(refuse))
-    assert tell(sink, Coordinator(), pull, EVENTS) == ['event 4: MLflow answered 400: {"message":"no such step"}']
+    assert send_events(sink, Coordinator(), pull, EVENTS) == [
+        'event 4: MLflow answered 400: {"message":"no such step"}'
+    ]
     assert server.status == "FINISHED" and server.metrics["1", "accuracy"] == 0.75
 
 
@@ -387,7 +389,7 @@ def test_the_password_in_mlflow_s_address_is_not_shown(caplog: pytest.LogCapture
     settings = MlflowSettings(kind="mlflow", url="http://anna:s3cret@mlflow:5000/base")
     said: list[str] = []
     opened = {"mlflow": lambda: MlflowSink(settings, transport=httpx.MockTransport(away))}
-    Follower(Coordinator(), pull, tmp_path, opened, lambda sink, why: said.append(why)).look()
+    Follower(Coordinator(), pull, tmp_path, opened, lambda sink, why: said.append(why)).export_new_events()
     assert said == ["MLflow at http://mlflow:5000/base cannot be reached: Connection refused"]
     assert not [r for r in caplog.records if r.name.startswith("murmur") and "s3cret" in str(vars(r))]
 
@@ -450,11 +452,11 @@ def test_what_was_deleted_in_a_real_mlflow_is_there_again_with_the_next_event(ml
         return httpx.post(f"{mlflow}/api/2.0/mlflow/{path}", json=body, timeout=60).raise_for_status().json()
 
     sink = MlflowSink(MlflowSettings(kind="mlflow", url=mlflow, models=False))
-    tell(sink, Coordinator(), pull, EVENTS[:4])
+    send_events(sink, Coordinator(), pull, EVENTS[:4])
     (run,) = ask("runs/search", experiment_ids=["1"])["runs"]
     ask(f"{what}s/delete", **({"run_id": run["info"]["run_id"]} if what == "run" else {"experiment_id": "1"}))
     assert ask("runs/search", experiment_ids=["1"]) == {}
-    assert tell(sink, Coordinator(), pull, EVENTS[4:]) == []
+    assert send_events(sink, Coordinator(), pull, EVENTS[4:]) == []
     sink.close()
     (run,) = ask("runs/search", experiment_ids=["1"])["runs"]
     assert run["info"]["status"] == "FINISHED"
@@ -465,7 +467,7 @@ def test_what_was_deleted_in_a_real_mlflow_is_there_again_with_the_next_event(ml
 def test_a_real_mlflow_server_has_the_run_its_numbers_and_its_model(mlflow: str, tmp_path: Path):
     for _ in range(2):
         sink = MlflowSink(MlflowSettings(kind="mlflow", url=mlflow))
-        tell(sink, Coordinator(), pull, EVENTS)
+        send_events(sink, Coordinator(), pull, EVENTS)
         sink.close()
     found = httpx.post(f"{mlflow}/api/2.0/mlflow/runs/search", json={"experiment_ids": ["1"]}).json()
     (run,) = found["runs"]
@@ -484,7 +486,7 @@ def test_a_real_mlflow_server_with_other_artifact_locations_and_many_metrics(mlf
         experiment = {"name": name, "artifact_location": location}
         httpx.post(f"{mlflow}/api/2.0/mlflow/experiments/create", json=experiment, timeout=60).raise_for_status()
         sink, notes = MlflowSink(MlflowSettings(kind="mlflow", url=mlflow, experiment=name)), list[str]()
-        assert tell(sink, Coordinator(), pull, EVENTS, note=notes.append) == [] and len(notes) == left_out
+        assert send_events(sink, Coordinator(), pull, EVENTS, note=notes.append) == [] and len(notes) == left_out
         sink.measured(Coordinator().run("r").run, 1, AT, {f"m{n}": n for n in range(1001)})
         sink.close()
     (file,) = tmp_path.rglob("model.safetensors")
@@ -509,7 +511,7 @@ def webhook(
 @pytest.mark.parametrize(("level", "told"), [("bad", 1), ("warn", 2), ("all", 8)])
 def test_a_webhook_receives_events_that_need_attention(level: Any, told: int):
     sink, heard = webhook(level)
-    tell(sink, Coordinator(), pull, EVENTS)
+    send_events(sink, Coordinator(), pull, EVENTS)
     said = [json.loads(request.read()) for request in heard]
     dropped = next(h for h in said if h["level"] == "bad")
     assert dropped["text"] == "r: va dropped out of round 1: no contact for 60 s" and dropped["run"] == "r"
@@ -560,7 +562,7 @@ def test_a_chat_tool_gets_the_text_alone_and_no_mentions(format: Any, kind: str,
 
 def test_a_message_that_a_webhook_rejects_is_skipped():
     sink, heard = webhook("all", answer=lambda n: 400 if n == 2 else 204)
-    assert tell(sink, Coordinator(), pull, EVENTS) == ["event 2: the webhook answered 400"]
+    assert send_events(sink, Coordinator(), pull, EVENTS) == ["event 2: the webhook answered 400"]
     assert [request.headers["webhook-id"] for request in heard][:3] == ["event-1", "event-2", "event-3"]
 
 
@@ -589,7 +591,7 @@ def test_a_tracker_says_when_it_may_be_tried_again(status: int, headers: dict[st
     follower = Follower(Coordinator(), pull, tmp_path, {"a": Waiting})
     for now in (0.0, wait_s - 1, max(2.0, wait_s)):
         if now < float("inf"):
-            follower.look(now)
+            follower.export_new_events(now)
     assert tries == [0.0] if wait_s == float("inf") else [0.0, max(2.0, wait_s)]
 
 
@@ -606,8 +608,8 @@ def test_an_unreachable_webhook_is_notified_again():
 def test_a_webhook_receives_no_event_twice_when_a_later_one_was_refused():
     sink, heard = webhook("all", answer=lambda n: 500 if n == 3 else 200)
     with pytest.raises(Unavailable):
-        tell(sink, Coordinator(), pull, EVENTS[:3])
-    tell(sink, Coordinator(), pull, EVENTS[:3])
+        send_events(sink, Coordinator(), pull, EVENTS[:3])
+    send_events(sink, Coordinator(), pull, EVENTS[:3])
     assert [r.headers["webhook-id"] for r in heard] == ["event-1", "event-2", "event-3", "event-3"]
 
 
@@ -619,7 +621,7 @@ def test_a_webhook_receives_once_that_a_client_refuses_a_run():
 
 
 def test_a_webhook_does_not_get_alerts_after_three_days():
-    for later_s, told in ((NEWS_S, 1), (NEWS_S + 10, 0)):
+    for later_s, told in ((MAX_EVENT_AGE_S, 1), (MAX_EVENT_AGE_S + 10, 0)):
         sink, heard = webhook("all", later_s=later_s)
         sink.event(EVENTS[0])
         assert len(heard) == told
@@ -682,12 +684,12 @@ def test_events_for_a_failing_sink_are_retried_less_and_less_often(
     sinks = {"a": lambda: sink, "b": lambda: other}
     follower = Follower(Coordinator(), pull, tmp_path, sinks, lambda name, why: said.append((name, why)))
     for now in (0.0, 1.0, 2.0, 3.0, 4.0, 6.0):  # tried at 0, 2 (= 2 s later) and 6 (= 4 s later)
-        follower.look(now)
+        follower.export_new_events(now)
     assert sink.heard == [1, 2, 3] * 3 and other.heard == [1, 2, 3, 4, 5, 6, 7]
     assert [r.message for r in caplog.records] == ["tracker failed, retrying"]
     sink.whole, sink.heard = True, []
-    follower.look(100.0)
-    follower.look(101.0)
+    follower.export_new_events(100.0)
+    follower.export_new_events(101.0)
     assert sink.heard == [1, 2, 3, 4, 5, 6, 7]
     assert [r.message for r in caplog.records[1:]] == ["a sink takes events again"]  # once
     assert said == [("a", "the server is away"), ("a", "")]
@@ -697,12 +699,12 @@ def test_a_sink_that_fails_for_long_is_tried_every_minute(sink: Breaking, tmp_pa
     said: list[str] = []
     follower = Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink}, lambda name, why: said.append(why))
     for now in range(0, 1000, 2):
-        follower.look(float(now))
+        follower.export_new_events(float(now))
     # at 0, 2, 6, 14, 30 and 62 s, and then each minute until 962 s; later events wait for a server that is away
     assert sink.failures == 6 + 15 and max(sink.heard) == 3
     assert len(said) == 1
     for now in range(1000, 4000, 2):
-        follower.look(float(now))
+        follower.export_new_events(float(now))
     assert len(said) == 2  # an hour later
 
 
@@ -722,7 +724,7 @@ def test_an_event_that_keeps_failing_waits_while_later_ones_are_sent(tmp_path: P
         sinks = {"a": lambda: WebhookSink(settings, transport=httpx.MockTransport(server), now=AT.timestamp)}
         follower = Follower(Coordinator(), pull, tmp_path, sinks, lambda name, why: reasons.append(why))
         for now in range(0, until_s, 20):
-            follower.look(float(now))
+            follower.export_new_events(float(now))
         return [int(id.removeprefix("event-")) for id in accepted if id.startswith("event-")]
 
     assert follow(600) == [1, 2, 4, 6, 7]
@@ -747,7 +749,7 @@ def test_an_outage_with_error_pages_loses_no_event_and_keeps_their_order(tmp_pat
     sinks = {"a": lambda: WebhookSink(settings, transport=httpx.MockTransport(server), now=AT.timestamp)}
     follower = Follower(Coordinator(), pull, tmp_path, sinks)
     while now < 600:
-        follower.look(now := now + 20)
+        follower.export_new_events(now := now + 20)
     assert [id for id in accepted if id.startswith("event-")] == [f"event-{n}" for n in range(1, 8)]
 
 
@@ -761,16 +763,16 @@ def test_a_follower_that_ends_sends_pending_events_and_closes_its_sinks(sink: Br
 
 def test_a_restarted_follower_continues_where_it_was(sink: Breaking, tmp_path: Path):
     sink.whole = True
-    Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink}).look()
+    Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink}).export_new_events()
     again = Breaking()
-    Follower(Coordinator(), pull, tmp_path, {"a": lambda: again}).look()
+    Follower(Coordinator(), pull, tmp_path, {"a": lambda: again}).export_new_events()
     assert sink.heard == [1, 2, 3, 4, 5, 6, 7] and again.heard == []
 
 
 def test_a_coordinator_that_is_not_the_leader_reports_nothing(sink: Breaking, tmp_path: Path):
     follower = Follower(Coordinator(), pull, tmp_path, {"a": lambda: sink})
     follower.leads = lambda: False
-    follower.look()
+    follower.export_new_events()
     assert sink.heard == []
 
 
@@ -796,10 +798,10 @@ def test_a_tracker_that_rejects_everything_is_announced_once_an_hour(tmp_path: P
 
     follower = Follower(log, pull, tmp_path, {"a": Rejecting}, say)
     for now in range(0, 3000, 100):
-        follower.look(float(now))
+        follower.export_new_events(float(now))
     assert said == ["a: event 1: answered 400"]
     log.more = (*log.more, EventView(id=200, at=AT, run=None, kind="audit"))
-    follower.look(4000.0)
+    follower.export_new_events(4000.0)
     assert said == ["a: event 1: answered 400", "a: event 200: answered 400"]
 
 

@@ -25,7 +25,7 @@ from murmur.coordinator.store.access.accounts import Identity
 from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
 from murmur.coordinator.store.results import add_version
-from murmur.coordinator.store.simulations import Made
+from murmur.coordinator.store.simulations import StoredVersion
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.encoding import sha256_hex
@@ -44,7 +44,7 @@ MASKED = parse_recipe({"name": "masked", "task": "t", "cohort": {"min": 3}})
 READY, WORKING, KEYS, OPEN = (Key(run, 1, 1) for run in ("ready", "working", "keys", "open"))
 MADE = Outcome(sha256="1" * 64, bytes=1, optimizer=None, metrics={}, facts={}, manifest="{}")
 EPSILON = PrivacyView(value=1.0, delta=1e-5, unit="client", accountant="pld")
-SIMULATED = Made(sha256="2" * 64, bytes=1, optimizer=None, contributors=["v"])
+SIMULATED = StoredVersion(sha256="2" * 64, bytes=1, optimizer=None, contributors=["v"])
 DAY_S = 86_400.0
 TOKEN = "token" * 4
 HOOK = Subscription(topics=("failed",), destination=Webhook(url="https://chat.example"), dashboard="")

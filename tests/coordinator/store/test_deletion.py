@@ -31,7 +31,7 @@ def test_aliased_best_first_newest_and_every_tenth_version_keep_their_files(worl
     assert store.deletion.prune(run, every=10, by="ada") == (16, 160)
     kept = [v.n for v in store.runs.versions(run) if not v.deleted]
     assert kept == [24, 23, 22, 20, 10, 7, 5, 4, 0]
-    named = store.rounds.named_blobs()
+    named = store.rounds.referenced_blobs()
     assert f"{10:064x}" in named and f"{11:064x}" not in named and f"{11:064x}" not in store.rounds.kept_blobs()
     assert store.deletion.prune(run, every=10, by="ada") == (0, 0)
     assert store.deletion.prune(run, every=0, by="ada") == (2, 20)
@@ -57,7 +57,7 @@ def test_a_deleted_run_leaves_the_lists_but_not_the_privacy_budgets(world: World
         store.runs.view(run)
     with pytest.raises(NotFound):
         store.deletion.delete(run, by="ada")
-    assert store.runs.count_versions() == 1 and f"{5:064x}" not in store.rounds.named_blobs()
+    assert store.runs.count_versions() == 1 and f"{5:064x}" not in store.rounds.referenced_blobs()
     with pytest.raises(Conflict, match="was deleted"):
         store.registry.promote(run, 5, "production", by="ada")
 

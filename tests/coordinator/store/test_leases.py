@@ -56,8 +56,8 @@ def test_a_former_leader_can_neither_renew_nor_write(world: World, other: Store)
 def test_the_lease_is_renewed_during_a_long_tick(world: World, other: Store, monkeypatch: pytest.MonkeyPatch):
     ticking, done = threading.Event(), threading.Event()
     monkeypatch.setattr(world.conductor, "tick", lambda: ticking.set() or done.wait())
-    world.hub.work()
-    thread = conductor.start(world.conductor)
+    world.hub.wake_conductor()
+    thread = conductor.start_conductor(world.conductor)
     try:
         assert ticking.wait(30)
         expires_at(other, 0.0)

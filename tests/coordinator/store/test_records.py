@@ -10,7 +10,7 @@ from sqlalchemy import insert
 from murmur.coordinator.api.http import Parts
 from murmur.coordinator.service.sign_in import hash_token
 from murmur.coordinator.store import Store, tables
-from murmur.protocol.reasons import stored
+from murmur.protocol.reasons import reason_fields
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.views import LATE, Track
 
@@ -39,7 +39,7 @@ def test_a_client_s_track_counts_what_arrived_and_what_was_lost_and_times_its_up
             t.execute(insert(tables.attempt).values(**opened))
             phases = [["training", 1.0], ["uploading", 10.0], ["sent", 10.0 + took]] if size else [["training", 1.0]]
             part = {"id": f"p{n}", "run": "run", "round": n, "attempt": 1, "client": "a", "state": state}
-            part |= stored(reason) | {"phases": phases, "offered_at": 0.0, "progress_at": 0.0}
+            part |= reason_fields(reason) | {"phases": phases, "offered_at": 0.0, "progress_at": 0.0}
             t.execute(insert(tables.assignment).values(**part))
             if size:
                 came = {"assignment": f"p{n}", "sha256": "1" * 64, "bytes": size, "received_at": 10.0 + took}

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from murmur.coordinator.core.cleanup import ROOM_S
+from murmur.coordinator.core.cleanup import SPACE_CHECK_S
 from murmur.coordinator.core.conductor import Conductor
-from murmur.coordinator.core.simulation_locks import held
+from murmur.coordinator.core.simulation_locks import lock_simulation
 from murmur.coordinator.core.wakeups import Hub
 from murmur.coordinator.service.service import Service
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.attempts import Key
-from murmur.coordinator.store.simulations import Made
+from murmur.coordinator.store.simulations import StoredVersion
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.recipe import parse_recipe
 
@@ -23,8 +23,8 @@ ABOUT = {"clients": 3, "backend": "vectorized", "secure": "off", "command": "c0"
 RECIPE = parse_recipe({"name": "lines", "task": "line", "rounds": 2, "secure": {"on": False}})
 
 
-def made(n: int) -> Made:
-    return Made(sha256=f"{n:064x}", bytes=12, optimizer=None, contributors=["virtual-1", "virtual-2"])
+def made(n: int) -> StoredVersion:
+    return StoredVersion(sha256=f"{n:064x}", bytes=12, optimizer=None, contributors=["virtual-1", "virtual-2"])
 
 
 def commit(world: World, n: int, fence: int = 1) -> None:
@@ -74,7 +74,7 @@ def test_a_round_is_there_with_its_version_its_clients_and_its_metrics(begun: Wo
 def test_of_two_processes_only_the_later_writes(begun: World):
     commit(begun, 1)
     found = begun.store.simulations.resume("run", by="bob")
-    assert (found.fence, found.newest, found.about) == (2, made(1), ABOUT)
+    assert (found.fence, found.newest, found.description) == (2, made(1), ABOUT)
     assert found.rounds == ((("virtual-1", "virtual-2"), {"figures": {"seconds": 1}}),)
     before = begun.store.events.newest()
     with pytest.raises(Conflict, match="another process has continued run"):
@@ -141,13 +141,13 @@ def test_a_simulation_whose_process_was_killed_is_interrupted_and_can_be_stopped
     )
 
     def look() -> str:
-        begun.conductor._janitor._looked_at -= 2 * ROOM_S  # pyright: ignore[reportPrivateUsage]
+        begun.conductor._janitor._space_checked_at -= 2 * SPACE_CHECK_S  # pyright: ignore[reportPrivateUsage]
         begun.tick()
         return state(begun)
 
-    with held(place):
+    with lock_simulation(place):
         assert look() == "running"
-        with pytest.raises(Conflict, match="run is being simulated by another process"), held(place):
+        with pytest.raises(Conflict, match="run is being simulated by another process"), lock_simulation(place):
             pass
     assert look() == "paused"
     found = begun.store.runs.detail("run").run
@@ -155,7 +155,7 @@ def test_a_simulation_whose_process_was_killed_is_interrupted_and_can_be_stopped
     assert found.reason == "interrupted (its process was killed): continue with murmur simulate --resume run"
     said = begun.store.events.newest()
     assert look() == "paused" and begun.store.events.newest() == said  # only one event
-    with held(place):
+    with lock_simulation(place):
         begun.store.simulations.resume("run", by="bob")
         assert look() == "running"
     look()

@@ -15,7 +15,7 @@ from ..harness import PLAIN, Agent, World, plain_round, service
 
 
 def test_privacy_and_assignments_add_up_over_runs_also_deleted_ones(world: World, agents: list[Agent], monkeypatch):
-    monkeypatch.setattr("murmur.coordinator.core.cleanup.ROOM_S", float("inf"))  # only this test adds runs
+    monkeypatch.setattr("murmur.coordinator.core.cleanup.SPACE_CHECK_S", float("inf"))  # only this test adds runs
     store, runs = world.store, list[str]()
     for who in ("abc", "abc", "bcd", "abc"):
         runs.append(world.start(cohort={"min": 3, "clients": [*who]}, **PLAIN))

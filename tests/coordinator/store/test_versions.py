@@ -3,7 +3,7 @@
 from sqlalchemy import event
 
 from murmur.protocol.messages import COMPARE, ROUNDS, Failure
-from murmur.protocol.reasons import Why, stored
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.views import Missing, VersionView
 from murmur.web.run.fairness import fairness
 
@@ -23,7 +23,7 @@ def test_a_version_names_who_is_in_it_and_who_was_dropped_and_why(world: World, 
     world.tick(seconds=11)
     version = newest(world, run)
     assert (version.n, version.contributors, version.who) == (1, 3, ("a", "b", "c"))
-    assert version.missing == (Missing(client="d", **stored(Why.NO_CONTACT(s=10, state="collecting"))),)
+    assert version.missing == (Missing(client="d", **reason_fields(Why.NO_CONTACT(s=10, state="collecting"))),)
 
 
 def test_a_masked_version_names_them_too(world: World, agents: list[Agent]):
@@ -51,7 +51,7 @@ def test_a_late_client_is_missing_with_that_reason(world: World, agents: list[Ag
     world.tick()
     version = newest(world, run)
     assert version.who == ("b", "c", "d")
-    assert version.missing == (Missing(client="a", **stored(Why.LATE())),)
+    assert version.missing == (Missing(client="a", **reason_fields(Why.LATE())),)
 
 
 def test_one_that_failed_after_its_update_was_in_the_sum_is_not_missing(world: World, agents: list[Agent]):

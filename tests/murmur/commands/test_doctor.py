@@ -13,11 +13,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from murmur.commands.doctor import answers, certificate, database, schema
+from murmur.commands.doctor import certificate, check_responds, database, schema
 from murmur.coordinator import tls
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.sql.migrate import revisions
-from murmur.machine_report import Cuda, disk, gpus, memory, network_disk
+from murmur.machine_report import Cuda, check_disk, check_gpus, check_memory, network_file_system
 
 from ...command import murmur
 
@@ -37,21 +37,21 @@ DAY = dt.timedelta(days=1)
     ],
 )
 def test_a_gpu_that_torch_cannot_use_is_reported_with_the_reason(driver, built_for, names, warned, level, words):
-    found = gpus(Cuda(driver=driver, built_for=built_for, names=names, warned=warned))
+    found = check_gpus(Cuda(driver=driver, built_for=built_for, names=names, warned=warned))
     assert found.level == level and words in found.said and bool(found.todo) == (level == "red")
 
 
 def test_little_memory_is_reported():
-    (found,) = memory({"MemAvailable": 1 << 30, "MemTotal": 16 << 30})
+    (found,) = check_memory({"MemAvailable": 1 << 30, "MemTotal": 16 << 30})
     assert found.level == "yellow" and found.said == "1.1 of 17.2 GB free"
-    assert [f.level for f in memory({"MemAvailable": 2 << 30, "MemTotal": 16 << 30})] == ["green"]
-    assert not [*memory({})]
+    assert [f.level for f in check_memory({"MemAvailable": 2 << 30, "MemTotal": 16 << 30})] == ["green"]
+    assert not [*check_memory({})]
 
 
 @pytest.mark.parametrize(("free", "level"), [((5 << 30) - 1, "yellow"), (5 << 30, "green")])
 def test_a_disk_with_less_than_five_gib_is_reported(monkeypatch: pytest.MonkeyPatch, free: int, level: str):
     monkeypatch.setattr(shutil, "disk_usage", lambda place: shutil._ntuple_diskusage(1 << 40, 0, free))
-    found = disk(Path("/srv"))
+    found = check_disk(Path("/srv"))
     assert (found.level, found.said) == (level, "5.4 GB free at /srv") and bool(found.todo) == (level == "yellow")
 
 
@@ -82,7 +82,7 @@ def test_a_coordinators_answer_and_clock_difference_are_reported(
         return httpx.Response(503 if body["troubles"] else 200, json=body, headers={"date": date})
 
     monkeypatch.setattr(httpx, "get", get)
-    found = [*answers("http://127.0.0.1:8443", "")]
+    found = [*check_responds("http://127.0.0.1:8443", "")]
     assert asked == ["http://127.0.0.1:8443/healthz/ready"]
     for finding, (subject, level, words) in zip(found, told, strict=True):
         assert (finding.subject, finding.level) == (subject, level) and words in finding.said
@@ -95,9 +95,9 @@ fileserver:/export /srv/shared nfs4 rw 0 0
 
 
 def test_a_network_file_system_is_known_by_the_innermost_mount():
-    assert network_disk(Path("/srv/shared/murmur-data"), MOUNTS) == "nfs4"
-    assert network_disk(Path("/srv/shared/local/data"), MOUNTS) == ""
-    assert network_disk(Path("/home"), MOUNTS) == ""
+    assert network_file_system(Path("/srv/shared/murmur-data"), MOUNTS) == "nfs4"
+    assert network_file_system(Path("/srv/shared/local/data"), MOUNTS) == ""
+    assert network_file_system(Path("/home"), MOUNTS) == ""
 
 
 def test_a_database_of_this_release_of_an_older_and_of_a_newer_one(tmp_path: Path):
@@ -135,13 +135,13 @@ def test_a_file_that_is_not_a_database_is_a_finding_and_no_traceback(tmp_path: P
 def test_a_certificate_is_reported_before_it_expires(tmp_path: Path):
     now = dt.datetime.now(dt.UTC)
     fresh = tls.ensure(tmp_path / "fresh", ("localhost",), now=now)
-    assert certificate(fresh.chain, own=True).level == "green"
+    assert certificate(fresh.chain, self_issued=True).level == "green"
     soon = tls.ensure(tmp_path / "soon", ("localhost",), now=now - (tls.SERVER_DAYS - 10) * DAY)
-    assert certificate(soon.chain, own=True).level == "yellow"
+    assert certificate(soon.chain, self_issued=True).level == "yellow"
     over = tls.ensure(tmp_path / "over", ("localhost",), now=now - (tls.SERVER_DAYS + 1) * DAY)
-    found = certificate(over.chain, own=False)
+    found = certificate(over.chain, self_issued=False)
     assert (found.level, found.todo) == ("red", "renew it and restart the coordinator")
-    assert "it renews the certificate" in certificate(over.chain, own=True).todo
+    assert "it renews the certificate" in certificate(over.chain, self_issued=True).todo
 
 
 def test_a_folder_without_anything_says_how_to_begin(tmp_path: Path):

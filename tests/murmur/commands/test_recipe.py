@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.commands.recipe import explained, schema, template
+from murmur.commands.recipe import schema, template, with_comment
 from murmur.protocol.recipe import Recipe, load_recipe
 
 from ...command import murmur
@@ -92,6 +92,6 @@ def test_a_command_that_is_not_there_names_the_nearest():
 
 def test_a_description_is_above_its_line_if_both_exceed_112_characters():
     short, long = "m" * 102, "m" * 103
-    assert [*explained("lr = 0.100", short)] == [f"lr = 0.100{' ' * 22}  # {short}"]
-    assert [*explained("lr = 0.100", long)] == [f"# {long}", "lr = 0.100"]
+    assert [*with_comment("lr = 0.100", short)] == [f"lr = 0.100{' ' * 22}  # {short}"]
+    assert [*with_comment("lr = 0.100", long)] == [f"# {long}", "lr = 0.100"]
     assert max(map(len, template("a", "a").splitlines())) <= 160  # the longest description

@@ -65,6 +65,6 @@ def test_variables_replace_single_keys_of_a_table():
     given = {"MURMUR_X_T__A": "1", "MURMUR_X_T": '{"a": 0, "b": 2}', "OTHER": "3"}
     found = environment.settings("MURMUR_X_", besides=(), environ=given)
     assert found == {"t": {"a": "1", "b": 2}}
-    assert environment.merged({"t": {"c": 3, "b": 0}, "u": 1}, found) == {"t": {"a": "1", "b": 2, "c": 3}, "u": 1}
+    assert environment.merge_tables({"t": {"c": 3, "b": 0}, "u": 1}, found) == {"t": {"a": "1", "b": 2, "c": 3}, "u": 1}
     with pytest.raises(OperatorError, match="MURMUR_X_T is not valid JSON"):
         environment.settings("MURMUR_X_", besides=(), environ={"MURMUR_X_T": "{a}"})

@@ -3,7 +3,7 @@
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.host_names import host_name, valid
+from murmur.protocol.system.host_names import host_name, valid_host_names
 
 
 @pytest.mark.parametrize(
@@ -45,4 +45,4 @@ def test_an_invalid_host_name_is_refused_with_the_reason(given: str, why: str):
 
 
 def test_names_that_a_machine_gives_itself_are_taken_if_they_are_valid():
-    assert valid(["A", "a", "my_host", "b.example"]) == ("a", "b.example")
+    assert valid_host_names(["A", "a", "my_host", "b.example"]) == ("a", "b.example")

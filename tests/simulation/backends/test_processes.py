@@ -137,15 +137,15 @@ def test_no_worker_outlives_its_parent_and_a_signal_leaves_no_files(how: signal.
 
 
 def test_sums_of_parts_are_added_in_their_order() -> None:
-    from murmur.simulation.backends.base import PartialSum, joined, parts
+    from murmur.simulation.backends.base import PartialSum, add_partial_sums, split_cohort
 
-    assert [len(p) for p in parts(range(130), together=False)] == [3] * 43 + [1]  # pyright: ignore[reportArgumentType]: any sequence
-    assert [len(p) for p in parts(range(60), together=True)] == [25, 25, 10]  # pyright: ignore[reportArgumentType]: as above
-    found = joined(
-        PartialSum(sums={"w": np.array([x])}, weight=1, measured={"loss": (x, 1)}) for x in (1e16, 1.0, -1e16)
+    assert [len(p) for p in split_cohort(range(130), together=False)] == [3] * 43 + [1]  # pyright: ignore[reportArgumentType]: any sequence
+    assert [len(p) for p in split_cohort(range(60), together=True)] == [25, 25, 10]  # pyright: ignore[reportArgumentType]: as above
+    found = add_partial_sums(
+        PartialSum(sums={"w": np.array([x])}, weight=1, metrics={"loss": (x, 1)}) for x in (1e16, 1.0, -1e16)
     )
     assert found.sums["w"] == [0.0]  # from left to right, 1 is lost; from right to left, it would be kept
-    assert (found.weight, found.measured["loss"]) == (3, (0.0, 3))
+    assert (found.weight, found.metrics["loss"]) == (3, (0.0, 3))
 
 
 class Remembers(tasks.Line):

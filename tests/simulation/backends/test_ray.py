@@ -22,8 +22,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module", autouse=True)
 def local() -> Generator[None]:
     """One Ray cluster for all tests, which `simulate` finds running and does not stop."""
-    ray = cluster._ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
-    ray.init("local", **cluster._here(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
+    ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
+    ray.init("local", **cluster._local_options(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
     yield
     assert ray.is_initialized()
     ray.shutdown()

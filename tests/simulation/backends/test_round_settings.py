@@ -13,7 +13,7 @@ from torch import nn
 
 from murmur.clients.engine.state import initial_model
 from murmur.protocol.messages import Assignment, Kind
-from murmur.simulation.backends.auto import trainer
+from murmur.simulation.backends.auto import make_trainer
 from murmur.simulation.backends.base import CohortJob
 from murmur.simulation.federation import Federation
 
@@ -41,7 +41,7 @@ def test_a_rounds_settings_replace_the_recipes(
     for name in (backend, "sequential"):
         folder = tmp_path / name
         folder.mkdir()
-        one = trainer(name, clients, settled, layout, folder, workers=2)
+        one = make_trainer(name, clients, settled, layout, folder, workers=2)
         means[name] = []
         for changes in ROUNDS:
             train = settled.train.model_copy(update=changes)

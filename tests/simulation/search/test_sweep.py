@@ -10,7 +10,16 @@ from xml.etree import ElementTree
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation.search.sweep import SweepResult, axes, curves_csv, grid, notebook, picture, ranked, table_csv
+from murmur.simulation.search.sweep import (
+    SweepResult,
+    axes,
+    curves_csv,
+    grid,
+    notebook,
+    picture,
+    rank_trials,
+    table_csv,
+)
 
 
 def trial(lr: float, *losses: float, **more: Any) -> SweepResult:
@@ -43,13 +52,13 @@ def test_the_grid_has_every_combination_once() -> None:
     ("metric", "best"), [("loss", 0.01), ("loss:max", 0.1), ("accuracy", 0.01), ("accuracy:min", 0.1)]
 )
 def test_the_best_comes_first_and_what_failed_last(metric: str, best: float) -> None:
-    order = [t.params["train.lr"] for t in ranked(TRIALS, metric)]
+    order = [t.params["train.lr"] for t in rank_trials(TRIALS, metric)]
     assert order[0] == best and order[-1] == 9.0
 
 
 def test_an_unknown_metric_is_reported_with_the_known_ones() -> None:
     with pytest.raises(OperatorError, match="no metric 'auc': there are accuracy, loss"):
-        ranked(TRIALS, "auc")
+        rank_trials(TRIALS, "auc")
 
 
 def test_the_tables_hold_settings_metrics_runs_and_reasons() -> None:

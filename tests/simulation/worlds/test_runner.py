@@ -255,7 +255,7 @@ def test_a_stored_round_has_simulated_times_bytes_and_missing_clients_with_reaso
     assert gone is not None and (gone - round.opened_at).total_seconds() == pytest.approx(60, abs=0.01)
     assert parts["site-0"].bytes * 2 == lived.up_bytes and parts["site-3"].bytes == 0
     drawn = timeline(round, round.opened_at, patience_s=60, secure=False)
-    assert [row.said[0] for row in drawn.rows] == ["In the sum", "In the sum", "Too late", "Dropped out"]
+    assert [row.status[0] for row in drawn.rows] == ["In the sum", "In the sum", "Too late", "Dropped out"]
     assert "Training for 20.0 s" in drawn.rows[1].bar and 'width="28.57%"' in drawn.rows[1].bar  # 20 of 70
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.simulation.worlds.client_timing import ClientTiming, Load, play
+from murmur.simulation.worlds.client_timing import ClientTiming, Load, simulate_client_timing
 from murmur.simulation.worlds.devices import HOUR_S, Device, Devices, draw_devices, parse_windows, read_trace
 from murmur.simulation.worlds.schedules import Plan, schedule
 from murmur.simulation.worlds.settings import PRESETS, World, load_world
@@ -77,7 +77,7 @@ def test_buffered_rounds_follow_by_hand() -> None:
     """
     plans, timeline = lived(World.model_validate({"buffered": {"size": 2}}), recipe(), devices(), rounds=3)
     assert [p.ends_s for p in plans] == pytest.approx([23, 46, 59])
-    assert [[(t.client, p.staleness(t.version)) for t in p.heard] for p in plans] == [
+    assert [[(t.client, p.staleness(t.version)) for t in p.counted] for p in plans] == [
         [("a", 0), ("b", 0)],
         [("a", 1 - 1), ("b", 0)],
         [("c", 2), ("a", 0)],
@@ -154,7 +154,7 @@ def test_a_deadline_leaves_a_part_of_the_work_to_slow_clients() -> None:
     """A deadline of 25 s: b needs 23 s. Of c's epochs of 10 s, 2 fit into 25 - 3 s, and it delivers after 23 s."""
     told = recipe(train={"epochs": 5}, strategy={"name": "fedprox", "mu": 1})
     (plan,), _ = lived(World(deadline_s=25), told, devices())
-    assert {t.client: t.units for t in plan.heard} == {"a": 5, "b": 5, "c": 2}
+    assert {t.client: t.units for t in plan.counted} == {"a": 5, "b": 5, "c": 2}
     assert plan.ends_s == pytest.approx(23)
     (plan,), _ = lived(World(deadline_s=25), recipe(train={"epochs": 5}), devices())
     assert plan.cohort == ("a", "b")
@@ -162,7 +162,7 @@ def test_a_deadline_leaves_a_part_of_the_work_to_slow_clients() -> None:
 
 
 def timing(world: World, seed: int, masked: bool = False) -> ClientTiming:
-    return play(
+    return simulate_client_timing(
         world, devices()["b"], LOAD, client="b", version=0, begins_s=100.0, draw=Random(seed), masked=masked
     )  # fmt: skip
 
@@ -233,7 +233,7 @@ def test_a_trace_gives_each_client_its_row_or_lets_it_draw_one(tmp_path: Path) -
     found = draw_devices(World(trace=str(path)), ["a", "b"], 0)
     assert (found["b"].examples_per_s, found["b"].windows) == (5, ((22 * HOUR_S, 8 * HOUR_S),))
     assert found["b"].up_mbit_s == 100  # the world's default
-    assert found["b"].until(23 * HOUR_S) == pytest.approx(30 * HOUR_S)
+    assert found["b"].online_until(23 * HOUR_S) == pytest.approx(30 * HOUR_S)
     with pytest.raises(OperatorError, match=r"no row for 'c' \(1 of 2 clients"):
         draw_devices(World(trace=str(path)), ["a", "c"], 0)
     path.write_text("examples_per_s\n10\n5\n")

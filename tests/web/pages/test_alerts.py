@@ -9,7 +9,7 @@ from fastapi.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.views import LATE, PrivacyView
-from murmur.web.pages.alerts import MOST, Alert, alerts
+from murmur.web.pages.alerts import MAX_ALERTS, Alert, alerts
 
 from ..federation import HOSPITALS, SAID_SILENT, SILENT, START, Federation
 from ..harness import ONLY_USERS
@@ -36,7 +36,7 @@ def current(federation: Federation) -> list[Alert]:
 
 
 def texts(federation: Federation) -> list[str]:
-    return [a.said for a in current(federation)]
+    return [a.text for a in current(federation)]
 
 
 def test_there_is_no_alert_while_all_is_well(viewer: TestClient, quiet: Federation) -> None:
@@ -46,7 +46,7 @@ def test_there_is_no_alert_while_all_is_well(viewer: TestClient, quiet: Federati
 
 def test_silent_clients_are_named_before_they_count_as_offline(quiet: Federation, console: Service) -> None:
     (alert,) = alerts([console.run(RUN)], [], console.clients(), [], now=console.now() + timedelta(seconds=45))
-    assert alert.said == "No contact with a, b, c in round 3"
+    assert alert.text == "No contact with a, b, c in round 3"
 
 
 def test_the_alert_of_a_failed_run_begins_with_its_first_cause(quiet: Federation) -> None:
@@ -71,17 +71,19 @@ def test_events_that_a_tracker_rejects_and_a_certificate_that_expires_are_shown(
     quiet.store.events.sink("0-mlflow", "")
     quiet.store.events.sink("0-mlflow", "event 7: MLflow answered 400", rejected=True)
     rejected = "Tracker 0-mlflow rejected an event, which is skipped: event 7: MLflow answered 400"
-    assert [(a.said, a.tone) for a in current(quiet)] == [(rejected, "warn")]
-    console.watched = lambda: "the server's certificate expires on 2027-01-05: replace /etc/murmur/chain.pem"
+    assert [(a.text, a.tone) for a in current(quiet)] == [(rejected, "warn")]
+    console.certificate_warning = lambda: (
+        "the server's certificate expires on 2027-01-05: replace /etc/murmur/chain.pem"
+    )
     first = current(quiet)[0]
-    assert (first.said, first.tone) == (f"T{console.watched()[1:]}", "warn")
+    assert (first.text, first.tone) == (f"T{console.certificate_warning()[1:]}", "warn")
 
 
 def test_a_metric_that_is_not_finite_is_shown(quiet: Federation, console: Service) -> None:
     detail = console.run(RUN)
     run = detail.run.model_copy(update={"latest": {"loss": float("nan"), "accuracy": 0.5}})
     (alert,) = alerts([detail.model_copy(update={"run": run})], [], [], [])
-    assert alert.said == "Loss of version 2 is not a number"
+    assert alert.text == "Loss of version 2 is not a number"
 
 
 def test_four_fifths_of_a_privacy_budget_are_shown(quiet: Federation) -> None:
@@ -119,13 +121,13 @@ def test_failures_are_shown_newest_first_with_a_limit(quiet: Federation) -> None
     quiet.emit("client", RUN, client="a", round=3, attempt=1, state="dropped", reason=SILENT)
     quiet.emit("phase", RUN, round=3, attempt=1, state="failed", reason="2 left")
     one = current(quiet)
-    assert [(a.tone, a.said, a.more) for a in one] == [
+    assert [(a.tone, a.text, a.more) for a in one] == [
         ("bad", "Round 3 failed: 2 left", (f"a dropped out of round 3: {SAID_SILENT}",))
     ]
     for n in range(20):
         quiet.add_run(f"{RUN}-{n}")
         quiet.fail_attempt(f"{RUN}-{n}", "x", retry=False)
-    assert len(current(quiet)) == MOST
+    assert len(current(quiet)) == MAX_ALERTS
 
 
 def test_a_failing_tracker_is_shown_until_it_works_again(quiet: Federation) -> None:
@@ -140,7 +142,7 @@ def test_a_failed_run_is_shown_once_with_its_lost_clients(quiet: Federation) -> 
         quiet.emit("client", RUN, client=name, round=3, attempt=attempt, state="failed", reason=SILENT)
         quiet.emit("phase", RUN, round=3, attempt=attempt, state="failed", reason="2 left")
     quiet.emit("run", RUN, state="failed", reason="2 left")
-    assert [(a.said, a.more) for a in current(quiet)] == [
+    assert [(a.text, a.more) for a in current(quiet)] == [
         ("Run failed: 2 left", (f"b failed in round 3: {SAID_SILENT}",))
     ]
 
@@ -149,7 +151,7 @@ def test_clients_lost_in_one_round_for_one_reason_are_one_alert(quiet: Federatio
     for n, name in enumerate("abcde"):
         reason = "operator_error: training ended in NaN" if n else SILENT
         quiet.emit("client", RUN, client=name, round=3, attempt=1, state="failed", reason=reason)
-    assert [(a.said, a.more) for a in current(quiet)] == [
+    assert [(a.text, a.more) for a in current(quiet)] == [
         ("b, c, d and 1 more failed in round 3: training ended in NaN", (f"a failed in round 3: {SAID_SILENT}",))
     ]
 

@@ -20,7 +20,7 @@ BOTH = "/runs/compare?id=heart-disease&id=heart-pilot"
 
 def of(console: Service, *runs: str | RunDetail) -> list[comparing.Compared]:
     details = [console.run(run) if isinstance(run, str) else run for run in runs]
-    return comparing.compared(details, [console.versions(detail.run.id) for detail in details])
+    return comparing.prepare_runs(details, [console.versions(detail.run.id) for detail in details])
 
 
 def with_accuracy(console: Service, id: str, *values: float) -> RunDetail:
@@ -68,7 +68,7 @@ def test_what_no_run_has_measured_has_no_cost(console: Service) -> None:
 
 def test_only_settings_that_differ_are_listed(console: Service, federation: Federation) -> None:
     federation.add_run("other", seed=8, train={"epochs": 2, "batch_size": 32, "lr": 0.1})
-    found = comparing.differing(of(console, "heart-disease", "other"))
+    found = comparing.differing_settings(of(console, "heart-disease", "other"))
     assert found == [("seed", ["7", "8"]), ("train.lr", ["0.05", "0.1"])]
 
 

@@ -96,7 +96,7 @@ def test_passwords_tokens_and_recovery_codes_are_stored_as_hashes(federation: Fe
     tokens = http.cookies["murmur"], people.link("vera"), people.api_token("ada", lifetime_s=60).token
     with closing(sqlite3.connect(federation.store.db.engine.url.database or "")) as database:
         stored = "".join(database.iterdump())
-    assert not [secret for secret in (PASSWORD, *tokens, *codes, *map(totp.plain, codes)) if secret in stored]
+    assert not [secret for secret in (PASSWORD, *tokens, *codes, *map(totp.normalize_code, codes)) if secret in stored]
     assert (federation.store.accounts.password("vera") or "").startswith("$argon2id$v=19$m=19456,t=2,p=1$")
 
 

@@ -11,7 +11,7 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.coordinator.store import tables
-from murmur.coordinator.store.access.audit import note
+from murmur.coordinator.store.access.audit import append_audit_entry
 from murmur.protocol.views.audit import AuditView, verify_log
 
 from ..federation import DAY_S, DISTRIBUTED, HOSPITALS, PASSWORD, Federation
@@ -128,7 +128,7 @@ def test_hostile_names_stay_text(admin: TestClient, federation: Federation):
     federation.store.accounts.add(HOSTILE, "viewer", None, by=HOSTILE)
     federation.people.api_token(HOSTILE, lifetime_s=DAY_S, label=HOSTILE)
     with federation.store.db.write() as t:
-        note(t, HOSTILE, HOSTILE, by=HOSTILE, key=HOSTILE)
+        append_audit_entry(t, HOSTILE, HOSTILE, by=HOSTILE, key=HOSTILE)
     federation.overwrite(tables.run, name=HOSTILE)
     federation.add_client(f"{HOSTILE}2")
     federation.add_run("private", dp=DISTRIBUTED)

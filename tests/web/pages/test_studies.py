@@ -13,7 +13,7 @@ from murmur.coordinator.service.service import Service
 from murmur.protocol.studies import StudyView
 from murmur.studies import plan
 from murmur.web.pages.rendering import environment
-from murmur.web.pages.study_results import shown
+from murmur.web.pages.study_results import render_result
 
 from ...studies import cohort
 from ...studies.federation import Federation as Sites
@@ -87,7 +87,7 @@ def test_tables_curves_and_site_effects_are_shown(tmp_path: Path):
         (plan.survival(sites.study, "Surv(time, ill) ~ treated", where="visit == 1"), "Number at risk", "values.csv"),
         (plan.regression(sites.study, "ill ~ treated + age", site_effects=True), "its own baseline", "forest.svg"),
     ):
-        html = macros.answer(shown(sites.run(analysis)), "/")
+        html = macros.answer(render_result(sites.run(analysis)), "/")
         assert text in html and f'href="/{file}"' in html
 
 

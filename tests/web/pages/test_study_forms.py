@@ -60,7 +60,7 @@ class Fields(HTMLParser):
 @pytest.fixture(autouse=True)
 def _work(federation: Federation, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Everything runs in this process, where a request's thread can't set an alarm."""
-    monkeypatch.setattr(algorithms, "_within", lambda *_: nullcontext())
+    monkeypatch.setattr(algorithms, "_time_limit", lambda *_: nullcontext())
     pages = _built(False)[1].studies
     pages.work = BrowserStudies(federation.service, federation.blobs, operator.call)
     federation.service.begin_algorithm = aggregation_worker._begin

@@ -49,7 +49,7 @@ def test_the_cohort_is_counted_by_state() -> None:
     ],
 )
 def test_the_distance_to_the_threshold_is_a_sentence(states: list[str], tone: str, said: str) -> None:
-    sentence, got = summary.standing(summary.cohort(round_of(*states)), secure=True)
+    sentence, got = summary.describe_loss_margin(summary.cohort(round_of(*states)), secure=True)
     assert got == tone and said in sentence
 
 

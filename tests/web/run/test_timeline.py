@@ -65,7 +65,7 @@ def test_a_training_is_drawn_on_to_where_its_pace_will_end_it() -> None:
     going_on = part("a", "working", ("training", 0), heard=10, phase="training", step=5, steps=20)
     shown = drawn(going_on, now=10)  # 5 steps in 10 s, so 20 in 40 s, which is the end of the axis
     assert spans(shown) == [("training", 0, 25), ("rest", 25, 75)]
-    assert shown.rows[0].said == ("Training, 5 of 20", "live")
+    assert shown.rows[0].status == ("Training, 5 of 20", "live")
 
 
 def test_a_quiet_client_has_its_deadline_in_the_picture_and_in_words() -> None:
@@ -73,7 +73,7 @@ def test_a_quiet_client_has_its_deadline_in_the_picture_and_in_words() -> None:
     shown = drawn(quiet, now=35)
     assert [kind for kind, _, _ in spans(shown)] == ["training", "silent"]
     assert marks(shown) == ["deadline"]
-    assert shown.rows[0].said == ("No contact for 30 s", "warn")
+    assert shown.rows[0].status == ("No contact for 30 s", "warn")
     assert shown.rows[0].why == "Will be dropped in 30 s without contact."
 
 
@@ -81,13 +81,13 @@ def test_no_client_is_shown_as_waited_for_while_the_run_is_paused() -> None:
     quiet = part("a", "working", ("training", 0), heard=5, phase="training")
     shown = drawn(quiet, now=500, patience_s=None)
     assert (spans(shown), marks(shown)) == ([("training", 0, 100)], [])
-    assert (shown.rows[0].said, shown.rows[0].why) == (("Training", "live"), "")
+    assert (shown.rows[0].status, shown.rows[0].why) == (("Training", "live"), "")
 
 
 def test_a_client_that_only_waits_may_be_asking_its_organization() -> None:
     held = part("a", "working", ("waiting", 0), heard=25, phase="waiting", answered=False)
     ready = part("b", "working", ("waiting", 0), heard=25, phase="waiting", answered=True)
-    assert [row.said[0] for row in drawn(held, ready, now=25).rows] == ["Not started", "Waiting for the next step"]
+    assert [row.status[0] for row in drawn(held, ready, now=25).rows] == ["Not started", "Waiting for the next step"]
     assert drawn(held, now=15).rows[0].why == ""
 
 
@@ -100,7 +100,7 @@ def test_a_client_that_takes_half_as_long_again_as_the_median_is_behind() -> Non
     slow = part("c", "working", ("training", 0), heard=15, phase="training")
     assert drawn(*sent, slow, now=15).rows[2].why == ""
     behind = drawn(*sent, slow, now=15.5).rows[2]
-    assert (behind.said[1], behind.why) == ("warn", "Slower than the others, which took 10.0 s.")
+    assert (behind.status[1], behind.why) == ("warn", "Slower than the others, which took 10.0 s.")
 
 
 def test_no_client_is_behind_before_half_have_sent() -> None:
@@ -113,7 +113,7 @@ def test_a_dropout_is_distinguished_from_a_late_client() -> None:
     gone = part("a", "dropped", ("training", 0), heard=5, lost_at=at(65), reason="no contact for 60 s while collecting")
     late = part("b", "dropped", ("training", 0), heard=79, reason=LATE)
     shown = drawn(gone, late, now=90, closed=80)
-    assert [row.said for row in shown.rows] == [("Dropped out", "bad"), ("Too late", "warn")]
+    assert [row.status for row in shown.rows] == [("Dropped out", "bad"), ("Too late", "warn")]
     assert shown.rows[0].why == "no contact for 60 s while training and sending"
     assert [marks(shown, i) for i in (0, 1)] == [["lost"], ["late"]]
 

@@ -49,7 +49,7 @@ def test_a_change_has_a_sign() -> None:
 
 
 def test_durations_have_two_units() -> None:
-    assert [labels.took(s) for s in (8.44, 60, 125, 12_000)] == ["8.4 s", "1 min", "2 min 5 s", "3 h 20 min"]
+    assert [labels.format_duration(s) for s in (8.44, 60, 125, 12_000)] == ["8.4 s", "1 min", "2 min 5 s", "3 h 20 min"]
 
 
 def test_every_state_of_a_round_has_words() -> None:

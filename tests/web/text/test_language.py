@@ -14,7 +14,7 @@ from starlette.testclient import TestClient
 from murmur.coordinator.service.service import Service
 from murmur.web.pages.rendering import HERE, Renderer
 from murmur.web.text import labels
-from murmur.web.text.language import LANGUAGES, _, many, marked, preferred, speaking
+from murmur.web.text.language import LANGUAGES, _, many, preferred_language, translate_markup, use_language
 
 from ..accessible import flaws
 from ..catalogue import catalogue, messages
@@ -40,7 +40,7 @@ TEMPLATES = sorted((HERE / "templates").glob("*.html"))
     ],
 )
 def test_a_choice_comes_before_what_the_browser_asks_for(cookie: str | None, accepted: str, language: str) -> None:
-    assert preferred(cookie, accepted) == language
+    assert preferred_language(cookie, accepted) == language
 
 
 def test_texts_are_in_the_viewers_language_and_values_are_escaped() -> None:
@@ -50,11 +50,11 @@ def test_texts_are_in_the_viewers_language_and_values_are_escaped() -> None:
         "1,200 clients",
         "02 Mar 2026, 09:05",
     )
-    with speaking("zh-Hans"):
+    with use_language("zh-Hans"):
         assert (many(1, "client"), many(1200, "client")) == ("1 个客户端", "1,200 个客户端")
-        assert (labels.date(at), labels.took(125)) == ("2026年03月02日 09:05", "2 分钟 5 秒")
+        assert (labels.date(at), labels.format_duration(125)) == ("2026年03月02日 09:05", "2 分钟 5 秒")
         assert labels.RUN["paused"] == ("已暂停", "warn")
-        assert marked("Task {task}", task="<b>") == "任务 &lt;b&gt;"
+        assert translate_markup("Task {task}", task="<b>") == "任务 &lt;b&gt;"
         assert _("no page says this {at all}") == "no page says this {at all}"
     assert labels.RUN["paused"] == ("Paused", "warn")
 

@@ -76,7 +76,7 @@ def test_no_example_is_alone_where_it_cannot_be(make_job):
         world, n, batch = dice.randint(1, 5), dice.randint(2, 70), dice.randint(2, 20)
         micro, steps = dice.choice([0, 2, 3, 7]), dice.choice([0, 0, 9])
         job = make_job(batch_size=batch, micro_batch=micro, steps=steps, epochs=1 if steps else 2)
-        schedules = [Schedule(job, n, r, in_company=True) for r in ranks(world)]
+        schedules = [Schedule(job, n, r, avoid_single_examples=True) for r in ranks(world)]
         seen = []
         taken = [*zip(*schedules, strict=True)]
         for together in taken:
@@ -88,14 +88,14 @@ def test_no_example_is_alone_where_it_cannot_be(make_job):
         assert schedules[0].steps == len(taken)
         if not steps:
             assert sorted(seen) == sorted([*range(n)] * 2)
-        rest = [*Schedule(job, n, ranks(world)[0], len(taken) // 2, in_company=True)]
+        rest = [*Schedule(job, n, ranks(world)[0], len(taken) // 2, avoid_single_examples=True)]
         assert len(rest) == len(taken) - len(taken) // 2
 
 
 @pytest.mark.parametrize(("n", "settings"), [(1, {}), (9, {"batch_size": 1}), (9, {"micro_batch": 1})])
 def test_one_example_by_itself_is_refused_with_words(n, settings, make_job):
     with pytest.raises(OperatorError, match="needs two examples at a time"):
-        Schedule(make_job(**settings), n, ranks(1)[0], in_company=True)
+        Schedule(make_job(**settings), n, ranks(1)[0], avoid_single_examples=True)
 
 
 def test_the_order_of_an_epoch_is_a_permutation_that_others_do_not_share(make_job):

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 
 from murmur.clients.engine.data.sampling import epoch_order
 from murmur.clients.engine.loop import run_job
-from murmur.clients.engine.loss.criterion import criterion_of, known
+from murmur.clients.engine.loss.criterion import criterion_of, recognize_torch_loss
 from murmur.clients.engine.loss.objective import Objective
 from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import initial_model, map_tensors, read_model
@@ -69,7 +69,7 @@ def apart(job: Job, expected: dict[str, torch.Tensor]) -> float:
 def test_one_process_trains_as_the_script(name, micro_batch, job):
     told, session = job(name, micro_batch=micro_batch), Session()
     run_job(load_task(f"{FILE}:{name}", {}), told, session=session)
-    assert session.objective.whole == (name in WHOLE)
+    assert session.objective.needs_whole_batch == (name in WHOLE)
     assert apart(told, script(name, told)) <= 2e-6
 
 
@@ -180,7 +180,7 @@ def test_a_count_may_be_any_number(job):
     ids=["class probabilities, reshaped", "one column", "ignored labels"],
 )
 def test_a_known_loss_is_divided_as_torch_does(criterion, target, count):
-    output, found = torch.randn(4, 3, 5), known(criterion)
+    output, found = torch.randn(4, 3, 5), recognize_torch_loss(criterion)
     assert found is not None and found.count(target) == count
     assert torch.allclose(found.total(output, target) / count, criterion(output, target))
 
@@ -196,7 +196,7 @@ def test_a_known_loss_is_divided_as_torch_does(criterion, target, count):
     ],
 )
 def test_other_criteria_are_not_known(criterion):
-    assert known(criterion) is None
+    assert recognize_torch_loss(criterion) is None
 
 
 @pytest.mark.filterwarnings("ignore:Using a target size")  # torch's warning, which is easily missed
@@ -226,5 +226,5 @@ def test_a_model_that_returns_losses_only_in_training_gets_advice():
 
 
 def test_class_weights_count_labels_that_are_bytes():
-    weighted = known(nn.CrossEntropyLoss(weight=torch.tensor([1.0, 5.0]), ignore_index=255))
+    weighted = recognize_torch_loss(nn.CrossEntropyLoss(weight=torch.tensor([1.0, 5.0]), ignore_index=255))
     assert weighted.count(torch.tensor([0, 1, 1, 255], dtype=torch.uint8)) == 11

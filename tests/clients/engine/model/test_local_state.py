@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from murmur.clients.engine.loop import run_job
-from murmur.clients.engine.model.local_state import LOCAL, load_model, read_own, write_own
+from murmur.clients.engine.model.local_state import LOCAL, load_model, read_local_state, write_local_state
 from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.session import Session
-from murmur.clients.engine.state import built, initial_model, map_tensors, parts_of, write_model
+from murmur.clients.engine.state import build_model, initial_model, map_tensors, roles_of, write_model
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.tensors import read_layout
 
@@ -57,12 +57,12 @@ def test_two_rounds_at_one_site_are_one_training_of_all_parts(task, make_job, tm
         with torch.no_grad():
             for name, delta in tensors(job.update).items():
                 module.get_parameter(name).add_(delta)
-        write_model(module, tmp_path / "version", parts_of(module, split.local))
+        write_model(module, tmp_path / "version", roles_of(module, split.local))
         job = replace(job, own=own)
     run_job(whole, replace(make_job(**settings | {"epochs": 3}), model=tmp_path / "all"))
     wanted = {n: t + initial.state_dict()[n] for n, t in tensors(job.update).items()}
     found = {n: t.detach() for n, t in module.state_dict().items()}
-    assert size({n: found[n] - built(split).state_dict()[n] for n in ("1.weight",)}) > 0.01
+    assert size({n: found[n] - build_model(split).state_dict()[n] for n in ("1.weight",)}) > 0.01
     assert apart(found, wanted) < 1e-6
     assert map_tensors(tmp_path / "version", read_layout(tmp_path / "version")).keys() == {"0.weight", "0.bias"}
 
@@ -123,27 +123,27 @@ def test_two_ranks_leave_the_same_parts_as_one(task, make_job, alone, in_ranks, 
 
 def test_tensors_of_other_prefixes_stay_in_the_file(task, make_job, tmp_path):
     personal, job = task("Personal"), make_job("Personal", **HARD)
-    write_own(job, "control/", {"head.weight": torch.ones(2)})
+    write_local_state(job, "control/", {"head.weight": torch.ones(2)})
     job = replace(job, own=kept(job, tmp_path))
     run_job(personal, job)
     found = tensors(job.own_after)
     assert {*found} == HEAD | {"control/head.weight"} and found["control/head.weight"].tolist() == [1, 1]
-    write_own(job, "control/", {"bias": torch.zeros(1)})  # written by another part of the same job
+    write_local_state(job, "control/", {"bias": torch.zeros(1)})  # written by another part of the same job
     assert {*tensors(job.own_after)} == HEAD | {"control/bias"}
-    assert {*read_own(job.own_after, LOCAL)} == {n.removeprefix(LOCAL) for n in HEAD}
+    assert {*read_local_state(job.own_after, LOCAL)} == {n.removeprefix(LOCAL) for n in HEAD}
 
 
 def test_state_of_another_model_or_damaged_state_is_reported(task, make_job, tmp_path):
     personal, job = task("Personal"), make_job("Personal", **HARD)
     for name, tensor in (("head.weight", torch.zeros(2)), ("tail", torch.zeros(2))):
-        write_own(replace(job, own=None), LOCAL, {name: tensor})
+        write_local_state(replace(job, own=None), LOCAL, {name: tensor})
         with pytest.raises(OperatorError, match=f"do not match the task: .*stored: {name}; the task's: head.weight, "):
             run_job(personal, replace(job, own=kept(job, tmp_path)))
     (tmp_path / "before").write_bytes(b"damaged")
     with pytest.raises(OperatorError, match="the site's stored parts of the model cannot be read"):
         run_job(personal, replace(job, own=tmp_path / "before"))
     with pytest.raises(OperatorError, match="NaN or infinity"):
-        write_own(job, LOCAL, {"head.weight": torch.tensor([float("nan")])})
+        write_local_state(job, LOCAL, {"head.weight": torch.tensor([float("nan")])})
 
 
 @pytest.mark.parametrize(
@@ -166,15 +166,15 @@ def test_a_tensor_that_is_tied_to_a_local_one_does_not_leave(task):
     model = torch.nn.ModuleDict({"embed": torch.nn.Embedding(5, 3), "head": torch.nn.Linear(3, 5, bias=False)})
     model["head"].weight = model["embed"].weight
     with pytest.raises(OperatorError, match=r"'head\.weight' of the model stays at the site, and 'embed\.weight'"):
-        parts_of(model, ("head.*",))
-    assert parts_of(model, ("*",)).local == ("embed.weight",)
+        roles_of(model, ("head.*",))
+    assert roles_of(model, ("*",)).local == ("embed.weight",)
     assert local_of(task()) == ()
 
 
 def test_the_proximal_pull_leaves_local_parts_alone(task, make_job, tmp_path):
     # A proximal term of 1 / lr resets federated parameters to the version at every step; the head is excluded.
     personal, job = task("TwoHeads"), make_job("TwoHeads", **HARD)
-    start = {LOCAL + n: t for n, t in built(personal).state_dict().items() if n.startswith("heads")}
+    start = {LOCAL + n: t for n, t in build_model(personal).state_dict().items() if n.startswith("heads")}
     moved = []
     for mu in (0.0, 9.9):
         run_job(personal, replace(job, mu=mu))

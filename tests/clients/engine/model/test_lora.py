@@ -15,7 +15,7 @@ from murmur import load_base, lora, merge_lora
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.model.lora import LoRALinear
 from murmur.clients.engine.session import Session
-from murmur.clients.engine.state import initial_model, layout_of, parts_of
+from murmur.clients.engine.state import initial_model, layout_of, roles_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.tensors import read_layout
@@ -137,7 +137,7 @@ def test_a_base_is_mapped_and_not_copied(tmp_path):
         model = nn.Sequential(nn.Linear(2048, 2048))
     model.append(nn.Linear(2048, 2))
     lora(load_base(model, tmp_path / "base"), train=("1.*",))
-    parts_of(model)  # reads every page
+    roles_of(model)  # reads every page
     assert anonymous() - before < 4096
     assert [n for n, p in model.named_parameters() if p.requires_grad and "down" not in n] == [
         "0.up.weight",
@@ -170,7 +170,7 @@ def test_tied_weights_of_a_base_are_in_its_file_once(tmp_path):
     save_file({"embed.weight": torch.ones(5, 3)}, tmp_path / "base")
     load_base(model, tmp_path / "base")
     assert torch.equal(model["head"].weight, torch.ones(5, 3)) and not model["head"].weight.requires_grad
-    assert parts_of(model).frozen == ("embed.weight",)
+    assert roles_of(model).frozen == ("embed.weight",)
 
 
 # Training
@@ -187,7 +187,7 @@ def test_only_what_trains_is_sent_and_the_base_is_the_same_afterwards(freeze_a, 
     by_hand = 2 * (16 + 16) + 16 * 3 + 3 + (0 if freeze_a else 2 * (8 + 16))
     assert sent.nbytes == 4 * trained == 4 * by_hand
     assert job.update.stat().st_size == sent.file_bytes
-    assert parts_of(session.module).base == read_layout(job.model).base
+    assert roles_of(session.module).base == read_layout(job.model).base
 
 
 def test_the_mean_of_up_is_the_mean_of_the_products_only_where_down_is_frozen():

@@ -14,7 +14,7 @@ from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.model.local_state import load_model
 from murmur.clients.engine.model.tensor_roles import digest
 from murmur.clients.engine.session import Session
-from murmur.clients.engine.state import built, initial_model, layout_of, parts_of, read_model, write_model
+from murmur.clients.engine.state import build_model, initial_model, layout_of, read_model, roles_of, write_model
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.tensors import read_layout
@@ -25,7 +25,7 @@ from ..interrupting import ALWAYS, ONE, files, interrupted, resumed
 
 
 def names(module, **how):
-    return {t.name for t in layout_of(module, parts_of(module, **how)).tensors}
+    return {t.name for t in layout_of(module, roles_of(module, **how)).tensors}
 
 
 def same(one, other):
@@ -33,7 +33,7 @@ def same(one, other):
 
 
 def test_parameters_that_train_travel_with_the_buffers_of_modules_that_train(task):
-    parts = parts_of(task("Frozen").model())
+    parts = roles_of(task("Frozen").model())
     trained = {"1.0.weight", "1.0.bias", "1.1.weight", "1.1.bias", "1.3.weight", "1.3.bias"}
     statistics = {"1.1.running_mean", "1.1.running_var", "1.1.num_batches_tracked"}
     assert {*parts.travels} == trained | statistics and parts.buffers == statistics
@@ -47,7 +47,7 @@ def test_a_buffer_of_a_module_without_parameters_goes_with_the_module_around_it(
 
     model = nn.Sequential(block(), block(), nn.BatchNorm1d(2, affine=False))
     everything = {*model.state_dict()}
-    assert names(model) == everything and parts_of(model).base == ""  # nothing frozen: as it always was
+    assert names(model) == everything and roles_of(model).base == ""  # nothing frozen: as it always was
     model[0].requires_grad_(False)
     # all but the last one train the model
     assert everything - names(model) == {n for n in everything if n.startswith("0.")}
@@ -67,7 +67,7 @@ def test_the_digest_is_of_names_dtypes_shapes_and_bits():
 
 def test_a_version_names_the_base_and_has_nothing_of_it(task, tmp_path):
     layout = initial_model(task("Frozen"), 7, tmp_path / "m")
-    assert layout.base == parts_of(task("Frozen").model()).base != ""
+    assert layout.base == roles_of(task("Frozen").model()).base != ""
     assert read_layout(tmp_path / "m") == layout and layout.base.encode() in (tmp_path / "m").read_bytes()[:200]
     assert not any(t.name.startswith("0.") for t in layout.tensors)
     assert layout.update().base == "" and layout.digest() != replace(layout, base="").digest()
@@ -75,8 +75,8 @@ def test_a_version_names_the_base_and_has_nothing_of_it(task, tmp_path):
 
 def test_another_base_is_refused_with_both_digests_and_nothing_is_loaded(task, tmp_path):
     ours = initial_model(task("Frozen", base=1), 7, tmp_path / "m")
-    module = built(task("Frozen", base=2))
-    theirs, before = parts_of(module).base, {n: t.clone() for n, t in module.state_dict().items()}
+    module = build_model(task("Frozen", base=2))
+    theirs, before = roles_of(module).base, {n: t.clone() for n, t in module.state_dict().items()}
     with pytest.raises(OperatorError, match=f"base has the SHA-256 {ours.base}, this site's {theirs}: every site"):
         read_model(module, tmp_path / "m")
     assert same(before, module.state_dict())
@@ -110,8 +110,8 @@ def test_a_model_of_which_nothing_travels_cannot_start_a_run(task, tmp_path):
 
 
 def test_a_version_of_an_older_release_keeps_its_frozen_tensors(task, make_job, tmp_path):
-    job, module = make_job("Frozen", **HARD), built(task("Frozen", base=2))
-    whole = parts_of(module)
+    job, module = make_job("Frozen", **HARD), build_model(task("Frozen", base=2))
+    whole = roles_of(module)
     write_model(module, tmp_path / "old", replace(whole, travels=whole.travels + whole.frozen, base=""))
     assert {t.name for t in read_layout(tmp_path / "old").tensors} == {*module.state_dict()}
     job = replace(job, model=tmp_path / "old")
@@ -124,13 +124,13 @@ def test_a_version_of_an_older_release_keeps_its_frozen_tensors(task, make_job, 
 def test_a_frozen_part_is_bit_identical_after_training_and_normalizes_as_it_was_made(task, make_job):
     job, session, frozen = make_job("Frozen", **HARD), Session(), task("Frozen")
     run_job(frozen, job, session=session)
-    fresh, trained = built(frozen).state_dict(), session.module.state_dict()
+    fresh, trained = build_model(frozen).state_dict(), session.module.state_dict()
     assert same({n: t for n, t in fresh.items() if n[0] == "0"}, {n: t for n, t in trained.items() if n[0] == "0"})
     assert not session.module[0][1].training and session.module[1][1].training
     # For comparison, compute the frozen part once in evaluation mode, and train only the head on its output.
     inputs, target = frozen.data("train").tensors
     with torch.no_grad():
-        features = built(frozen).eval()[0](inputs)
+        features = build_model(frozen).eval()[0](inputs)
     alone = task("Frozen")
     alone.model = lambda: load_model(frozen, job.model).train()[1]
     head = replace(job, model=job.model.with_name("head"))

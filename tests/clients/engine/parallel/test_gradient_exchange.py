@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from murmur.clients.engine.data.sampling import epoch_order
-from murmur.clients.engine.parallel.gradient_exchange import Gossip, exchange
+from murmur.clients.engine.parallel.gradient_exchange import Gossip, make_exchange
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.state import read_model
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
@@ -299,7 +299,7 @@ def test_training_is_bit_identical_after_a_killed_rank(reduce, settings, make_jo
 def test_what_does_not_go_together_is_refused_with_words(settings, words, make_job):
     two = Ranks(rank=0, world=2, device=torch.device("cpu"))
     with pytest.raises(OperatorError, match=words):
-        exchange(make_job(**settings), two, [nn.Parameter(torch.zeros(2, 2))])
+        make_exchange(make_job(**settings), two, [nn.Parameter(torch.zeros(2, 2))])
 
 
 def test_one_process_exchanges_nothing(alone):

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from murmur.clients.engine.loop import run_job
-from murmur.clients.engine.parallel.rebalancing import Stopwatch, better, layer_costs
+from murmur.clients.engine.parallel.rebalancing import Stopwatch, find_better_cuts, layer_costs
 from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.task import load_task
@@ -33,7 +33,7 @@ LOPSIDED = f"{(Path(__file__).parents[1] / 'plan_tasks.py')}:Lopsided"
     ],
 )
 def test_layers_move_where_a_stage_is_much_too_long_and_another_cut_is_better(costs, cuts, found):
-    assert better(costs, cuts) == found
+    assert find_better_cuts(costs, cuts) == found
 
 
 def test_a_layers_cost_is_its_share_of_the_stages_forward_pass():

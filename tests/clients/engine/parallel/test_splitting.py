@@ -9,13 +9,13 @@ import torch
 from torch import nn
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 
-from murmur.clients.engine.data.batches import Alike
-from murmur.clients.engine.model.meta_model import unfilled
+from murmur.clients.engine.data.batches import EqualSplit
+from murmur.clients.engine.model.meta_model import build_without_weights
 from murmur.clients.engine.parallel.mesh import Mesh
 from murmur.clients.engine.parallel.placement import piece
 from murmur.clients.engine.parallel.ranks import Ranks
-from murmur.clients.engine.parallel.splitting import balanced, blocks, rows, stages, tensor_plan
-from murmur.clients.engine.state import built, layout_of
+from murmur.clients.engine.parallel.splitting import balanced_cuts, blocks, rows, stages, tensor_plan
+from murmur.clients.engine.state import build_model, layout_of
 from murmur.clients.task import load_task
 from murmur.protocol.recipe_training import Parallel
 
@@ -37,7 +37,7 @@ def test_a_chain_is_cut_where_the_costliest_part_is_cheapest():
     for _ in range(50):
         costs = [draw.choice([0.0, 1.0, 2.0, 5.0]) for _ in range(draw.randint(3, 8))]
         count = draw.randint(1, len(costs))
-        cuts = balanced(costs, count)
+        cuts = balanced_cuts(costs, count)
         assert cuts[0] == 0 and cuts[-1] == len(costs) and all(a < b for a, b in itertools.pairwise(cuts))
 
         def worst(cuts, costs=costs):
@@ -78,9 +78,11 @@ def test_parts_are_those_of_torch_chunk(size, count):
 def test_every_example_counts_once_and_every_rank_has_equally_many_pieces(world, size, pipeline):
     for length in (16, 15, 2, 1):
         batch = torch.randperm(100)[:length]
-        parts = [Alike(pipeline, size).cut(batch, rank, world, 16) for rank in range(world)]
+        parts = [EqualSplit(pipeline, size).cut(batch, rank, world, 16) for rank in range(world)]
         assert len({len(part.pieces) for part in parts}) == 1
-        counted = [int(i) for part in parts for p, real in zip(part.pieces, part.real, strict=True) for i in p[:real]]
+        counted = [
+            int(i) for part in parts for p, real in zip(part.pieces, part.real_examples, strict=True) for i in p[:real]
+        ]
         assert sorted(counted) == sorted(batch.tolist())
         assert all(len(p) for part in parts for p in part.pieces)
         if pipeline > 1:
@@ -92,18 +94,18 @@ def test_every_example_counts_once_and_every_rank_has_equally_many_pieces(world,
 
 def test_an_unfilled_model_has_the_layout_buffers_and_ties_of_the_full_one():
     task = load_task(f"{TASKS}:Tokens", {})
-    empty = unfilled(task)
+    empty = build_without_weights(task)
     assert all(p.is_meta for p in empty.parameters())
     assert empty.head.weight is empty.embed.weight
-    assert layout_of(empty) == layout_of(built(task))
+    assert layout_of(empty) == layout_of(build_model(task))
     deep = load_task(f"{TASKS}:Deep", {})
-    assert torch.equal(unfilled(deep)[3].table, built(deep)[3].table)
+    assert torch.equal(build_without_weights(deep)[3].table, build_model(deep)[3].table)
 
 
 def test_a_drawn_buffer_that_does_not_travel_is_drawn_as_everywhere():
     noise = made(_noise)
-    assert torch.equal(unfilled(noise).drawn, built(noise).drawn)
-    assert unfilled(noise).weight.is_meta
+    assert torch.equal(build_without_weights(noise).drawn, build_model(noise).drawn)
+    assert build_without_weights(noise).weight.is_meta
 
 
 def _noise() -> nn.Module:
@@ -119,8 +121,8 @@ def test_a_model_that_looks_at_its_weights_is_built_in_full():
         layer.scale = float(layer.weight.abs().max())
         return layer
 
-    model = unfilled(made(looks))
-    assert model.scale == built(made(looks)).scale > 0 and model.weight.is_meta
+    model = build_without_weights(made(looks))
+    assert model.scale == build_model(made(looks)).scale > 0 and model.weight.is_meta
 
 
 def test_pairs_of_linear_layers_are_cut_together_and_others_alone():
@@ -140,7 +142,7 @@ def test_pairs_of_linear_layers_are_cut_together_and_others_alone():
 
 
 def test_blocks_are_the_layers_of_the_longest_list():
-    model = built(load_task(f"{TASKS}:Deep", {}))
+    model = build_model(load_task(f"{TASKS}:Deep", {}))
     found = blocks(made(lambda: model), model)
     assert found == [model[0], model[1], model[2], model[4], model[5]]  # all layers with weights
 
@@ -154,9 +156,11 @@ def test_rows_are_taken_in_every_tensor():
 def test_a_mesh_counts_each_rank_once_and_its_seats_are_the_data():
     plan = Parallel(shard=2, tensor=2, pipeline=2)
     meshes = [Mesh.of(plan, Ranks(rank=r, world=16, device=torch.device("cpu"))) for r in range(16)]
-    places = {tuple(m.at(axis) for axis in ("pipeline", "data", "shard", "tensor")) for m in meshes}
+    places = {tuple(m.position(axis) for axis in ("pipeline", "data", "shard", "tensor")) for m in meshes}
     assert len(places) == 16 and meshes[0].size("data") == 2
-    assert [m.rank_at(*(m.at(a) for a in ("pipeline", "data", "shard", "tensor"))) for m in meshes] == [*range(16)]
-    assert {m.replica for m in meshes} == {0, 1, 2, 3} and sum(m.speaks for m in meshes) == 4
+    assert [m.rank_at(*(m.position(a) for a in ("pipeline", "data", "shard", "tensor"))) for m in meshes] == [
+        *range(16)
+    ]
+    assert {m.replica for m in meshes} == {0, 1, 2, 3} and sum(m.reports_totals for m in meshes) == 4
     assert not Mesh.of(plan, Ranks.alone("cpu")).splits_model
     assert not Mesh.of(Parallel(data=2), Ranks(rank=1, world=2, device=torch.device("cpu"))).splits_model

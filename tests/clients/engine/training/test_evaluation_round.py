@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from murmur import Tensors
-from murmur.aggregation.algorithm.declared import declared
+from murmur.aggregation.algorithm.declared import declaration_of
 from murmur.aggregation.algorithm.files import Version, write_tensors
 from murmur.clients.engine.first_model import initial_model
 from murmur.clients.engine.loop import run_job
@@ -54,7 +54,7 @@ def job_for(task: Line, folder: Path, sha256: str = "") -> Job:
     return Job(
         id="1", kind="train", model=folder / "version", update=folder / "update", train=Train(), mu=0, metrics=(),
         seed=0, round=1, client="a", code=algorithm, disclosure={"shares": False, "min_people": 5, "min_clients": 3},
-        custom=declared(algorithm, Version(model=first), name=EVALUATION, sha256="0" * 64),
+        custom=declaration_of(algorithm, Version(model=first), name=EVALUATION, sha256="0" * 64),
     )  # fmt: skip
 
 

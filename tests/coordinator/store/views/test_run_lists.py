@@ -71,7 +71,7 @@ def test_paused_and_ended_runs_are_found_by_state(listed: World):
 
 
 def test_a_list_of_all_runs_is_read_in_pieces(listed: World, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("murmur.coordinator.store.views.run_lists.MOST", 2)
+    monkeypatch.setattr("murmur.coordinator.store.views.run_lists.MAX_RUNS", 2)
     assert "".join(r.id[3:] for r in listed.store.runs.all()) == "6543210"
 
 

@@ -18,7 +18,7 @@ from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import load_settings
 from murmur.clients.site.record import Record
 from murmur.commands.client import consent, site
-from murmur.commands.client.site import running
+from murmur.commands.client.site import agent_pid
 from murmur.protocol.messages import Progress
 
 from ....clients.scripted import A
@@ -43,12 +43,12 @@ def test_the_policy_is_shown_whole_with_what_was_set_here(client: Path):
 
 
 def test_the_agent_of_a_folder_is_found_by_its_lock(client: Path):
-    assert running(client) is None
+    assert agent_pid(client) is None
     with (client / "agent.lock").open("w") as lock:
-        assert running(client) is None
+        assert agent_pid(client) is None
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert running(client) == os.getpid()
-    assert running(client) is None
+        assert agent_pid(client) == os.getpid()
+    assert agent_pid(client) is None
 
 
 def test_the_status_says_what_is_missing_and_what_to_do(client: Path):
@@ -68,8 +68,8 @@ def test_a_status_is_exit_code_one_unless_the_client_takes_part(
         pending = yellow("coordinator", "it has not approved this client yet", "wait")
         report.add(pending if missing == "coordinator" else green("coordinator", "it answers"))
 
-    monkeypatch.setattr(site, "reach", reached)
-    monkeypatch.setattr(site, "running", lambda _: None if missing == "agent" else 1)
+    monkeypatch.setattr(site, "check_connection", reached)
+    monkeypatch.setattr(site, "agent_pid", lambda _: None if missing == "agent" else 1)
     if missing == "stopped":
         murmur("client", "stop", "--dir", client)
     assert murmur("client", "status", "--dir", client).code == (1 if missing else 0)
@@ -136,7 +136,7 @@ def test_approve_waits_for_the_request_for_more_rounds(client: Path, monkeypatch
     record.request(A.model_copy(update={"rounds": 10}))
     assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
     assert "no new request has arrived" in murmur("client", "approve", "r", "--dir", client).out
-    monkeypatch.setattr(site, "running", lambda _: 4711)
+    monkeypatch.setattr(site, "agent_pid", lambda _: 4711)
     monkeypatch.setattr(consent, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: record.request(more)))
     assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
     assert record.request(more) == "approved"
@@ -159,9 +159,9 @@ def test_the_status_shows_current_work_and_transfers_nothing(client: Path, monke
     settings.workdir.mkdir()
     work = WorkStore(settings.workdir, resume=True).open(A, "digest")
     work.note_progress(A, Progress(phase="uploading", bytes=10_000_000))
-    monkeypatch.setattr(site, "running", lambda directory: 4711)
+    monkeypatch.setattr(site, "agent_pid", lambda directory: 4711)
     asked = dict[str, object]()
-    monkeypatch.setattr(site, "reach", lambda settings, report, **how: asked.update(how))
+    monkeypatch.setattr(site, "check_connection", lambda settings, report, **how: asked.update(how))
     shown = " ".join(murmur("client", "status", "--dir", client).out.split())
     assert f"run {A.run}, round {A.round}: uploading, 10.0 MB" in shown
     assert asked == {"bandwidth": False}

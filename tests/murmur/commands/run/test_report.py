@@ -150,7 +150,7 @@ def test_pauses_and_waiting_are_printed():
     ],
 )
 def test_a_state_is_printed_with_its_reason(state: str, reason: str, said: str):
-    assert watching.standing(view(state, reason=reason)) == said
+    assert watching.describe_run_state(view(state, reason=reason)) == said
 
 
 def test_a_version_is_shown_with_who_is_in_it_and_who_is_missing(capsys: pytest.CaptureFixture[str]):
@@ -216,7 +216,7 @@ def test_a_simulated_run_shows_its_simulated_time_and_how_to_resume_it(capsys: p
     assert f"r  fedavg, masked, simulated, round 1 of 2, {why}" in said
     assert "simulated: 3 virtual clients, vectorized" in said
     assert "1 min 30 s of simulated time, 3.0 kB to the clients, 1.0 kB from them" in said
-    row = runs._of_world(done)  # pyright: ignore[reportPrivateUsage]: the table itself breaks where a terminal is narrow
+    row = runs._simulated_round_cells(done)  # pyright: ignore[reportPrivateUsage]: the table itself breaks where a terminal is narrow
     assert row == ("1 min 30 s", "1 min 30 s", 1, 1)
 
 
@@ -246,7 +246,7 @@ def test_the_final_evaluation_shows_no_remaining_time_and_no_training():
 
 
 def test_the_board_that_stays_shows_how_the_run_ended(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(watching, "EVERY_S", 60)  # no other request between the last event and the end
+    monkeypatch.setattr(watching, "REFRESH_INTERVAL_S", 60)  # no other request between the last event and the end
     coordinator = Scripted(*STORY)
     monkeypatch.setattr(coordinator, "run", lambda _, **options: detail_of(state="finished", round=4))
     screen = Console(file=io.StringIO(), width=100, highlight=False, force_terminal=True)

@@ -218,9 +218,9 @@ def test_other_trainings_are_torchs(training: str, trained: list[int]) -> None:
 
 def test_without_numba_it_is_done_by_torch(monkeypatch: pytest.MonkeyPatch, trained: list[int]) -> None:
     monkeypatch.setattr(compiled, "find_spec", lambda name: None)
-    compiled.usable.cache_clear()
+    compiled.can_use_kernels.cache_clear()
     try:
         simulate(clients("two"), recipe(), backend="vectorized")
         assert not trained
     finally:
-        compiled.usable.cache_clear()
+        compiled.can_use_kernels.cache_clear()

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from murmur.simulation.backends.base import Unsuited
-from murmur.simulation.backends.batched.loss_check import compare
+from murmur.simulation.backends.batched.loss_check import check_joint_loss
 
 RANGES = [slice(0, 3), slice(3, 6), slice(6, 8)]  # the last client's batch is short, so row 8 does not count
 
@@ -28,9 +28,9 @@ def test_a_client_whose_rows_move_otherwise_is_named() -> None:
     joint = loss(leaf[:8], target[:8])
     gradient = torch.autograd.grad(joint, leaf)[0]
     members: list[Any] = [SimpleNamespace(name=f"client-{k}", objective=SimpleNamespace(loss=loss)) for k in range(3)]
-    compare(members, output, target, RANGES, joint, gradient)
+    check_joint_loss(members, output, target, RANGES, joint, gradient)
     with pytest.raises(Unsuited, match="not the sum of the clients'"):
-        compare(members, output, target, RANGES, joint * 1.01, gradient)
+        check_joint_loss(members, output, target, RANGES, joint * 1.01, gradient)
     gradient[4, 0] += 1e-3  # a row of client-1
     with pytest.raises(Unsuited, match="client-1 is not the cohort's"):
-        compare(members, output, target, RANGES, joint, gradient)
+        check_joint_loss(members, output, target, RANGES, joint, gradient)

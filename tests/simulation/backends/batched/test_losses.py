@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from murmur.simulation.backends.batched.losses import cross_entropy, is_cross_entropy, suits
+from murmur.simulation.backends.batched.losses import cross_entropy, is_cross_entropy, supports_fast_cross_entropy
 
 
 def rows() -> tuple[Tensor, Tensor]:
@@ -69,5 +69,5 @@ def test_other_losses_are_not_taken_for_it(case: str) -> None:
     ],
 )
 def test_other_rows_are_torchs(output: Tensor, target: Tensor) -> None:
-    assert not suits(output, target)
-    assert suits(*rows())
+    assert not supports_fast_cross_entropy(output, target)
+    assert supports_fast_cross_entropy(*rows())

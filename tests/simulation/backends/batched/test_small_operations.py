@@ -10,7 +10,7 @@ from alike import Classes, recipe
 from torch import Tensor, nn
 
 from murmur.simulation import simulate
-from murmur.simulation.backends.batched.small_operations import little
+from murmur.simulation.backends.batched.small_operations import has_small_operations
 
 
 def image(*layers: nn.Module) -> Callable[[], tuple[nn.Module, Tensor]]:
@@ -33,7 +33,7 @@ def image(*layers: nn.Module) -> Callable[[], tuple[nn.Module, Tensor]]:
 def test_small_operations_are_detected_by_their_products(
     given: Callable[[], tuple[nn.Module, Tensor]], found: bool
 ) -> None:
-    assert little(*given()) == found
+    assert has_small_operations(*given()) == found
 
 
 @pytest.mark.parametrize(("width", "threads"), [(8, [2, 1, 1, 1, 1, 1]), (60_000, [2] * 6)])
