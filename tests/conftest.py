@@ -30,7 +30,7 @@ INTEGRATION = (  # paths below tests/, by their start
     "clients/engine/training/test_gradient_hooks.py::test_a_training_is_bit_identical_after_a_kill",
     "clients/engine/test_plans.py",
     "clients/trainer/",
-    "e2e/test_tls.py",
+    "e2e/",
     "faults/",
     "murmur/test_cli.py",
     "simulation/backends/test_processes.py",
@@ -38,16 +38,19 @@ INTEGRATION = (  # paths below tests/, by their start
     "test_wheel.py",
     "web/test_browser.py",
     # compilers
+    "algorithms/test_included.py",
     "clients/engine/model/test_compiled.py",
-    "simulation/backends/batched/test_dense.py",
-    "simulation/backends/batched/test_pooled.py",
-    # generated requests and crashes
+    "simulation/backends/batched/",
+    "simulation/backends/test_round_settings.py",
+    "simulation/test_zoo.py",
+    # generated tables, requests and crashes
     "coordinator/api/test_malformed.py",
     "coordinator/api/test_openapi.py",
     "coordinator/api/test_repeats.py",
     "coordinator/test_algorithm_crashes.py",
     "coordinator/test_crash",
     "coordinator/test_stateful.py",
+    "studies/test_disclosure.py::test_no_result_and_no_two_results",
 )
 
 
