@@ -464,7 +464,7 @@ def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, a
     }"""
     for path in ("/models/named/heart-disease", RUN, f"{RUN}/versions/3", "/settings", "/clients/va"):
         page.goto(address + path)
-        for ask in page.locator(".ask").all():
+        for ask in page.locator(".ask:visible").all():
             ask.locator("summary").click()
             assert ask.locator("form").evaluate(uncovered), (path, ask.inner_text())
             ask.locator("summary").click()
