@@ -52,14 +52,45 @@ INTEGRATION = (  # paths below tests/, by their start
     "coordinator/test_stateful.py",
     "studies/test_disclosure.py::test_no_result_and_no_two_results",
 )
+BEFORE_RELEASE = (  # paths whose slow tests don't fit into CI; docs/testing.md lists them
+    # downloads, containers or a cluster
+    "coordinator/sinks/",
+    "deploy/test_bundle.py",
+    "deploy/test_compose.py",
+    "deploy/test_images.py",
+    "simulation/backends/test_ray.py",
+    "simulation/data/test_huggingface.py",
+    # long searches for faults
+    "coordinator/api/test_openapi.py",
+    "coordinator/store/test_concurrent_writes.py",
+    "coordinator/test_algorithm_crashes.py",
+    "coordinator/test_crash",
+    "coordinator/test_month.py",
+    "coordinator/test_stateful.py",
+    "studies/test_disclosure.py",
+    # minutes of training or compiling
+    "clients/engine/model/test_compiled.py",
+    "clients/engine/test_plans.py",
+    "docs/test_custom_loops.py",
+    "docs/test_tutorials.py",
+    "examples/",
+    "simulation/backends/test_processes.py",
+    "test_benchmarks.py",
+)
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Mark the tests of `make test-integration`: those named above, and those with PostgreSQL or several ranks."""
+    """Add the markers `integration` and `release` by the lists above.
+
+    Tests with PostgreSQL or several ranks are integration tests too.
+    """
+    path = item.nodeid.removeprefix("tests/")
     given = item.callspec.params if hasattr(item, "callspec") else {}
     in_ranks = "in_ranks" in item.fixturenames or given.get("where") == "in_ranks"
-    if in_ranks or given.get("database") == "postgres" or item.nodeid.removeprefix("tests/").startswith(INTEGRATION):
+    if in_ranks or given.get("database") == "postgres" or path.startswith(INTEGRATION):
         item.add_marker("integration")
+    if item.get_closest_marker("slow") and path.startswith(BEFORE_RELEASE):
+        item.add_marker("release")
 
 
 def pytest_configure() -> None:
