@@ -238,7 +238,7 @@ class ServerSession:
         self._require_threshold(transcript.graph, transcript.clients_to_unmask, revealed, faulty=faulty)
         return self._reconstruct_masks(transcript, revealed), faults
 
-    def survivor_ids(self, survivors: str) -> tuple[str, ...]:
+    def listed(self, survivors: str) -> tuple[str, ...]:
         """Return U3, the clients in a list of survivors."""
         return bodies.load_survivors(survivors, self._cohort_size).clients
 

@@ -125,11 +125,13 @@ class Statistics(Analysis):
         known_K = torch.zeros(len(columns), dtype=torch.float64)
         moments_K = torch.zeros(len(columns), dtype=torch.float64)
         window_K2 = torch.zeros(len(columns), 2, dtype=torch.float64)
-        lacking: list[str] = []  # columns that have enough people, but would reveal the totals of a site without them
+        lacking: list[str] = []
 
         for index, (name, column) in enumerate(columns.items()):
             known = census.rows[f"known {name}"]
-            if f"known {name}" not in census.used:
+            if f"known {name}" not in census.used:  # disclosure control withholds the column
+                # If enough people at enough sites have a value, the cause is a site with few or no values in this
+                # column: the difference from other columns would reveal that site's totals.
                 if known.widespread:
                     lacking.append(name)
                 continue

@@ -82,7 +82,7 @@ def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]
     distinct_names = list(dict.fromkeys(table_names.values()))
     with open_blocks(path, distinct_names, mapping.format) as table:
         positions = {name: table.positions[table_name] for name, table_name in table_names.items()}
-        yield replace(table, places=positions)
+        yield replace(table, positions=positions)
 
 
 @contextmanager

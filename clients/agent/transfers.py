@@ -113,7 +113,10 @@ class Transfers(Channel):
     def _send_pieces(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> None:
         """Send a file from `offset` to its end, piece by piece. After an error, ask the coordinator where to resume.
 
+        Outages of the coordinator are waited out without limit.
+
         Raises:
+            Unavailable: The agent is stopping during an outage.
             PeerError: The coordinator answers, but many pieces in a row have not advanced its offset.
             TooLarge: The coordinator refuses the size, or a proxy refuses even the smallest pieces.
         """

@@ -28,7 +28,8 @@ class AttemptSummary:
         asked: The number of clients whose work ended in this attempt.
         heard: The number of clients whose updates count.
         lost: The number of clients that went offline or crashed.
-        late: The number of clients that were not waited for, or delivered after the deadline.
+        late: The number of clients that were not waited for, or delivered after the deadline. In a failed
+            attempt, it also includes those that delivered in time.
         partial: The number of updates that count, but are from only part of the work.
         staleness: The mean staleness of the updates that count.
         reason: Why the attempt failed; empty if it did not.

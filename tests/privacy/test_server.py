@@ -265,7 +265,7 @@ def test_the_coordinator_itself_stops_below_the_threshold(fleet):
     refuses("too_few", server.unmask, **args)
     rest = (round_.adverts, round_.shares, args["survivors"])
     refuses("too_few", server.check_reveal, "c00", round_.reveals["c00"], *rest)
-    assert server.survivor_ids(round_.told) == round_.context.cohort
+    assert server.listed(round_.told) == round_.context.cohort
 
 
 def test_a_restarted_coordinator_continues_from_the_stored_messages(fleet, block):

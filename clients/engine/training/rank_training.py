@@ -227,7 +227,7 @@ def _finish_training(job: Job, ranks: Ranks, stepper: Stepper, tally: Tally) -> 
 
     outcome = stepper.local.finish(stepper.steps_taken)
     optimizer_state = state_of(stepper.optimizer) if job.train.keep_optimizer else {}
-    outcome = replace(outcome, own={**outcome.local_state, **stepper.scale(), **optimizer_state})
+    outcome = replace(outcome, local_state={**outcome.local_state, **stepper.scale(), **optimizer_state})
     return Trained(steps=stepper.steps_taken, loss=(loss_sum, loss_count), outcome=outcome)
 
 

@@ -39,7 +39,8 @@ class GroupState:
         generators: Each client's random generator for dropout.
         rows_per_example: How often each layer applies its weights per example, such as once per token or pixel.
         uses: How often each linear layer was called with stacked weights. It is read after the trial step's one pass.
-        at_once: Whether to compute the convolutions of all clients at once, which is faster on GPUs and slower on CPUs.
+        convolve_at_once: Whether to compute the convolutions of all clients at once, which is faster on GPUs and
+            slower on CPUs.
     """
 
     active: int = 0
@@ -49,7 +50,7 @@ class GroupState:
     generators: tuple[torch.Generator, ...] = ()
     rows_per_example: dict[str, float] = field(default_factory=dict[str, float])
     uses: dict[str, int] = field(default_factory=dict[str, int])
-    at_once: bool = False
+    convolve_at_once: bool = False
 
     def set_step(self, step: GroupStep) -> None:
         self.active = step.active
@@ -92,7 +93,7 @@ def by_layers(module: nn.Module, state: GroupState) -> nn.Module:
             return stand_in
         parent, _, name = path.rpartition(".")
         setattr(batched.get_submodule(parent), name, stand_in)
-    return batched if state.at_once else _with_prefix(module, batched, state)
+    return batched if state.convolve_at_once else _with_prefix(module, batched, state)
 
 
 def _with_prefix(module: nn.Module, batched: nn.Module, state: GroupState) -> nn.Module:
@@ -281,7 +282,7 @@ class _Convolution(_StandIn):
         weight_A = self._stacked_parameter("weight")
         bias_A = self._stacked_parameter("bias")
         assert weight_A is not None
-        if not self._state.at_once:
+        if not self._state.convolve_at_once:
             # Convolve client by client.
             biases = [None] * active if bias_A is None else bias_A.unbind()
             per_client = zip(rows_AB.unbind(), weight_A.unbind(), biases, strict=True)

@@ -65,7 +65,7 @@ class BatchedModel:
         self._recipe = recipe
         self._buffers = buffers
         self._device = device
-        self._state = GroupState(at_once=replays(device))
+        self._state = GroupState(convolve_at_once=replays(device))  # faster only on GPUs, where steps are replayed
         self._parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         self._has_dropout = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
         self._locksteps: list[tuple[tuple[Any, ...], Lockstep]] = []  # each with the shape of its steps, newest first

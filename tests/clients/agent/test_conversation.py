@@ -201,7 +201,7 @@ def test_what_a_client_keeps_of_a_run_waits_at_its_site_for_the_next_round(doubl
     first, second, again = (job.own for job in party.trainers["beta"].jobs)
     assert first is None and second == again  # a repeated round starts from the same state
     assert second.name == "run1.1.safetensors" and second.read_text() == "1"
-    assert party.sites["beta"].own.before("run1", 3).read_text() == "12"
+    assert party.sites["beta"].local_state.before("run1", 3).read_text() == "12"
     assert party.trainers["alpha"].jobs[-1].own is None
 
 

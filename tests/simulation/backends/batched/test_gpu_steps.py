@@ -156,7 +156,7 @@ def test_what_cannot_be_replayed_is_done_each_time(kind: type[Classes], model: A
 )
 def test_convolutions_of_all_clients_at_once_give_what_each_gives_alone(convolution: nn.Module) -> None:
     """Tested separately, because a simulation would silently use torch's slower vmap instead."""
-    copies = GroupState(at_once=True, active=3, sizes=(2,))
+    copies = GroupState(convolve_at_once=True, active=3, sizes=(2,))
     copies.values = {
         name: torch.randn(3, *p.shape, dtype=torch.float64).requires_grad_()
         for name, p in convolution.named_parameters()
