@@ -90,7 +90,7 @@ def _keywords(name: str, options: Mapping[str, float | bool], defaults: Mapping[
             keywords[parameter] = _convert_option(name, option, value, defaults[parameter])
         else:
             values = list(keywords.get(parameter, defaults[parameter]))
-            values[position] = _convert_option(name, option, value, 0.0)
+            values[position] = _convert_option(name, option, value, default=0.0)
             keywords[parameter] = tuple(values)
     return keywords
 

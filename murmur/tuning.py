@@ -101,7 +101,7 @@ def tune(
         backend,
         folder=Path(folder),
         metric=choose_setting("metric", metric, base_recipe.selects_by or "accuracy"),
-        trials=choose_setting("trials", trials, 0),
+        trials=choose_setting("trials", trials, default=0),
         seed=choose_setting("seed", seed, base_recipe.seed),
         pruner=choose_setting("pruner", pruner, "median"),
         budget=choose_setting("budget", budget, base_recipe.dp.budget),

@@ -229,7 +229,7 @@ class _Parser:
             operand = self.expression(_PREFIX_PRECEDENCE[token.kind], depth + 1)
             return Node(token.kind, parts=(operand,))
         if token.kind == "(":
-            inner = self.expression(0, depth + 1)
+            inner = self.expression(outer_precedence=0, depth=depth + 1)
             self.expect(")")
             return inner
         if token.kind == "[":
@@ -249,10 +249,10 @@ class _Parser:
                     raise self._mistake(closing)
                 self._take()
 
-            argument = self.expression(0, depth + 1)
+            argument = self.expression(outer_precedence=0, depth=depth + 1)
             if argument.kind == "name" and self._peek().kind == "=":
                 self._take()
-                argument = replace(self.expression(0, depth + 1), key=argument.value)
+                argument = replace(self.expression(outer_precedence=0, depth=depth + 1), key=argument.value)
             arguments.append(argument)
 
         self._take()

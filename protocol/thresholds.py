@@ -110,7 +110,7 @@ def exposure_bound(n: int, degree: int, threshold: int, corrupt: float) -> float
     """
     colluders = _share_as_count(n, corrupt)
     per_side = degree // 2
-    roster_size = min_remaining_clients(n, degree, threshold, 0)
+    roster_size = min_remaining_clients(n, degree, threshold, min_clients=0)
     if roster_size <= degree + 1:  # the roster is a complete graph
         return float(2 * threshold <= degree + 1 + colluders)
 

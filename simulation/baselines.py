@@ -201,9 +201,9 @@ def predictions(task: Task, recipe: Recipe, models: Sequence[Weights]) -> list[P
                 seed=recipe.seed,
                 round=1,
             )
-            with seeded(0, session.ranks.device):  # the same test examples for every model
+            with seeded(seed=0, device=session.ranks.device):  # the same test examples for every model
                 session.load(task, job)
-            with seeded(0, session.ranks.device):
+            with seeded(seed=0, device=session.ranks.device):
                 by_model.append(predict(session, job))
     return by_model
 
@@ -240,7 +240,7 @@ def _can_pool(tasks: Sequence[Task]) -> bool:
 
 def _read_split(task: Task, split: str) -> Any:
     """Return the task's data set for a split, or None if it has none."""
-    with task_imports(task), seeded(0, torch.device("cpu")):
+    with task_imports(task), seeded(seed=0, device=torch.device("cpu")):
         return read(task, split) if optional(task, "data") else None
 
 

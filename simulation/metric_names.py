@@ -34,10 +34,12 @@ def metric_names(task: Task) -> tuple[str, ...]:
     if optional(task, "work") or optional(task, "evaluate"):  # a custom loop can't be probed
         return ()
 
-    score_names = _probe_names(task, optional(task, "scores"), 256)  # scores such as the AUC need several classes
+    score_names = _probe_names(
+        task, optional(task, "scores"), examples=256
+    )  # scores such as the AUC need several classes
     if optional(task, "scores") and not score_names:
         log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
-    return (*_probe_names(task, optional(task, "metrics"), 1), *score_names)
+    return (*_probe_names(task, optional(task, "metrics"), examples=1), *score_names)
 
 
 def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tuple[str, ...]:
@@ -49,7 +51,7 @@ def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) 
     if measure is None:
         return ()
     try:
-        with task_imports(task), seeded(0, torch.device("cpu")), torch.no_grad():
+        with task_imports(task), seeded(seed=0, device=torch.device("cpu")), torch.no_grad():
             dataset = read(task, "test") or read(task, "train")
             if dataset is None or isinstance(dataset, Stream | Sets):
                 return ()

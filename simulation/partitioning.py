@@ -73,7 +73,7 @@ class Partition:
 
 def iid(examples: int, clients: int, *, seed: int = 0) -> Partition:
     """Shuffle the examples and divide them evenly: sizes differ by at most one."""
-    _check_sizes(examples, clients, 1)
+    _check_sizes(examples, clients, smallest=1)
     parts = np.array_split(np.random.default_rng(seed).permutation(examples), clients)
     return _make_partition(parts, f"iid, seed {seed}")
 
@@ -147,7 +147,7 @@ def shards(labels: Any, clients: int, per_client: int = 2, *, seed: int = 0) -> 
     labels = one_each(labels)
     if per_client < 1:
         raise OperatorError(f"per_client = {per_client}: each client needs a shard")
-    _check_sizes(len(labels), clients * per_client, 1)
+    _check_sizes(len(labels), clients * per_client, smallest=1)
 
     all_shards = np.array_split(np.argsort(labels, kind="stable"), clients * per_client)
     numbers_by_client = np.random.default_rng(seed).permutation(len(all_shards)).reshape(clients, per_client)
@@ -187,7 +187,7 @@ def by_feature(features: Any, clients: int, mix: float = 0.0, *, seed: int = 0) 
     values = np.asarray(features, np.float64)
     if not 0 <= mix <= 1:
         raise OperatorError(f"mix = {mix:g}: a part of the examples, between 0 and 1")
-    _check_sizes(len(values), clients, 1)
+    _check_sizes(len(values), clients, smallest=1)
     if not np.isfinite(values).all():
         raise OperatorError("the features hold NaN or infinity: examples can't be sorted by them")
 

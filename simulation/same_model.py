@@ -93,7 +93,7 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
 
 def _inspect_model(task: Task) -> tuple[Shapes, list[Any]]:
     """Create the task's model, if possible without allocating weights, and return its shapes and its attributes."""
-    with task_imports(task), seeded(0, torch.device("cpu")):
+    with task_imports(task), seeded(seed=0, device=torch.device("cpu")):
         try:
             with torch.device("meta"):
                 module: Any = task.model()

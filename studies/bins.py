@@ -52,7 +52,7 @@ def count_cells(borders: Array, positions: Array, weights: Array | None = None) 
     return torch.from_numpy(np.bincount(cell_of_position, weights, minlength=len(borders) - 1))
 
 
-BORDERS = cell_borders(1024, 16)  # the edges of a column's bins are chosen from these
+BORDERS = cell_borders(cells=1024, per_octave=16)  # the edges of a column's bins are chosen from these
 CELLS = len(BORDERS) - 1
 
 

@@ -197,8 +197,8 @@ class Design:
             x=torch.from_numpy(self.inputs(columns, rows)),
             y=torch.from_numpy(self.outcome.scaled_values(columns, rows)),
             offset=torch.from_numpy(self.offset(columns, rows)),
-            row_weight=values_or(1.0, self.row_weights),
-            time=values_or(0.0, self.formula.time),
+            row_weight=values_or(default=1.0, variable=self.row_weights),
+            time=values_or(default=0.0, variable=self.formula.time),
             entry=values_or(-np.inf, self.formula.entry),
             people=torch.from_numpy(people[complete_rows]),
         )

@@ -35,7 +35,7 @@ class Newton:
 
     Args:
         state: What the caller keeps between rounds; empty at first. It is updated in place with the last accepted
-            coefficients (`coefficients`), their `deviance` and `decrement`, and the step from them (`move`).
+            coefficients (`weights`), their `deviance` and `decrement`, and the step from them (`move`).
     """
 
     def __init__(self, state: dict[str, Tensor]) -> None:

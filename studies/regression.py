@@ -511,7 +511,7 @@ class Regression(Filtered):
         sums = performance.pooled_sums(evaluation.means, sample.y, shares).prefixed("performance/")
         if INFORMATION in model:
             coefficients = _coefficients_of_other_sites(model, evaluation.likelihood)
-            risks = self.design.family.likelihood(sample, coefficients, False).means
+            risks = self.design.family.likelihood(sample, coefficients, False).means  # False: no intercept per site
             sums |= performance.within_sums(risks, sample.y).prefixed("validation/")
         return sums
 

@@ -187,7 +187,7 @@ def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]
 
 
 def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
-    """Return sentences for a paper's methods about what is special in a regression; empty if nothing is.
+    """Return sentences for a paper's methods: the family's method, then what is special in this regression.
 
     Args:
         design: The regression's design.

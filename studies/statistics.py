@@ -35,7 +35,7 @@ from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_domin
 
 CELLS = 64
 BARS = 8
-BORDERS = cell_borders(CELLS, 1)  # of the coarse cells, in which the first sum finds the quartiles
+BORDERS = cell_borders(CELLS, per_octave=1)  # of the coarse cells, in which the first sum finds the quartiles
 PARTS = 1024  # into which the next sum divides such a cell
 QUARTILES = (0.25, 0.5, 0.75)
 OCTAVES = 24  # of distances from a site's median, from the whole range down

@@ -38,7 +38,7 @@ def xgboost_json(version: Mapping[str, Tensor]) -> str:
     names = [name for name in result.dictionary["columns"] if name != result.outcome]
     lists = {name: tensor.tolist() for name, tensor in version.items()}
     if result.kind == "trees":
-        roots = [_read_subtree(lists, tree, 0) for tree in range(len(lists["value"]))]
+        roots = [_read_subtree(lists, tree, node=0) for tree in range(len(lists["value"]))]
     else:
         bin_counts = count_bins(version["edges"])
         roots = [_curve_as_tree(lists, column, bin_count) for column, bin_count in enumerate(bin_counts)]
@@ -118,7 +118,7 @@ def _curve_as_tree(model: Mapping[str, Any], column: int, bin_count: int) -> _No
     if not model["used"][column]:
         return leaf(MISSING)
     # Every known value is below NEVER, so only missing values go right.
-    return _split(column, NEVER, subtree(0, bin_count), leaf(MISSING))
+    return _split(column, NEVER, subtree(start=0, stop=bin_count), leaf(MISSING))
 
 
 def _tree_fields(root: _Node, column_count: int) -> dict[str, Any]:

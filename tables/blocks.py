@@ -98,7 +98,7 @@ def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Gene
     if file_format and file_format.stream:
         with file_format.stream(path) as rows:
             header = next(rows)
-            blocks = _read_blocks(path, chain([header], rows), 0, header, has_row_names=False)
+            blocks = _read_blocks(path, chain([header], rows), header_index=0, header=header, has_row_names=False)
             yield Blocks(header=header, positions=column_positions(path, header, names), blocks=blocks)
     elif file_format or path.stat().st_size < SAMPLE_BYTES or stated_format.header is False:
         yield _read_at_once(path, names, stated_format)
@@ -120,7 +120,7 @@ def _open_large_text(path: Path, names: Sequence[str], stated_format: Format) ->
         header = list(sample_rows[header_index])
         while header and not header[-1].strip():
             header.pop()
-        check_shape(path.name, 0, len(header))
+        check_shape(path.name, rows=0, columns=len(header))
 
         # R begins each row with a name, for which the header has no cell.
         body = [row for row in sample_rows[header_index + 1 :] if not is_empty(row)]

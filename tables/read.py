@@ -106,7 +106,9 @@ def read_table(source: Path | str, names: Sequence[str] = (), told: Format = For
     """
     returned_names = () if whole else names
     if is_database(source):
-        return _make_table(Path("the query's result"), query_grid(str(source), told.query), 0, returned_names)
+        return _make_table(
+            Path("the query's result"), query_grid(str(source), told.query), header_index=0, names=returned_names
+        )
 
     path = Path(source)
     grids, format_name = _candidate_grids(path, names, told)
@@ -203,7 +205,7 @@ def _text_grids(path: Path, text: str, encoding: str, dialects: list[Dialect], n
     """
     samples = {dialect: top_rows(text, dialect) for dialect in dialects}
     first_row_widths = [len(rows[0]) for dialect, rows in samples.items() if rows and dialect.separator != " "]
-    check_shape(path.name, 0, max(first_row_widths, default=0))
+    check_shape(path.name, rows=0, columns=max(first_row_widths, default=0))
 
     if names:
         fitting = [dialect for dialect, rows in samples.items() if find_header_row(rows, names) is not None]
@@ -285,7 +287,7 @@ def _has_rows_below(grid: Grid, header_index: int) -> bool:
 
 
 def _most_regular_grid(grids: list[Grid]) -> Grid:
-    return min(grids, key=lambda grid: _irregularity(grid, None))
+    return min(grids, key=lambda grid: _irregularity(grid, header_index=None))
 
 
 def _irregularity(grid: Grid, header_index: int | None) -> tuple[int, int]:

@@ -225,7 +225,7 @@ def _read_numbers(
     """
     conversion = to_study_unit(name, column, source)
     needs_conversion = not conversion.is_identity
-    missing_numbers = {_parse_number(code, ".", "") for code in (*column.missing, *source.missing)} - {None}
+    missing_numbers = {_parse_number(code, ".", unit="") for code in (*column.missing, *source.missing)} - {None}
     must_be_whole = column.type == "whole"
     low, high = column.range or (-inf, inf)
 

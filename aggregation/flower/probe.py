@@ -149,7 +149,7 @@ def _check_client_config(strategy: Strategy, weights: Mapping[str, Array]) -> No
     The round's number is harmless, and so is a FedProx mu that equals the recipe's.
     """
     try:
-        config = begin(build(strategy), 1, weights)
+        config = begin(build(strategy), round=1, old=weights)
     except OperatorError:
         raise
     except Exception as error:
@@ -188,7 +188,7 @@ class _Trial:
         weights: dict[str, Array] = {}
         for spec in self._tensors.values():
             fan_in = spec.numel // spec.shape[0] if spec.numel and spec.shape else 1
-            values = self._random_normals(spec, round, 0) / np.float32(fan_in**0.5)
+            values = self._random_normals(spec, round, client=0) / np.float32(fan_in**0.5)
             if spec.name in self._buffers:
                 values = np.abs(values)
             weights[spec.name] = np.asarray(values, self._dtypes[spec.name])

@@ -39,7 +39,7 @@ def write_state(path: Path, instance: FlowerStrategy, strategy: Strategy) -> boo
     No file is written if there is no difference. Raises OperatorError for an attribute that can't be stored.
     """
     arrays: dict[str, Array] = {}
-    changes = _changed_attributes(build(strategy), instance, arrays, "")
+    changes = _changed_attributes(build(strategy), instance, arrays, prefix="")
     if not changes:
         return False
     arrays[VALUES] = np.frombuffer(json.dumps([_identity(strategy), changes]).encode(), np.uint8)

@@ -82,7 +82,7 @@ def flower_step(
 
     # The default strategy just adds an update to the version, and rounds the result to the version's dtypes.
     deltas = {spec.name: _tensor_delta(new, old[spec.name], spec, strategy.flower) for spec in specs}
-    server_step(version, layout, {**mean, **deltas}, Strategy(), None, out_version, None)
+    server_step(version, layout, {**mean, **deltas}, Strategy(), state=None, out_version=out_version, out_state=None)
     return write_state(out_state, instance, strategy)
 
 

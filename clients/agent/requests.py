@@ -218,7 +218,7 @@ class Channel:
                     raise
 
                 lasted_s = self._monotonic() - began
-                longest_pause_s = backoff_s(backoff_level, 1.0)
+                longest_pause_s = backoff_s(backoff_level, draw=1.0)
                 if lasted_s > longest_pause_s or (mark is not None and mark() != progress_before):
                     backoff_level = 0
                 self.pause(backoff_level, error)

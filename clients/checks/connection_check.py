@@ -69,7 +69,7 @@ def _check_coordinator(link: Link, settings: Settings, report: Report, *, bandwi
     """Report whether the coordinator answers and accepts this client. If so, check the clock and the bandwidth."""
     try:
         link.bearer("POST", "/v1/transfer", Accepted, tries=2)  # fetches the token and opens the connection
-        round_trip_s = min(_download(link, 0, report) for _ in range(3))
+        round_trip_s = min(_download(link, size=0, report=report) for _ in range(3))
     except MurmurError as error:
         report.add(_explain_failure(error, settings))
         return

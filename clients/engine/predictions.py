@@ -73,7 +73,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
                 if task_predictions and _needs_logits(kind, logits, truth):
                     lowest = min(lowest, np.min(logits))
                     highest = max(highest, np.max(logits))
-            watch.after_batch(torch.zeros(()), 0, 0)
+            watch.after_batch(torch.zeros(()), count=0, examples=0)
 
     loss_takes_logits = loss and loss.function in _LOSSES_OF_LOGITS
     if 0 <= lowest < highest <= 1 and not loss_takes_logits:

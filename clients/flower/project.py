@@ -78,7 +78,7 @@ class ServerAppProbe:
         if self._message is None:
             candidates = (load_reference(name) for name in self.names if name)
             server = next((candidate for candidate in candidates if isinstance(candidate, ServerApp)), None)
-            run_config = {**config_for_app(Train(), 0.0, {}), ROUNDS: 1, **self._run_config}
+            run_config = {**config_for_app(Train(), mu=0.0, app_config={}), ROUNDS: 1, **self._run_config}
             self._message = first_message(server, run_config) if server else FirstMessage()
         return self._message
 

@@ -359,9 +359,7 @@ def said_of(message: SentMessage) -> str:
     content = message.said or {}
     parts = list[str]()
     if message.kind == "failure":
-        parts.append(
-            translate_reason(content["detail"]) or content["code"]
-        )  # `translate_reason` translates a stored reason
+        parts.append(translate_reason(content["detail"]) or content["code"])
 
     labelled = {key: content[key] for key in ("request", "name", "version") if key in content}
     if content.get("weight") is not None:

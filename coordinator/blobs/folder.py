@@ -44,7 +44,7 @@ class FolderBlobs:
         self._lock_path = root / "lock"
 
         root.parent.mkdir(parents=True, exist_ok=True)
-        with self._disk.reporting_full_disk(0, root.parent):
+        with self._disk.reporting_full_disk(size=0, folder=root.parent):
             for folder in (root, self._blobs_folder, self._uploads_folder):
                 self._disk.mkdir(folder)
             os.close(self._disk.open(self._lock_path, os.O_RDWR | os.O_CREAT))
@@ -70,7 +70,7 @@ class FolderBlobs:
     def keep(self, sha256: str) -> Path:
         path = self._blob_path(sha256)
         try:
-            with self._disk.reporting_full_disk(0, self.root), self._collection_lock(shared=True):
+            with self._disk.reporting_full_disk(size=0, folder=self.root), self._collection_lock(shared=True):
                 self._disk.touch(path)
                 self._sync_name(path)  # the process that named it may have died before syncing
         except FileNotFoundError:
@@ -137,7 +137,7 @@ class FolderBlobs:
             self.discard(part)
             return existing
 
-        with self._disk.reporting_full_disk(0, self.root), self._locked_upload(part) as file:
+        with self._disk.reporting_full_disk(size=0, folder=self.root), self._locked_upload(part) as file:
             if file is None:
                 if existing := self._keep_if_stored(sha256):  # another call has finished it meanwhile
                     return existing
@@ -159,7 +159,7 @@ class FolderBlobs:
     def new(self) -> Generator[Path]:
         path = self._uploads_folder / f"{UNFINISHED_PREFIX}{uuid.uuid4().hex}"
         try:
-            with self._disk.reporting_full_disk(0, self.root):
+            with self._disk.reporting_full_disk(size=0, folder=self.root):
                 yield path
         finally:
             self._disk.unlink(path)

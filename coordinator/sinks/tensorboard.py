@@ -64,7 +64,7 @@ class TensorboardSink:
 
         recipe = json.dumps(run.recipe.model_dump(mode="json"), indent=2)
         code_block = "\n".join(f"    {line}" for line in recipe.splitlines())  # in Markdown
-        self._add_summary(run.id, self._summary.text("recipe", code_block), 0, run.created_at)
+        self._add_summary(run.id, self._summary.text("recipe", code_block), step=0, at=run.created_at)
 
     def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None:
         for name, value in sorted(values.items()):

@@ -124,7 +124,7 @@ def _print_partition(division: Partition, labels: Any, statistics: dict[str, flo
             by_class = " ".join(map(str, class_counts[k].tolist()))
         client_name = division.names[k] if division.names else str(k)
         rows.append([client_name, str(size), by_class])
-    print_table("", ["client", "examples", "by class"], rows)
+    print_table(title="", columns=["client", "examples", "by class"], rows=rows)
     if len(division) > MAX_CLIENTS_IN_TABLE:
         out.print(f"and {len(division) - MAX_CLIENTS_IN_TABLE} more clients")
 

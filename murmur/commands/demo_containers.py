@@ -94,7 +94,7 @@ def train(client: Client, folder: Path) -> int:
 
     options = {"data": str(folder / HOSPITALS[0] / "patients.csv")}
     recipe = load_recipe(folder / "recipe.toml")
-    with prepare_first_model(f"{folder}/task.py:Heart", options, recipe, None) as (first_model, completed_recipe):
+    with prepare_first_model(f"{folder}/task.py:Heart", options, recipe, init=None) as (first_model, completed_recipe):
         run_id = client.start_run(completed_recipe, first_model)
         return watch(client, run_id, as_json=False)
 

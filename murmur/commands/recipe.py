@@ -105,7 +105,7 @@ def template(name: str, task: str) -> str:
     from murmur.protocol.system import toml
 
     required = {"name": toml.value(name), "task": toml.value(task)}
-    return "\n".join(_template_lines(Recipe, "", required)) + "\n"
+    return "\n".join(_template_lines(Recipe, table="", chosen=required)) + "\n"
 
 
 def _template_lines(model: type[BaseModel], table: str, chosen: dict[str, str]) -> Iterator[str]:

@@ -70,7 +70,7 @@ def show(
         [name, str(count["known"]), str(count["distinct"]), _format_first_values(known_cells[name])]
         for name, count in counts.items()
     ]
-    print_table("", ["column", "known", "distinct", "first values"], rows)
+    print_table(title="", columns=["column", "known", "distinct", "first values"], rows=rows)
 
 
 @table.command("map")

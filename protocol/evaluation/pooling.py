@@ -110,7 +110,7 @@ def measure(model: Predictions, against: Predictions | None = None, *, limit: in
     models = [model, against] if against else [model]
     scales = scales_of(locate(models), model.kind)
     cells = histograms(models, scales)
-    frame = Frame(scales, placements_of(cells, 0))
+    frame = Frame(scales, placements_of(cells, limit=0))
     scores = summarize(Predictions.none(model.kind, model.width), frame, cells, moments(models, frame), limit)
 
     tables = [np.array(masks).sum(-1).tolist() for masks in confusion(model)]

@@ -53,7 +53,7 @@ def parse(text: str | bytes) -> dict[str, Any]:
 
     try:
         values = tomllib.loads(text)
-        _check_depth(values, 0)
+        _check_depth(values, depth=0)
         return values
     except RecursionError:
         raise ValueError(f"lists or tables are nested more than {MAX_DEPTH} deep") from None
@@ -106,7 +106,7 @@ def flat(values: Mapping[str, Any], table: str = "") -> Iterator[tuple[str, Any]
 
 def document(values: Mapping[str, Any]) -> str:
     """Return a TOML document: first the plain values, then a table for each mapping, recursively."""
-    return "\n".join(_table_lines(values, "")).strip("\n") + "\n"
+    return "\n".join(_table_lines(values, table="")).strip("\n") + "\n"
 
 
 def _table_lines(values: Mapping[str, Any], table: str) -> list[str]:

@@ -34,9 +34,11 @@ def suppress_small_cells(scores: Scores, counts: Counts) -> Scores:
         return _is_safe(estimate, scores.kind, counts[model], hidden_MTCC[model])
 
     update: dict[str, Any] = {
-        "metrics": [estimate for estimate in scores.metrics if is_safe(estimate, 0)],
-        "against": [estimate for estimate in scores.against if is_safe(estimate, 1)],
-        "differences": [estimate for estimate in scores.differences if is_safe(estimate, 0) and is_safe(estimate, 1)],
+        "metrics": [estimate for estimate in scores.metrics if is_safe(estimate, model=0)],
+        "against": [estimate for estimate in scores.against if is_safe(estimate, model=1)],
+        "differences": [
+            estimate for estimate in scores.differences if is_safe(estimate, model=0) and is_safe(estimate, model=1)
+        ],
         "confusion": _published_matrix(counts[0, 0], hidden_MTCC[0, 0]) if table_count == 1 else [],
     }
     sites_by_outcome = counts.sites[0, 0].amax(1)

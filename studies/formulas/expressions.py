@@ -312,7 +312,7 @@ def _inner_variables(node: Node, operation: str, operands: Sequence[Variable]) -
         # Together with the number itself, these functions single out the rows beyond their bend. So the condition
         # that divides the rows at the bend counts as a step too.
         left = operands[0]
-        right = _constant("0", 0.0, Column()) if operation == "abs" else operands[1]
+        right = _constant("0", value=0.0, column=Column()) if operation == "abs" else operands[1]
         comparison = replace(node, source=f"{left.name} < {right.name}")
         inner.append(_derive(comparison, CONDITION, np.less, [left, right]))
     return tuple(inner)
@@ -472,7 +472,7 @@ def _cut(node: Node, variable: Variable, arguments: Mapping[str, Node]) -> Varia
         low, high = variable.column.range
     else:
         low, high = -math.inf, math.inf
-    finite_breaks = [point for point in rising_numbers(arguments["breaks"], 1) if math.isfinite(point)]
+    finite_breaks = [point for point in rising_numbers(arguments["breaks"], fewest=1) if math.isfinite(point)]
     if includes_upper_end:
         breaks = [point for point in finite_breaks if low <= point < high]
     else:

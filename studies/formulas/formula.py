@@ -194,7 +194,7 @@ class _Expansion:
         if (node.kind, node.value) == ("call", "spline"):
             spline_arguments = bind_arguments(node)
             variable = require_number(variable_of(spline_arguments["x"], self._study))
-            knots = rising_numbers(spline_arguments["knots"], 3)
+            knots = rising_numbers(spline_arguments["knots"], fewest=3)
             if variable.column.categories or not all(map(math.isfinite, knots)):
                 raise OperatorError(f"{node.source} needs a number and finite knots")
             first_knots = self.knots.setdefault(variable.name, knots)

@@ -147,7 +147,7 @@ def _fit_alone(family: Family, rows: Sample, terms: list[int], clusters: Tensor 
     coefficients = rows.x.new_zeros(rows.x.shape[1])
     newton = Newton({})
     for step in range(MOST_STEPS):
-        evaluation = family.likelihood(rows, coefficients, True)
+        evaluation = family.likelihood(rows, coefficients, True)  # True: it fits the site's intercept itself
         likelihood = evaluation.likelihood.of_terms(terms)
         if step == 0 and _are_collinear(likelihood.information, rows.x[:, terms]):
             return None

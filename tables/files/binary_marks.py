@@ -110,7 +110,7 @@ def xlsb_marks(archive: zipfile.ZipFile, parts: Mapping[str, str], file_name: st
     marks_by_sheet = dict[str, Marks]()
     for record_type, content in _read_records(archive, "xl/workbook.bin"):
         if record_type == _SHEET:
-            link_id, name_offset = _read_string(content, 8)
+            link_id, name_offset = _read_string(content, offset=8)
             sheet_name, _ = _read_string(content, name_offset)
             marks = marks_by_sheet.setdefault(sheet_name, Marks())
             sheet_records = _read_records(archive, parts.get(link_id, ""))
@@ -124,7 +124,7 @@ def _percent_styles(archive: zipfile.ZipFile) -> set[int]:
     format_id_by_style = list[int]()
     for record_type, content in _read_records(archive, "xl/styles.bin"):
         if record_type == _FORMAT:
-            format_code, _ = _read_string(content, 2)
+            format_code, _ = _read_string(content, offset=2)
             formats[int.from_bytes(content[:2], "little")] = format_code
         elif record_type == _CELL_STYLES:
             format_id_by_style.clear()  # the styles before this record are named styles

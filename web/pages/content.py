@@ -277,7 +277,11 @@ def overview(console: Console, _: str) -> Overview:
     state_counts = console.run_states()
     clients = console.clients()
 
-    events = [event for event in console.recent_events(None, EVENTS_READ) if event.kind not in ("progress", "secure")]
+    events = [
+        event
+        for event in console.recent_events(run=None, limit=EVENTS_READ)
+        if event.kind not in ("progress", "secure")
+    ]
     run_ids = dict.fromkeys(event.run for event in events if event.run)
     mentioned_runs = console.runs_by_ids(list(run_ids))
 
@@ -305,7 +309,7 @@ def _newest_model(console: Console) -> VersionView | None:
         if finished_run.version and finished_run.recipe.run_kind.rules.produces_model:
             return console.versions(finished_run.id, most=1)[0]
 
-    versions, _count = console.model_versions(PAGE_ROWS, 0)
+    versions, _count = console.model_versions(PAGE_ROWS, skip=0)
     runs_of_versions = console.runs_by_ids(list({version.run for version in versions}))
     with_model = {run.id for run in runs_of_versions if run.recipe.run_kind.rules.produces_model}
     candidates = [version for version in versions if version.run in with_model]

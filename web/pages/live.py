@@ -157,7 +157,7 @@ class Live:
                 self._follower = None
 
     def _newest_event_id(self) -> int:
-        events = self._console.recent_events(None, 1)
+        events = self._console.recent_events(run=None, limit=1)
         return events[-1].id if events else 0
 
     async def _catch_up(self, channel: Channel, after: int) -> int:
@@ -173,11 +173,11 @@ class Live:
         newest_id = await run_in_threadpool(self._newest_event_id)
 
         if after > newest_id:
-            await self._refresh(channel, None, newest_id)
+            await self._refresh(channel, events=None, newest_id=newest_id)
             return -1
 
         if len(missed) >= MAX_EVENTS:
-            await self._refresh(channel, None, newest_id)
+            await self._refresh(channel, events=None, newest_id=newest_id)
         elif missed:
             await self._refresh(channel, missed, missed[-1].id)
         return after

@@ -111,10 +111,10 @@ class Pages:
         steer = Right.STEER
 
         for path, endpoint, method in SignInPage(self.console, self._html, self.cookie).routes():
-            add(path, endpoint, None, method)
-        add("/language", self.choose_language, None, "POST")
+            add(path, endpoint, right=None, method=method)
+        add("/language", self.choose_language, right=None, method="POST")
         add("/", self.overview, read)
-        add("/live", self.stream, None)
+        add("/live", self.stream, right=None)
 
         add("/runs", self.listing.runs, read)
         add("/runs/compare", self.listing.comparison, read)
@@ -297,7 +297,7 @@ class Pages:
 
         Read it before a page's content, so that later changes are sent again instead of missed.
         """
-        events = self.console.recent_events(None, 1)
+        events = self.console.recent_events(run=None, limit=1)
         return events[-1].id if events else 0
 
     def choose_language(

@@ -32,7 +32,7 @@ class Listing:
     def runs(self, request: Request) -> Response:
         """A page of the runs that its address asks for, live."""
         # Read the newest event before the content, so that later changes are sent again instead of missed.
-        newest_events = self._console.recent_events(None, 1)
+        newest_events = self._console.recent_events(run=None, limit=1)
         event_id = newest_events[-1].id if newest_events else 0
         board = content.runs(self._console, request.url.query)
 

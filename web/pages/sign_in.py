@@ -92,7 +92,7 @@ class SignInPage:
         except (TooManyTries, Unavailable) as error:
             return with_retry(self._render_form(request, next, translate_reason(error.detail), error.status), error)
         if token is None:
-            return self._render_form(request, next, _("Name or password is wrong."), 401)
+            return self._render_form(request, next, _("Name or password is wrong."), status=401)
 
         return self._start_session(request, token, next)
 
@@ -176,7 +176,7 @@ class SignInPage:
         return response
 
     def _render_bad_link(self, request: Request) -> Response:
-        return self._render_form(request, "/", _("This sign-in link was used or replaced, or has expired."), 401)
+        return self._render_form(request, "/", _("This sign-in link was used or replaced, or has expired."), status=401)
 
     def logout(self, request: Request) -> Response:
         token = self._cookie.read(request)

@@ -96,7 +96,7 @@ def survival_plot(result: SurvivalCurves) -> Markup:
 def calibration_plot(groups: Sequence[RiskGroup]) -> Markup:
     """Draw each group's observed risk against its predicted risk, with the diagonal on which they are equal."""
     highest_risk = max(max(group.expected, group.observed) for group in groups)
-    ticks, _decimals = axis(0, highest_risk, target_steps=5)
+    ticks, _decimals = axis(low=0, high=highest_risk, target_steps=5)
     pixels_per_unit = SQUARE_SIDE / ticks[-1]
 
     parts = _square_frame()
@@ -128,7 +128,7 @@ def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Mar
 
         colour_cycle, colour_index = divmod(index, len(COLOURS))
         dashes = DASHES[(index + colour_cycle) % len(DASHES)]  # a repeated colour gets other dashes
-        parts.append(_path(commands, COLOURS[colour_index], 1.8, dashes))
+        parts.append(_path(commands, COLOURS[colour_index], width=1.8, dashes=dashes))
         parts.append(_text(SQUARE_LEFT + 30, legend_y, name))
 
     parts += _square_titles(_("1 − specificity, %"), _("Recall, %"))
@@ -180,9 +180,11 @@ def flow_chart(result: Result) -> Markup:
     analysed_top = 106 + LINE_HEIGHT * (len(exclusion_lines) + 2)
     branch_y = (screened_bottom + analysed_top) // 2
     parts = [
-        *_box(FLOW_MIDDLE, 8, 240, [_("Rows at the sites"), _count_text("", result.screened)]),
-        *_box(FLOW_MIDDLE + 310, 82, 300, [_("Excluded"), *exclusion_lines], centred=False),
-        *_box(FLOW_MIDDLE, analysed_top, 240, [_("Analysed"), _count_text("", result.rows)]),
+        *_box(
+            FLOW_MIDDLE, top=8, width=240, lines=[_("Rows at the sites"), _count_text(label="", rows=result.screened)]
+        ),
+        *_box(FLOW_MIDDLE + 310, top=82, width=300, lines=[_("Excluded"), *exclusion_lines], centred=False),
+        *_box(FLOW_MIDDLE, analysed_top, width=240, lines=[_("Analysed"), _count_text(label="", rows=result.rows)]),
         _down_arrow(FLOW_MIDDLE, screened_bottom, analysed_top),
         _path(f"M{FLOW_MIDDLE} {branch_y}H360m-7 -4l7 4l-7 4"),  # the arrow to the exclusions
     ]
@@ -195,7 +197,7 @@ def flow_chart(result: Result) -> Markup:
     groups_top = analysed_top + 98
     for index, (title, group) in enumerate(zip(titles, groups, strict=True)):
         middle = column_width * (index + 0.5)
-        parts += _box(middle, groups_top, column_width - 16, [title, _count_text("", group.rows)])
+        parts += _box(middle, groups_top, column_width - 16, [title, _count_text(label="", rows=group.rows)])
         parts.append(_path(f"M{FLOW_MIDDLE} {analysed_top + 50}v24H{middle}"))  # down from "Analysed", then across
         parts.append(_down_arrow(middle, groups_top - 24, groups_top))
     return _svg(_("Flow chart"), max(WIDTH, column_width * len(groups)), groups_top + 58, parts)
@@ -259,7 +261,7 @@ def _draw_curve(curve: Curve, index: int, axes: _SurvivalAxes, time_ticks: Seque
     line = axes.path_through([(0.0, 1.0), *((point.time, point.survival) for point in points)])
     sample = f"M8 {row_y - 4}h20"
 
-    parts = [_path(line + sample, COLOURS[index], 1.8, DASHES[index % len(DASHES)])]
+    parts = [_path(line + sample, COLOURS[index], width=1.8, dashes=DASHES[index % len(DASHES)])]
     parts.append(_text(33, row_y, curve.label))
     for point in points:
         if point.time in time_ticks:
@@ -270,7 +272,7 @@ def _draw_curve(curve: Curve, index: int, axes: _SurvivalAxes, time_ticks: Seque
 def _square_frame() -> list[Markup]:
     """Return the two axes of a square plot, and its dashed diagonal."""
     axes = _path(f"M{SQUARE_LEFT} {SQUARE_TOP}v{SQUARE_SIDE}h{SQUARE_SIDE}")
-    diagonal = _path(f"M{SQUARE_LEFT} {SQUARE_BOTTOM}l{SQUARE_SIDE} -{SQUARE_SIDE}", "#777777", 1, "4 3")
+    diagonal = _path(f"M{SQUARE_LEFT} {SQUARE_BOTTOM}l{SQUARE_SIDE} -{SQUARE_SIDE}", "#777777", width=1, dashes="4 3")
     return [axes, diagonal]
 
 

@@ -172,7 +172,7 @@ def _activity_spans(assignment: AssignmentView, clock: _Clock, patience_s: float
     phases = assignment.phases
     if not phases and assignment.state in ("offered", "dropped"):
         kind = "waiting" if math.isinf(patience_s) else "silent"
-        return [_make_span(kind, 0.0, clock.now_s if lost_s is None else lost_s)]
+        return [_make_span(kind, start_s=0.0, end_s=clock.now_s if lost_s is None else lost_s)]
 
     spans: list[Span] = []
     for i, phase in enumerate(phases):

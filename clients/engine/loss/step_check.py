@@ -139,7 +139,7 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
     """
     if isinstance(dataset, Stream):
         return
-    rows = spread_rows(dataset, 2)[0]
+    rows = spread_rows(dataset, count=2)[0]
     if len(rows) < 2:
         return
 
@@ -157,7 +157,9 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
     def changes(parts: int, seed: int) -> dict[str, Tensor]:
         """Return how forward passes over the rows, in this many parts, change the tensors; then undo the changes."""
         with model.restoring(), torch.no_grad():
-            with seeded(0, device):  # an EMA copy only moves if it differs from the weights, so perturb them
+            with seeded(
+                seed=0, device=device
+            ):  # an EMA copy only moves if it differs from the weights, so perturb them
                 for tensor in model.changing.values():
                     if tensor.requires_grad:
                         tensor.add_(torch.rand_like(tensor), alpha=0.01)
@@ -216,7 +218,9 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
     split.train(False)
     whole.train(False)
     with whole.restoring():
-        outputs = zip(output_tensors(whole, 0), output_tensors(whole, 1), output_tensors(split, 0), strict=False)
+        outputs = zip(
+            output_tensors(whole, seed=0), output_tensors(whole, seed=1), output_tensors(split, seed=0), strict=False
+        )
     differs = any(
         expected.equal(with_other_seed) and expected.shape == actual.shape and _are_far_apart(expected, actual)
         for expected, with_other_seed, actual in outputs

@@ -79,7 +79,7 @@ def backward(
 
     with exchange(True):
         if not has_several_pieces:
-            outputs = [forward(0, model)]
+            outputs = [forward(number=0, module=model)]
         detached = [_pytree.tree_map_only(Tensor, _detach_as_leaf, value) for value in outputs]
         rank_pairs = [
             (detached[number], move(piece.target, device)) for number, piece in enumerate(batch) if piece.counted

@@ -57,7 +57,7 @@ def write_local_state(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> N
     """
     # Start from what this job has already written, or else from the state that it began with.
     source = job.own_after if job.own_after.exists() else job.own
-    stored = read_local_state(source, "") if source is not None else {}
+    stored = read_local_state(source, prefix="") if source is not None else {}
     state = {name: stored_tensor for name, stored_tensor in stored.items() if not name.startswith(prefix)}
 
     for name, tensor in tensors.items():

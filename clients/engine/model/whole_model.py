@@ -170,8 +170,8 @@ class WholeModel:
 
     def _can_train_one_example(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
         """Return whether BatchNorm accepts a forward pass with only the first example in training mode."""
-        inputs, _ = next(task.batches(dataset, iter([torch.zeros(1, dtype=torch.int64)]), 0))
-        with seeded(0, self._ranks.device), self._rehearsal(), torch.no_grad():
+        inputs, _ = next(task.batches(dataset, iter([torch.zeros(1, dtype=torch.int64)]), seed=0))
+        with seeded(seed=0, device=self._ranks.device), self._rehearsal(), torch.no_grad():
             try:
                 self.module(move(inputs, self._ranks.device))
             except ValueError as error:
@@ -205,7 +205,7 @@ class WholeModel:
         """
         unused = 0
         device = self._ranks.device
-        for inputs, target in task.batches(dataset, iter(first_rows(dataset, 4)), 0):
+        for inputs, target in task.batches(dataset, iter(first_rows(dataset, count=4)), seed=0):
             with self._rehearsal():
                 task.objective.loss(self.module(move(inputs, device)), move(target, device)).backward()
                 unused += sum(parameter.grad is None for parameter in self.parameters)
@@ -231,7 +231,7 @@ class WholeModel:
         device = self._ranks.device
         examples_per_rank = -(-job.train.batch_size // self._ranks.world)
         size = min(examples_per_rank, job.train.piece, len(dataset))  # pyright: ignore[reportArgumentType]: data() has checked it
-        inputs, target = next(task.batches(dataset, iter([torch.arange(size)]), 0))
+        inputs, target = next(task.batches(dataset, iter([torch.arange(size)]), seed=0))
 
         no_exchange = module.no_sync() if isinstance(module, DistributedDataParallel) else nullcontext()
         with self._rehearsal(), no_exchange:
@@ -244,7 +244,7 @@ class WholeModel:
 
         Trainable parameters are restored afterwards; other changes remain.
         """
-        with seeded(0, self._ranks.device), torch.no_grad():
+        with seeded(seed=0, device=self._ranks.device), torch.no_grad():
             saved = [(parameter, parameter.clone()) for parameter in self.parameters]
             for parameter, _ in saved:  # an EMA copy only moves if it differs from the weights
                 parameter.add_(torch.rand_like(parameter), alpha=0.01)

@@ -147,8 +147,8 @@ class Pipeline:
                 target = move(piece.target, self._mesh.ranks.device)
                 is_partly_padding = 0 < piece.counted < piece.examples
                 if is_partly_padding:
-                    output = rows(output, 0, piece.counted)
-                    target = rows(target, 0, piece.counted)
+                    output = rows(output, first=0, last=piece.counted)
+                    target = rows(target, first=0, last=piece.counted)
                 piece_loss = loss(output, target)
             losses[number] = piece_loss.detach() if piece.counted else torch.zeros_like(piece_loss)
             return scaled(piece_loss, piece.scale)
@@ -199,7 +199,7 @@ class Pipeline:
         if not ranks_with_buffers:
             return
 
-        with seeded(0, self._mesh.ranks.device):  # restores the generators afterwards
+        with seeded(seed=0, device=self._mesh.ranks.device):  # restores the generators afterwards
             run_step()
 
         with torch.no_grad():

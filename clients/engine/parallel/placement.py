@@ -323,7 +323,7 @@ class Placement:
         tensor_count = self.mesh.size("tensor") if part.cut is not None else 1
         for shard_index, tensor_index in itertools.product(range(shard_count), range(tensor_count)):
             # Ranks along `data` have equal parts, so the first one sends. Empty parts are not sent.
-            holder = self.mesh.rank_at(part.stage, 0, shard_index, tensor_index)
+            holder = self.mesh.rank_at(part.stage, data=0, shard=shard_index, tensor=tensor_index)
             if rank == holder:
                 local_piece = self._local_tensor(name).detach().cpu().contiguous()
                 if rank == 0:

@@ -190,7 +190,7 @@ class EngineSite:
             return tuple(column if rows is None else column[rows] for column in columns)
 
         # Any other data set is loaded as a single batch.
-        batch = next(self._session.batches(dataset, iter([torch.arange(count)]), 0))
+        batch = next(self._session.batches(dataset, iter([torch.arange(count)]), seed=0))
         if not all(isinstance(column, Tensor) for column in batch):
             raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
         return tuple(batch)

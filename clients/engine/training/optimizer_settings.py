@@ -34,7 +34,7 @@ def apply_groups(optimizer: torch.optim.Optimizer, module: nn.Module, train: Tra
     [default_group] = optimizer.param_groups
     by_settings: dict[tuple[float, float], list[nn.Parameter]] = {}
     for name, parameter in trained.items():
-        lr = train.lr * _longest_match(train.lr_factors, name, 1.0)
+        lr = train.lr * _longest_match(train.lr_factors, name, default=1.0)
         weight_decay = _longest_match(train.weight_decays, name, default_group["weight_decay"])
         by_settings.setdefault((lr, weight_decay), []).append(parameter)
 

@@ -407,7 +407,7 @@ def sign_in_policy(
 def login_link(data: Data = None) -> None:
     """Print a one-time sign-in link for the dashboard, as the operator of this machine."""
     with exit_on_error():
-        _print_link(data, None)
+        _print_link(data, name=None)
 
 
 @coordinator.command("certificate")

@@ -256,7 +256,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     with tempfile.TemporaryDirectory() as folder:
         # The task's initial model shows which dtype each tensor needs.
         model_file = Path(folder) / "model.safetensors"
-        initial_tensors = map_tensors(model_file, initial_model(loaded_task, 0, model_file))
+        initial_tensors = map_tensors(model_file, initial_model(loaded_task, seed=0, path=model_file))
 
         # Overwrite it with the tensors to measure, converted back to those dtypes.
         tensors, _ = read_tensors(path)

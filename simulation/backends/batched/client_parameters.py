@@ -109,7 +109,7 @@ class ClientParameters:
 
     def finish(self, weights: Sequence[float], sums: Sums) -> None:
         """Add the weighted updates of the remaining clients to the sums."""
-        self._add_clients_from(0, weights, sums)
+        self._add_clients_from(first=0, weights=weights, sums=sums)
 
     def _add_clients_from(self, first: int, weights: Sequence[float], sums: Sums) -> None:
         """Add the weighted updates of the active clients from number `first` on to the sums."""

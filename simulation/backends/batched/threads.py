@@ -73,7 +73,7 @@ def for_clients_only() -> Generator[None]:
 
 
 @contextmanager
-def between_clients() -> Generator[None]:
+def with_all_threads() -> Generator[None]:
     """Give torch its threads back temporarily, for work between two rounds."""
     torch.set_num_threads(_reserved_threads.get() or torch.get_num_threads())
     try:

@@ -30,7 +30,7 @@ def texts() -> list[str]:
 
 @pytest.fixture
 def folder(tmp_path: Path, texts: list[str]) -> Path:
-    auditing.keep(dict(enumerate(texts, 1)), tmp_path / "r1-manifests")
+    auditing.write_manifests(dict(enumerate(texts, 1)), tmp_path / "r1-manifests")
     return tmp_path / "r1-manifests"
 
 
@@ -126,9 +126,9 @@ def test_an_invalid_list_of_keys_is_refused_with_the_expected_format(folder: Pat
 
 
 def test_existing_manifests_stay_and_another_one_of_the_same_round_is_added(folder: Path, texts: list[str]):
-    assert auditing.keep(dict(enumerate(texts, 1)), folder) == (0, [])
+    assert auditing.write_manifests(dict(enumerate(texts, 1)), folder) == (0, [])
     fork = texts[3].replace('"task":"digits"', '"task":"others"')
-    assert auditing.keep({4: fork}, folder) == (1, [str(folder / "round-0004-other.json")])
+    assert auditing.write_manifests({4: fork}, folder) == (1, [str(folder / "round-0004-other.json")])
     assert (folder / "round-0004.json").read_text() == texts[3]
     found = json.loads(murmur("audit", "verify", folder, "--json").output)["broken"]
     assert [(f["code"], f["round"]) for f in found] == [("two_manifests", 4)]
