@@ -319,3 +319,14 @@ def test_a_trace_from_a_spreadsheet_is_read(tmp_path: Path) -> None:
     assert [row["examples_per_s"] for row in read_trace(tmp_path / "trace.csv")] == ["5", "7"]
     (tmp_path / "trace.csv").write_text("online\n22:00-06:00 12:00-13:30\nalways\n")
     assert [row["online"] for row in read_trace(tmp_path / "trace.csv")] == ["22:00-06:00 12:00-13:30", "always"]
+
+
+def test_changing_a_world_leaves_its_preset_alone() -> None:
+    preset = load_world("phones")
+    assert load_world("phones", {"online__hours": 2}) != preset
+    assert load_world("phones") == preset
+
+
+def test_a_misspelled_preset_is_refused_also_with_changes() -> None:
+    with pytest.raises(OperatorError, match="there is no world 'phnes'"):
+        load_world({"like": "phnes"}, {"online__hours": 2})
