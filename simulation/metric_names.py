@@ -34,9 +34,8 @@ def metric_names(task: Task) -> tuple[str, ...]:
     if optional(task, "work") or optional(task, "evaluate"):  # a custom loop can't be probed
         return ()
 
-    score_names = _probe_names(
-        task, optional(task, "scores"), examples=256
-    )  # scores such as the AUC need several classes
+    # Scores such as the AUC need several classes.
+    score_names = _probe_names(task, optional(task, "scores"), examples=256)
     if optional(task, "scores") and not score_names:
         log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
     return (*_probe_names(task, optional(task, "metrics"), examples=1), *score_names)

@@ -63,9 +63,8 @@ class Trees(RiskModel):
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
         """Return a site's (T, L, C, BINS, 3) sums of gradients, Hessians and people for the level to split."""
         first_tree, level = self._first_tree_and_level(step)
-        derivatives_N3 = rows.derivatives(
-            predict_log_odds(model, rows.bins, first_tree)
-        )  # after the earlier rounds' trees
+        # After the earlier rounds' trees.
+        derivatives_N3 = rows.derivatives(predict_log_odds(model, rows.bins, first_tree))
         sums = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
         for tree, tree_sums in enumerate(sums, first_tree):
             # Each row's node within the level. It is negative for a row that has reached a leaf higher up.

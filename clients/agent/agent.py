@@ -126,9 +126,8 @@ class Agent:
         self.page = SitePage(self._site, port) if port != "off" else None
 
         self._conversations: dict[str, _ActiveConversation] = {}  # by assignment id
-        self._conversations_lock = (
-            threading.Lock()
-        )  # held while a conversation starts or ends, and while the agent stops
+        # Held while a conversation starts or ends, and while the agent stops.
+        self._conversations_lock = threading.Lock()
         self._stopped = threading.Event()
         self._waiting_for_approval = False
 

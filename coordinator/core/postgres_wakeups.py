@@ -113,9 +113,8 @@ class Bus:
         connection.rollback()
         connection.autocommit = True
         connection.execute(f"LISTEN {CHANNEL}")
-        self._hub.wake_locally(
-            Notice(wake=(ALL,), work=True)
-        )  # notifications may have been lost before this connection
+        # Notifications may have been lost before this connection.
+        self._hub.wake_locally(Notice(wake=(ALL,), work=True))
 
         while not self._stopping:
             for notify in connection.notifies(timeout=INTERVAL_S):

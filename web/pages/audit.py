@@ -42,9 +42,8 @@ class AuditPage:
     ) -> Response:
         """The newest matching entries; with `check`, also the result of checking the whole log."""
         filters = {"by": by.strip(), "what": what.strip()}
-        action = stored_action_name(
-            filters["what"]
-        )  # people search for translated actions, but the log stores English ones
+        # People search for translated actions, but the log stores English ones.
+        action = stored_action_name(filters["what"])
         rows, total = self._console.audit(by=filters["by"], what=action, skip=(page - 1) * PAGE_ROWS, limit=PAGE_ROWS)
 
         return self._live_page(

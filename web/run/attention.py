@@ -16,11 +16,12 @@ from ..text.language import _
 from ..text.reasons import translate_reason
 from . import summary
 
+# These reasons begin with the state of their run.
 REASONS_NAMING_STATE = (
     Why.PAUSED_BY,
     Why.STOPPED_BY,
     Why.INTERRUPTED,
-)  # these reasons begin with the state of their run
+)
 QUIET_SHARE = 1 / 3  # a client counts as silent after this share of the time that would get it dropped
 
 

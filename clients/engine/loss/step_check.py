@@ -157,9 +157,8 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
     def changes(parts: int, seed: int) -> dict[str, Tensor]:
         """Return how forward passes over the rows, in this many parts, change the tensors; then undo the changes."""
         with model.restoring(), torch.no_grad():
-            with seeded(
-                seed=0, device=device
-            ):  # an EMA copy only moves if it differs from the weights, so perturb them
+            # An EMA copy only moves if it differs from the weights, so perturb them.
+            with seeded(seed=0, device=device):
                 for tensor in model.changing.values():
                     if tensor.requires_grad:
                         tensor.add_(torch.rand_like(tensor), alpha=0.01)

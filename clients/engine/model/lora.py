@@ -162,9 +162,8 @@ def load_base(model: nn.Module, path: Path | str) -> nn.Module:
         raise OperatorError(f"the base {Path(path).name} cannot be read: {error}") from None
 
     model_state = model.state_dict()
-    for names in _tied_groups(
-        model
-    ):  # the file has a tied parameter under one of its names; the model needs it under all
+    # The file has a tied parameter under one of its names; the model needs it under all.
+    for names in _tied_groups(model):
         stored_names = [name for name in names if name in base]
         if stored_names:
             base |= dict.fromkeys(names, base[stored_names[-1]])

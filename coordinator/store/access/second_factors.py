@@ -192,8 +192,7 @@ def _enforce_policy(transaction: Transaction, policy: SignInPolicy, by: str) -> 
 
     if not policy.second_factor:
         return []
-    delete_credentials(
-        transaction, credential.c.kind == "link", credential.c.account.is_(None)
-    )  # the operator can't enter a code
+    # The operator can't enter a code.
+    delete_credentials(transaction, credential.c.kind == "link", credential.c.account.is_(None))
     without_factor = (USABLE, ~credential.c.verified, credential.c.expires_at > transaction.now)
     return revoke_credentials(transaction, by, *without_factor)

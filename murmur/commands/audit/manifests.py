@@ -120,9 +120,8 @@ def _fetch_as_agent(run_id: str, folder: Path) -> dict[int, str]:
     )
 
     record = Record(settings.directory / FILE)
-    link.before_sending = (
-        record.add_outgoing
-    )  # like the agent's requests, these go into the site's record of what it sends
+    # Like the agent's requests, these go into the site's record of what it sends.
+    link.before_sending = record.add_outgoing
     try:
         return {_round_of(text): text for text in link.manifests(run_id)}
     finally:

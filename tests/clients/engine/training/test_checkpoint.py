@@ -142,7 +142,7 @@ def test_an_unsuitable_checkpoint_is_deleted_and_the_job_starts_over(change, why
 
     def init(self, *args, **settings):
         real(self, *args, **settings)
-        self._job |= change
+        self._job_identity |= change
 
     monkeypatch.setattr(module.Checkpoints, "__init__", init)
     old = files(kept.checkpoint)
@@ -206,7 +206,7 @@ def test_the_scale_of_fp16_is_kept_and_a_step_that_overflowed_is_not_counted(
 
     def restore(self, saved, net, stepper):
         tally = real(self, saved, net, stepper)
-        scales.append((stepper.scaler.get_scale(), stepper.taken))
+        scales.append((stepper.scaler.get_scale(), stepper.steps_taken))
         return tally
 
     monkeypatch.setattr(module.Checkpoints, "_restore", restore)
