@@ -22,6 +22,7 @@ INTEGRATION = (  # paths below tests/, by their start
     "clients/agent/test_agent.py",
     "clients/checks/test_site_check.py",
     "clients/engine/data/test_loader_processes.py",
+    "clients/engine/data/test_sources.py",
     "clients/engine/parallel/test_gradient_exchange.py",
     "clients/engine/training/test_checkpoint.py::test_a_job_resumed_after_a_killed_rank",
     "clients/engine/loss/test_criterion.py::test_a_model_in_shards",
@@ -43,6 +44,12 @@ INTEGRATION = (  # paths below tests/, by their start
     "simulation/backends/batched/",
     "simulation/backends/test_round_settings.py",
     "simulation/test_zoo.py",
+    # many simulations, or slow libraries
+    "examples/",
+    "murmur/test_tuning.py",
+    "privacy/dp/test_accounting.py",
+    "simulation/worlds/test_runner.py",
+    "studies/test_modelled.py",
     # generated tables, requests and crashes
     "coordinator/api/test_malformed.py",
     "coordinator/api/test_openapi.py",

@@ -18,6 +18,7 @@ from starlette.types import Scope
 
 from murmur import __version__
 from murmur.protocol.studies import SiteStatus
+from murmur.web.text.refusals import client_reason_text
 
 from .. import svg
 from ..console import Console
@@ -119,6 +120,7 @@ def environment() -> Environment:
         svg=svg,
         attention=attention,
         site_warnings=site_warnings,
+        client_reason_text=client_reason_text,
         wait_lines=wait_lines,
         wait_text=wait_text,
         table=run_table,

@@ -46,7 +46,7 @@ def site(party):
     write_tensors({"weight": torch.ones(1, 3)}, folder / "last")
     for n, kind, file in ((1, Kind.TRAIN, "first"), (4, Kind.EVALUATE, "last")):
         values = {"id": f"r.{n}", "round": n, "kind": kind, "model": sha256((folder / file).read_bytes()).hexdigest()}
-        site.record.asked(A.model_copy(update=values | {"train": Train(epochs=2, lr=0.1), "mu": 5.0}))
+        site.record.add_assignment(A.model_copy(update=values | {"train": Train(epochs=2, lr=0.1), "mu": 5.0}))
     return site
 
 

@@ -46,7 +46,7 @@ OWN = {"sec-fetch-site": "same-origin"}
 @pytest.fixture
 def site(party):
     found = party.site("alpha")
-    found.record.asked(A)
+    found.record.add_assignment(A)
     body = b'{"fence":3,"code":"x:y","detail":"<b>it is late</b>"}'
     found.before_sending(httpx.Request("POST", f"{URL}/v1/assignments/{A.id}/failure", content=body))
     found.before_sending(httpx.Request("GET", f"{URL}/v1/blobs/0"))
@@ -257,7 +257,7 @@ def test_the_page_of_a_run_is_updated(somebody, site):
     page = somebody.get("/runs/r").text
     assert 'data-live="/live?run=r"' in page and 'data-part="run_asked"' in page
     assert somebody.get("/live?run=other").status_code == 404
-    site.record.ended(A.id, "delivered")
+    site.record.end_assignment(A.id, "delivered")
     streamed = _Site(site, PORT, KEY, lambda: False)._parts("en", "r")
     assert "Delivered" in streamed["run_asked"] and "1 message" in streamed["run_meta"]
     assert all(f'data-part="{name}"' in page for name in streamed)

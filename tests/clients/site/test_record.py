@@ -213,7 +213,7 @@ def test_stopping_ends_current_work_and_only_reports_that(double, party):
 @pytest.fixture
 def receipt(party):
     site = party.site("alpha")
-    site.record.asked(A)
+    site.record.add_assignment(A)
     for what in ("answers/advert", "answers/shares", "failure"):
         body = b'{"fence":1,"code":"x","detail":"y"}'
         site.before_sending(httpx.Request("POST", f"http://x/v1/assignments/{A.id}/{what}", content=body))
@@ -238,7 +238,7 @@ def test_the_request_and_the_receipt_have_the_question_in_words_with_requester_a
     dictionary = json.dumps({"outcome": "ill", "columns": {"sbp": {"label": "Blood pressure"}, "ill": {}}})
     custom = CustomAlgorithm(name="study.curves", sha256="0" * 64, options={"dictionary": dictionary})
     asked = A.model_copy(update={"custom": custom})
-    site.record.asked(asked)
+    site.record.add_assignment(asked)
     (folder := site.settings.directory / FOLDER).mkdir(exist_ok=True)
     (folder / "r.json").write_text('{"requested_by": "mei", "description": "For the audit"}')
     expected = ["mei", "For the audit", "Additive curves that predict ill from Blood pressure (sbp)"]
