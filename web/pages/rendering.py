@@ -18,7 +18,6 @@ from starlette.types import Scope
 
 from murmur import __version__
 from murmur.protocol.studies import SiteStatus
-from murmur.web.text.refusals import client_reason_text
 
 from .. import svg
 from ..console import Console
@@ -30,6 +29,7 @@ from ..run.timeline import timeline
 from ..text import labels
 from ..text.language import ENGLISH, LANGUAGES, _, current_language, many, translate_markup, use_language
 from ..text.reasons import translate_reason
+from ..text.refusals import client_reason_text
 from ..text.waits import wait_lines, wait_text
 from . import run_table, study_results
 from .content import PAGES

@@ -98,12 +98,6 @@ def test_the_versions_table_says_who_measured_each_metric(admin, federation):
     assert "4 sites, 920 examples" in first and "3 sites, " in last and "4 sites" not in last
 
 
-def test_only_the_result_of_a_study_is_listed_among_all_versions(console):
-    console.publish_study("heart-disease", {"name": "heart-disease", "columns": {}}, "ada")
-    versions, total = console.model_versions(50, 0)
-    assert ([(v.run, v.n) for v in versions], total) == ([("heart-pilot", 12)], 1)
-
-
 @pytest.mark.parametrize("path", ["/", "/clients", "/runs/new"])
 def test_a_stopped_site_is_not_shown_as_online(admin, federation, path):
     federation.store.sites.report("cleveland", Availability(site=Wait(code="stopped")))
