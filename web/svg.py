@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from markupsafe import Markup
@@ -23,8 +22,6 @@ TOP_MARGIN = 14.0  # pixels above the plot
 BOTTOM_MARGIN = 26.0  # pixels below it
 MAX_POINTS = 160  # with more points, they would be less than four pixels apart
 MAX_HOVER = 60  # points with tooltips; each adds 400 bytes to every update of the chart
-MAX_NAMED_VOICES = 8  # in `confluence`
-MAX_VOICES = 48
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -45,14 +42,6 @@ class Series:
     ink: str = "a"
     best: float | None = None  # x of the point with a ring
     marks: Sequence[float] = ()  # x of the points with a cross
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Voice:
-    """One client in `confluence`; `state` is waiting, sent, read or lost."""
-
-    name: str
-    state: str
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -168,10 +157,10 @@ def _grid_line(y: float, text: str) -> Markup:
         '<line class="rule" x1="{left}%" x2="{right}%" y1="{y}" y2="{y}" stroke="#dfe6e6"/>'
         '<text class="tick" x="{text_x}%" y="{y}" dy="4" text-anchor="end" font-size="11">{text}</text>'
     ).format(
-        left=_coordinate(PLOT_LEFT),
-        right=_coordinate(PLOT_LEFT + PLOT_WIDTH),
+        left=format_coordinate(PLOT_LEFT),
+        right=format_coordinate(PLOT_LEFT + PLOT_WIDTH),
         y=f"{TOP_MARGIN + y:.1f}",
-        text_x=_coordinate(PLOT_LEFT - 1.5),
+        text_x=format_coordinate(PLOT_LEFT - 1.5),
         text=text,
     )
 
@@ -186,7 +175,7 @@ def _x_axis(area: _PlotArea, y: float, label: str, unit: str) -> list[Markup]:
     for index, tick in enumerate(ticks):
         prefix = label if index == 0 else ""
         text = f"{prefix} {tick:.0f} {unit}".strip()
-        parts.append(element.format(_coordinate(_chart_x(area.x(tick))), _coordinate(y), text))
+        parts.append(element.format(format_coordinate(_chart_x(area.x(tick))), format_coordinate(y), text))
     return parts
 
 
@@ -199,14 +188,14 @@ def _draw_series(series: Series, placed: list[_PlacedPoint], plot_height: float,
     if not segments:
         return Markup("")
 
-    line_paths = [_path_through(segment) for segment in segments]
+    line_paths = [path_through(segment) for segment in segments]
     area_paths: list[str] = []
     if with_area:
-        bottom = _coordinate(plot_height)
+        bottom = format_coordinate(plot_height)
         for path, segment in zip(line_paths, segments, strict=True):
             first_x, _first_y = segment[0]
             last_x, _last_y = segment[-1]
-            area_paths.append(f"{path} L{_coordinate(last_x)} {bottom} L{_coordinate(first_x)} {bottom} Z")
+            area_paths.append(f"{path} L{format_coordinate(last_x)} {bottom} L{format_coordinate(first_x)} {bottom} Z")
 
     end_x, end_y = segments[-1][-1]
     return Markup(
@@ -219,14 +208,14 @@ def _draw_series(series: Series, placed: list[_PlacedPoint], plot_height: float,
     ).format(
         ink=series.ink,
         colour=INKS[series.ink],
-        left=_coordinate(PLOT_LEFT),
-        top=_coordinate(TOP_MARGIN),
-        width=_coordinate(PLOT_WIDTH),
-        height=_coordinate(plot_height),
+        left=format_coordinate(PLOT_LEFT),
+        top=format_coordinate(TOP_MARGIN),
+        width=format_coordinate(PLOT_WIDTH),
+        height=format_coordinate(plot_height),
         area=" ".join(area_paths),
         path=" ".join(line_paths),
-        end_x=_coordinate(_chart_x(end_x)),
-        end_y=_coordinate(TOP_MARGIN + end_y),
+        end_x=format_coordinate(_chart_x(end_x)),
+        end_y=format_coordinate(TOP_MARGIN + end_y),
     )
 
 
@@ -247,14 +236,14 @@ def _draw_markers(series: Series, placed: list[_PlacedPoint], area: _PlotArea) -
     best = next((point for point in series.points if point.x == series.best and math.isfinite(point.y)), None)
     if best is not None:
         ring = Markup('<circle class="best ink-{}" cx="{}%" cy="{}" r="7" fill="none" stroke="{}" stroke-width="2"/>')
-        ring_x = _coordinate(_chart_x(area.x(best.x)))
-        ring_y = _coordinate(TOP_MARGIN + area.y(best.y))
+        ring_x = format_coordinate(_chart_x(area.x(best.x)))
+        ring_y = format_coordinate(TOP_MARGIN + area.y(best.y))
         parts.append(ring.format(series.ink, ring_x, ring_y, INKS[series.ink]))
 
     cross = Markup('<text class="tick" x="{}%" y="{}" dy="6" text-anchor="middle" font-size="18">×</text>')
     for x, y, point in placed:
         if point.x in series.marks and math.isfinite(y):
-            parts.append(cross.format(_coordinate(_chart_x(x)), _coordinate(TOP_MARGIN + y)))
+            parts.append(cross.format(format_coordinate(_chart_x(x)), format_coordinate(TOP_MARGIN + y)))
     return parts
 
 
@@ -286,16 +275,16 @@ def _draw_tooltips(
 
 def _hover_column(left: float, right: float, plot_height: float) -> Markup:
     return Markup('<rect class="hit" x="{x}%" y="{y}" width="{width}%" height="{height}" fill-opacity="0"/>').format(
-        x=_coordinate(_chart_x(left)),
-        y=_coordinate(TOP_MARGIN),
-        width=_coordinate(PLOT_WIDTH * (right - left) / 100),
-        height=_coordinate(plot_height),
+        x=format_coordinate(_chart_x(left)),
+        y=format_coordinate(TOP_MARGIN),
+        width=format_coordinate(PLOT_WIDTH * (right - left) / 100),
+        height=format_coordinate(plot_height),
     )
 
 
 def _hover_circle(spot: _PlacedPoint) -> Markup:
     circle = Markup('<circle class="hit" cx="{}%" cy="{}" r="9" fill-opacity="0"/>')
-    return circle.format(_coordinate(_chart_x(spot.x)), _coordinate(TOP_MARGIN + spot.y))
+    return circle.format(format_coordinate(_chart_x(spot.x)), format_coordinate(TOP_MARGIN + spot.y))
 
 
 def _tooltip(series: Series, spot: _PlacedPoint, hover_area: Markup, plot_height: float) -> Markup:
@@ -312,12 +301,12 @@ def _tooltip(series: Series, spot: _PlacedPoint, hover_area: Markup, plot_height
         ink=series.ink,
         colour=INKS[series.ink],
         hover_area=hover_area,
-        x=_coordinate(x),
-        y=_coordinate(TOP_MARGIN + spot.y),
-        top=_coordinate(TOP_MARGIN),
-        bottom=_coordinate(TOP_MARGIN + plot_height),
-        text_x=_coordinate(text_x),
-        text_y=_coordinate(TOP_MARGIN + 10),
+        x=format_coordinate(x),
+        y=format_coordinate(TOP_MARGIN + spot.y),
+        top=format_coordinate(TOP_MARGIN),
+        bottom=format_coordinate(TOP_MARGIN + plot_height),
+        text_x=format_coordinate(text_x),
+        text_y=format_coordinate(TOP_MARGIN + 10),
         anchor=anchor,
         note=spot.point.note or f"{series.name} {spot.point.y:.4g}",
     )
@@ -353,130 +342,21 @@ def sparkline(values: Iterable[float], *, label: str, ink: str = "a", height: in
         '<svg class="spark ink-{ink}" role="img" aria-label="{label}" width="100%" height="{h}" viewBox="0 0 100 {h}" '
         'preserveAspectRatio="none"><path class="stroke" d="{path}" fill="none" stroke="{colour}" stroke-width="1.75" '
         'stroke-linejoin="round" vector-effect="non-scaling-stroke"/></svg>'
-    ).format(ink=ink, label=label, h=height, path=_path_through(positions), colour=INKS[ink])
+    ).format(ink=ink, label=label, h=height, path=path_through(positions), colour=INKS[ink])
 
 
 def strip(cells: Sequence[Cell], *, label: str, height: int = 10) -> Markup:
     """Draw a row of equal cells with tooltips, one for each round."""
     slot_percent = 100 / max(len(cells), 1)
     gap_percent = min(slot_percent * 0.22, 0.4) if len(cells) > 1 else 0
-    width = _coordinate(slot_percent - gap_percent)
+    width = format_coordinate(slot_percent - gap_percent)
 
     parts = [Markup('<svg class="strip" role="img" aria-label="{}" width="100%" height="{}">').format(label, height)]
     rectangle = Markup('<rect class="{}" x="{}%" width="{}%" height="{}" rx="2.5"><title>{}</title></rect>')
     for index, cell in enumerate(cells):
-        x = _coordinate(index * slot_percent)
+        x = format_coordinate(index * slot_percent)
         parts.append(rectangle.format(f"cell {cell.tone}", x, width, height, cell.title))
     return Markup("").join([*parts, Markup("</svg>")])
-
-
-def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup:
-    """Draw how a masked round is summed: a line from each client on the left to the sum on the right.
-
-    A client's line is noisy if it has sent its masked update, and breaks off with a cross if it dropped out.
-
-    Args:
-        voices: The clients. Up to 8 are drawn with their names. Of more, the first 48 are drawn without names.
-        label: A description for screen readers.
-        sum_state: "hidden" while the sum is masked, "open" afterwards.
-    """
-    with_names = len(voices) <= MAX_NAMED_VOICES
-    voices = voices[:MAX_VOICES]
-    row_height = 34.0 if with_names else 216.0 / len(voices)
-    height = max(row_height * len(voices), 68.0) + 12
-    first_y = (height - row_height * (len(voices) - 1)) / 2
-    start_x = 124.0 if with_names else 8.0
-    sum_x = 318.0
-    sum_y = height / 2
-
-    opening = Markup('<svg class="confluence" role="img" aria-label="{}" viewBox="0 0 360 {}" width="100%">')
-    parts = [opening.format(label, _coordinate(height))]
-    cross = Markup('<path class="cross" d="M{} {} l7 7 m0 -7 l-7 7" fill="none" stroke-width="1.75"/>')
-    voice_line = Markup('<path class="{}" d="{}" fill="none" stroke="#0b6b70" stroke-width="1.75"/>')
-    for index, voice in enumerate(voices):
-        y = first_y + row_height * index
-        if with_names:
-            parts.append(_voice_name(voice, start_x, y))
-
-        start = (start_x + 4, y)
-        if voice.state == "lost":
-            break_x = start_x + 42
-            break_y = y + (sum_y - y) * 0.06
-            path = wave(start, (break_x, break_y), amplitude=0.0, phase=0)
-            parts.append(cross.format(_coordinate(break_x + 4), _coordinate(break_y - 3.5)))
-        else:
-            amplitude = min(row_height * 0.22, 5.0) if voice.state == "sent" else 0.0
-            path = wave(start, (sum_x - 20, sum_y), amplitude=amplitude, phase=index * 1.7)
-        parts.append(voice_line.format(f"voice {voice.state}", path))
-
-    sum_and_closing = Markup(
-        '<circle class="sum {state}" cx="{x}" cy="{y}" r="19" fill="none" stroke="#0b6b70" stroke-width="2"/>'
-        '<text class="sigma {state}" x="{x}" y="{y}" dy="6" text-anchor="middle" font-size="17">Σ</text></svg>'
-    )
-    parts.append(sum_and_closing.format(state=sum_state, x=_coordinate(sum_x), y=_coordinate(sum_y)))
-    return Markup("").join(parts)
-
-
-def _voice_name(voice: Voice, start_x: float, y: float) -> Markup:
-    """Return a client's name and a dot to the left of its line. A long name is shortened, and whole in a tooltip."""
-    return Markup(
-        '<text class="who {state}" x="{text_x}" y="{text_y}" text-anchor="end" font-size="12">{short_name}'
-        '<title>{name}</title></text><circle class="src {state}" cx="{dot_x}" cy="{y}" r="3.5"/>'
-    ).format(
-        state=voice.state,
-        text_x=_coordinate(start_x - 16),
-        text_y=_coordinate(y + 4),
-        short_name=voice.name if len(voice.name) <= 16 else voice.name[:15] + "…",
-        name=voice.name,
-        dot_x=_coordinate(start_x - 4),
-        y=_coordinate(y),
-    )
-
-
-@lru_cache(maxsize=4)
-def voices(count: int = 23, width: int = 640, height: int = 760) -> Markup:
-    """Draw the decorative picture of the sign-in page: `count` uneven lines that meet and become one straight line."""
-    meet_x = width * 0.7
-    meet_y = height / 2
-    opening = Markup('<svg class="voices" aria-hidden="true" viewBox="0 0 {} {}" preserveAspectRatio="xMidYMid slice">')
-    parts = [opening.format(width, height)]
-
-    uneven_line = Markup('<path class="voice v{}" d="{}" fill="none" stroke-width="1.25"/>')
-    for index in range(count):
-        share = index / max(count - 1, 1)
-        start_y = 24 + (height - 48) * share
-        amplitude = 5 + 9 * abs(math.sin(2.1 * index + 0.6))  # irregular, but the same every time
-        path = wave((0, start_y), (meet_x, meet_y), amplitude=amplitude, phase=1.7 * index, steps=90)
-        parts.append(uneven_line.format(index % 3, path))
-
-    straight_line = Markup(
-        '<path class="one" d="M{x} {y} L{width} {y}" fill="none" stroke-width="3"/>'
-        '<circle class="meet" cx="{x}" cy="{y}" r="6"/>'
-    )
-    parts.append(straight_line.format(x=_coordinate(meet_x), y=_coordinate(meet_y), width=width))
-    return Markup("").join([*parts, Markup("</svg>")])
-
-
-def wave(
-    start: tuple[float, float], end: tuple[float, float], *, amplitude: float, phase: float, steps: int = 48
-) -> str:
-    """Return the path data of an S-shaped curve from `start` to `end`, with noise that is zero at both ends.
-
-    The noise is two sine waves, of at most `amplitude` together. Another `phase` gives other noise. The curve consists
-    of `steps` straight pieces.
-    """
-    start_x, start_y = start
-    end_x, end_y = end
-    positions: list[tuple[float, float]] = []
-    for step in range(steps + 1):
-        progress = step / steps
-        eased = progress * progress * (3 - 2 * progress)  # from 0 to 1, and flat at both ends
-        ripple = math.sin(41 * progress + phase) + 0.6 * math.sin(67 * progress + 2.3 * phase)
-        noise = math.sin(math.pi * progress) * ripple / 1.6
-        x = start_x + (end_x - start_x) * progress
-        y = start_y + (end_y - start_y) * eased + amplitude * noise
-        positions.append((x, y))
-    return _path_through(positions)
 
 
 def axis(low: float, high: float, *, target_steps: int = 4, whole: bool = False) -> tuple[list[float], int]:
@@ -555,11 +435,11 @@ def _comparable_y(point: Point) -> float:
     return point.y if math.isfinite(point.y) else -math.inf
 
 
-def _path_through(positions: Iterable[tuple[float, float]]) -> str:
+def path_through(positions: Iterable[tuple[float, float]]) -> str:
     """Return the path data of straight lines through one or more positions."""
-    return "M" + " L".join(f"{_coordinate(x)} {_coordinate(y)}" for x, y in positions)
+    return "M" + " L".join(f"{format_coordinate(x)} {format_coordinate(y)}" for x, y in positions)
 
 
-def _coordinate(value: float) -> str:
+def format_coordinate(value: float) -> str:
     """Format a number with at most two decimals. In percent of a chart's width, that is a twentieth of a pixel."""
     return f"{value:.2f}".rstrip("0").rstrip(".")

@@ -14,6 +14,7 @@ from murmur.protocol.system.delivery import Notice
 from murmur.protocol.views import ClientView, EventView
 from murmur.protocol.views.notifications import TOPICS, NotificationView, Topic
 from murmur.web.text import labels
+from murmur.web.text.events import describe_event
 from murmur.web.text.language import _, use_language
 
 from ..store import Store
@@ -118,7 +119,7 @@ class Notifier:
 
         topic = _topic(first) or "failed"
         run_or_clients = first.run or ", ".join(event.data["client"] for event in events)
-        _sentence, tone = labels.event(first)
+        _sentence, tone = describe_event(first)
         facts = {
             "topic": topic,
             "level": tone,
@@ -131,7 +132,7 @@ class Notifier:
 
 def _describe(event: EventView, clients: Mapping[str, ClientView]) -> str:
     """Return an event's sentence, with the display name and the contact of its client if these are known."""
-    sentence, _tone = labels.event(event)
+    sentence, _tone = describe_event(event)
     client = clients.get(event.data.get("client", ""))
     if client and (client.display_name or client.contact):
         profile = ", ".join(filter(None, (client.display_name, client.contact)))

@@ -15,7 +15,7 @@ from murmur.protocol.reasons import Why
 from murmur.protocol.system.delivery import Notice
 from murmur.protocol.system.proxies import proxy_options
 from murmur.protocol.views import EventView, RunView, VersionView
-from murmur.web.text import labels
+from murmur.web.text.events import describe_event
 
 from .answers import check
 from .following import BATCH
@@ -54,7 +54,7 @@ class WebhookSink:
         if event.id in self._handled_ids or event.at.timestamp() < self._now() - MAX_EVENT_AGE_S:
             return
 
-        sentence, tone = labels.event(event, self._planned_rounds)
+        sentence, tone = describe_event(event, self._planned_rounds)
         refusal = _refusal_key(event)
         level = self._settings.level
         if level == "all" or (tone in TONES_OF_LEVEL[level] and refusal not in self._alerted):

@@ -75,7 +75,7 @@ def train(client: Client, folder: Path) -> int:
     Returns:
         The exit code: 0 if the run finished.
     """
-    from murmur.commands.run.report import prepare_first_model
+    from murmur.commands.run.first_model import prepare_first_model
     from murmur.commands.run.watch import watch
 
     while not set(HOSPITALS) <= {view.id for view in client.clients()}:

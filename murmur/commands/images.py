@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from murmur.commands.coordinator.group import Data, connected
+from murmur.commands.connection import Data, connected
 from murmur.output import FAILED, exit_on_error, out, plain, print_table
 from murmur.protocol.errors import OperatorError
 

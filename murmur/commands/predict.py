@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data
+from murmur.commands.connection import Data
 from murmur.commands.model.tuned import RecipeFile, TaskName, open_version
 from murmur.options import Option, parse_values
 from murmur.output import exit_on_error, fail, out, plain

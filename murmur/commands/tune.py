@@ -63,7 +63,7 @@ def tune(
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
     from murmur.client import Client, find_access
-    from murmur.commands.run.report import first_model
+    from murmur.commands.run.first_model import first_model
 
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")

@@ -22,7 +22,7 @@ from flwr.app import Context
 from murmur.clients.engine.state import initial_model
 from murmur.clients.flower.client_app import flower_app
 from murmur.clients.flower.task import FlowerTask
-from murmur.commands.run.report import prepare_first_model
+from murmur.commands.run.first_model import prepare_first_model
 from murmur.protocol.errors import ContractViolated
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import History, find_federation, simulate

@@ -32,6 +32,7 @@ from murmur.web.run import timeline
 from murmur.web.text import audit as audit_words
 from murmur.web.text import form_errors as corrections
 from murmur.web.text import labels, reasons
+from murmur.web.text.events import EVENTS
 from murmur.web.text.language import COUNT, ENGLISH, LANGUAGES, LOCALE
 
 WEB = Path(__file__).parents[2] / "web"
@@ -77,7 +78,7 @@ def _tables() -> Iterator[str]:
         *labels.USUAL_METRICS,
     )
     yield from (*labels.LEVEL, *audit_words.AUDITED, *audit_words.AUDIT_DETAILS)
-    yield from (sentence for _, sentence in labels.EVENTS.values())
+    yield from (sentence for _, sentence in EVENTS.values())
     yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *WITHOUT_VALUES.values())
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())

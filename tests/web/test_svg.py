@@ -8,7 +8,9 @@ from xml.etree import ElementTree
 import pytest
 
 from murmur.web import svg
-from murmur.web.svg import Cell, Point, Series, Voice
+from murmur.web.svg import Cell, Point, Series
+from murmur.web.voices import Voice, confluence
+from murmur.web.voices import voices as sign_in_voices
 
 HOSTILE = "</text></svg><script>alert(1)</script>\"'&"
 
@@ -122,7 +124,7 @@ def test_a_strip_has_a_named_cell_per_round() -> None:
 def test_the_picture_of_the_sum_tells_clients_apart_by_state() -> None:
     voices = [Voice(name="cleveland", state="sent"), Voice(name="hungarian", state="waiting")]
     voices += [Voice(name="va", state="lost")]
-    root = parse(svg.confluence(voices, label="1 of 3", sum_state="hidden"))
+    root = parse(confluence(voices, label="1 of 3", sum_state="hidden"))
     assert [e.get("class") for e in of_class(root, "voice")] == ["voice sent", "voice waiting", "voice lost"]
     assert len(of_class(root, "cross")) == 1
     assert len(of_class(root, "hidden")) == 2
@@ -137,7 +139,7 @@ def test_the_picture_of_the_sum_tells_clients_apart_by_state() -> None:
 
 def test_a_large_cohort_is_drawn_without_names() -> None:
     voices = [Voice(name=f"client-{i}", state="sent") for i in range(1000)]
-    root = parse(svg.confluence(voices, label="1000", sum_state="open"))
+    root = parse(confluence(voices, label="1000", sum_state="open"))
     assert len(of_class(root, "voice")) == 48
     assert not of_class(root, "who")
 
@@ -148,7 +150,7 @@ def test_a_large_cohort_is_drawn_without_names() -> None:
         svg.line([Series(name=HOSTILE, points=[Point(x=0, y=1, note=HOSTILE)])], label=HOSTILE, x_range=(0, 1)),
         svg.sparkline([1, 2], label=HOSTILE),
         svg.strip([Cell(tone="ok", title=HOSTILE)], label=HOSTILE),
-        svg.confluence([Voice(name=HOSTILE, state="sent")], label=HOSTILE, sum_state="hidden"),
+        confluence([Voice(name=HOSTILE, state="sent")], label=HOSTILE, sum_state="hidden"),
     ],
     ids=["line", "sparkline", "strip", "confluence"],
 )
@@ -160,9 +162,9 @@ def test_a_hostile_name_stays_text(picture: str) -> None:
 
 def test_no_picture_carries_an_inline_style() -> None:
     pictures = [
-        svg.voices(),
+        sign_in_voices(),
         svg.line([Series(name="a", points=[Point(x=0, y=1)])], label="a", x_range=(0, 1)),
-        svg.confluence([Voice(name="a", state="lost")], label="a", sum_state="open"),
+        confluence([Voice(name="a", state="lost")], label="a", sum_state="open"),
     ]
     for picture in pictures:
         assert not [e for e in parse(picture).iter() if "style" in e.attrib or e.tag == "style"]

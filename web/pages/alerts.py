@@ -12,6 +12,7 @@ from murmur.protocol.views import ClientView, EventView, RoundView, RunDetail, R
 
 from ..run import attention
 from ..text import labels, refusals
+from ..text.events import describe_event
 from ..text.language import _
 from ..text.reasons import translate_reason
 
@@ -190,7 +191,7 @@ def _past_alerts(events: Sequence[EventView], runs: dict[str, RunView]) -> Itera
             incident = (event.run, event.data.get("round"))
 
         run = runs.get(event.run or "")
-        text = labels.event(event, planned_rounds)[0]
+        text = describe_event(event, planned_rounds)[0]
         if run and run.state == "failed" and run.cause and event.kind == "run":
             text = _("Run failed at {cause}", cause=labels.headline(run))
 

@@ -33,7 +33,7 @@ from murmur.protocol.views.task_files import differing_tasks
 from ..console import Console
 from ..run import participation, summary
 from ..run.world import WorldFigures, world
-from ..text import labels
+from ..text.events import is_step
 from . import run_table, study_results
 from .alerts import Alert, alerts
 from .run_table import Choice, RunColumn
@@ -323,7 +323,7 @@ def _read_log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> 
     Events of the `hidden` kinds are left out, because they are very frequent.
     """
     events = [event for event in console.recent_events(run, EVENTS_READ) if event.kind not in hidden]
-    earlier_milestones = [event for event in events[:-LOG_LINES] if not labels.is_step(event)]
+    earlier_milestones = [event for event in events[:-LOG_LINES] if not is_step(event)]
     return earlier_milestones[-LOG_LINES:] + events[-LOG_LINES:]
 
 

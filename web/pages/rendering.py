@@ -27,10 +27,12 @@ from ..run.participation import left_out, participation_table
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
+from ..text.events import describe_event, is_step
 from ..text.language import ENGLISH, LANGUAGES, _, current_language, many, translate_markup, use_language
 from ..text.reasons import translate_reason
 from ..text.refusals import client_reason_text
 from ..text.waits import wait_lines, wait_text
+from ..voices import voices
 from . import run_table, study_results
 from .content import PAGES
 from .study_questions import family_choices
@@ -118,6 +120,9 @@ def environment() -> Environment:
         labels=labels,
         summary=summary,
         svg=svg,
+        voices=voices,
+        describe_event=describe_event,
+        is_step=is_step,
         attention=attention,
         site_warnings=site_warnings,
         client_reason_text=client_reason_text,

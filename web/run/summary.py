@@ -16,6 +16,7 @@ from ..charts.plot import plot
 from ..text import labels, refusals
 from ..text.language import _, many
 from ..text.reasons import translate_reason
+from ..voices import Voice, confluence
 
 STRIP_CELLS = 120  # with more rounds, neighbours share a cell
 TABLE_CLIENTS = 40  # rows of the cohort's table; the others are only counted
@@ -399,7 +400,7 @@ def picture_of_sum(round: RoundView) -> Markup:
     """
     line_states = {"failed": "lost", "dropped": "lost", "uploaded": "sent", "counted": "sent"}
     lines = [
-        svg.Voice(name=assignment.client, state=line_states.get(assignment.state, "waiting"))
+        Voice(name=assignment.client, state=line_states.get(assignment.state, "waiting"))
         for assignment in round.assignments
     ]
 
@@ -410,4 +411,4 @@ def picture_of_sum(round: RoundView) -> Markup:
         label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is unmasked", **numbers)
     else:
         label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is still masked", **numbers)
-    return svg.confluence(lines, label=label, sum_state="open" if is_unmasked else "hidden")
+    return confluence(lines, label=label, sum_state="open" if is_unmasked else "hidden")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from murmur.commands.coordinator.group import Data, connected
+from murmur.commands.connection import Data, connected
 from murmur.options import Json
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
 from murmur.protocol.system.toml import decode

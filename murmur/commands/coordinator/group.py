@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from murmur.commands.connection import Data, connected
 from murmur.options import Json
 from murmur.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-    from murmur.client import Client
     from murmur.coordinator.service.sign_in import People
     from murmur.protocol.views.roles import Role
 
 coordinator = typer.Typer(
     help="Run a coordinator, and manage its clients and users.", no_args_is_help=True, suggest_commands=False
 )
-
-Data = Annotated[Path | None, typer.Option("--data", help="data folder of a coordinator on this machine")]
 
 
 @coordinator.command("init")
@@ -494,34 +492,6 @@ def openapi_document() -> str:
         document = app.openapi()
         app.state.parts.store.close()
     return json.dumps(document, indent=1) + "\n"
-
-
-def connected(data: Path | None) -> Any:
-    """Return a `Client` for the coordinator that --data or the environment selects."""
-    from murmur.client import Client, find_access
-
-    return Client(find_access(data))
-
-
-@contextmanager
-def connect_for_runs(data: Path | None, *runs: str) -> Generator[Client]:
-    """Connect for a command about these runs, and exit on errors. For an unknown id, suggest a completion."""
-    from murmur.protocol.errors import NotFound
-
-    with exit_on_error(), connected(data) as client:
-        try:
-            yield client
-        except NotFound as error:
-            similar_ids: list[str] = []
-            for run_id in runs:
-                similar_ids += [match.id for match in client.runs(search=run_id[:64], limit=500)]
-            unknown_id = next((run_id for run_id in runs if run_id not in similar_ids), None)
-            if unknown_id is None:
-                raise  # all runs exist, so something else was not found
-
-            suggestion = next((run_id for run_id in similar_ids if run_id.startswith(unknown_id)), None)
-            hint = f"did you mean {suggestion}?" if suggestion else "see `murmur run list`"
-            raise NotFound(f"{error.detail}: {hint}") from None
 
 
 def _open_accounts(data: Path | None) -> AbstractContextManager[People]:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from murmur.commands.coordinator.group import Data
+from murmur.commands.connection import Data
 from murmur.commands.model.tuned import RecipeFile, TaskName, open_version
 from murmur.options import Json, Option, parse_values
 from murmur.output import exit_on_error, out, plain, print_json

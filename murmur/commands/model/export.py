@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from murmur.commands.coordinator.group import Data, connected
+from murmur.commands.connection import Data, connected
 from murmur.commands.model.tuned import OpenedVersion, RecipeFile, open_version
 from murmur.options import Json, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table

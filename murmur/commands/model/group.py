@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, connect_for_runs, connected
+from murmur.commands.connection import Data, connect_for_runs, connected
 from murmur.commands.model.ask import ask
 from murmur.commands.model.evaluate import evaluate
 from murmur.commands.model.export import export

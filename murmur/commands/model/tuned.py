@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from murmur.commands.coordinator.group import connected
+from murmur.commands.connection import connected
 from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur import completion
-from murmur.commands.coordinator.group import Data, connect_for_runs, connected
+from murmur.commands.connection import Data, connect_for_runs, connected
 from murmur.options import Json, Option, Set, parse_changes, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
 
@@ -51,7 +51,8 @@ def start_run(
 ) -> None:
     """Start a run. One site creates its first model, unless --task or --init gives one."""
     from murmur.clients.task_code import code_digest
-    from murmur.commands.run.report import prepare_first_model, warn_of_memory
+    from murmur.commands.run.first_model import prepare_first_model
+    from murmur.commands.run.report import warn_of_memory
 
     with exit_on_error():
         from murmur.protocol.recipe import load_recipe

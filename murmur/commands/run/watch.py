@@ -21,6 +21,7 @@ from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors
 from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
+from murmur.web.text.events import describe_event
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text
 from murmur.web.text.waits import wait_lines
@@ -224,9 +225,8 @@ def _state_after(event: EventView, before: str) -> str:
 
 def log_line(event: EventView, rounds: int) -> str:
     """Return an event's line in a log, with its local time. `rounds` is the run's number of rounds."""
-    from murmur.web.text import labels
 
-    sentence, tone = labels.event(event, {event.run or "": rounds})
+    sentence, tone = describe_event(event, {event.run or "": rounds})
     colour = TONE_COLOURS.get(tone, "default")
     return f"[dim]{event.at.astimezone():%F %T}[/]  [{colour}]{plain(sentence)}[/]"
 

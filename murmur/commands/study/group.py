@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import click
 import typer
 
-from murmur.commands.coordinator.group import Data, connected
+from murmur.commands.connection import Data, connected
 from murmur.commands.run.group import Timeout
 from murmur.options import Json
 from murmur.output import exit_on_error, fail, out, plain, print_json, print_table

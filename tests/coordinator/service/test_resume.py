@@ -6,7 +6,7 @@ from murmur.coordinator.service.client_models import contributed_version
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.messages import Failure
-from murmur.web.text import labels
+from murmur.web.text.events import describe_event
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_round, plain_round, service
 
@@ -67,7 +67,9 @@ def test_sites_keep_the_finished_model_while_a_run_gets_more_rounds(world: World
         contributed_version(service(world), "a", f"{run}@2")
     play(world, agents, 1, 0)
     assert [contributed_version(service(world), "a", run + end).n for end in ("", "@1", "@3")] == [3, 1, 3]
-    log = [labels.event(e, {run: 3})[0] for e in world.store.events.since(0, run) if e.data.get("state") == "committed"]
+    log = [
+        describe_event(e, {run: 3})[0] for e in world.store.events.since(0, run) if e.data.get("state") == "committed"
+    ]
     assert [line.split()[0] for line in log] == ["Round", "Final", "Round", "Round", "Final"]
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from murmur.protocol.views import AssignmentView, EventView
 from murmur.web.text import labels
+from murmur.web.text.events import describe_event
 
 NOW = datetime(2026, 3, 2, 9, 0, 0, tzinfo=UTC)
 
@@ -84,7 +85,7 @@ def test_a_clients_part_is_shown_as_text(given: dict[str, Any], secure: bool, sa
 
 
 def event(kind: str, **data: Any) -> tuple[str, str]:
-    return labels.event(EventView(id=1, at=NOW, run=None, kind=kind, data=data))
+    return describe_event(EventView(id=1, at=NOW, run=None, kind=kind, data=data))
 
 
 def test_a_known_event_is_a_sentence() -> None:
@@ -109,8 +110,8 @@ def test_a_phase_names_the_attempt_only_if_it_is_not_the_first() -> None:
 )
 def test_what_follows_the_last_round_is_the_final_evaluation(kind: str, data: dict[str, Any], said: str) -> None:
     e = EventView(id=1, at=NOW, run="r", kind=kind, data={"round": 26, **data})
-    assert labels.event(e, {"r": 25})[0] == said
-    assert "26" in labels.event(e, {"r": 26})[0] and "26" in labels.event(e)[0]
+    assert describe_event(e, {"r": 25})[0] == said
+    assert "26" in describe_event(e, {"r": 26})[0] and "26" in describe_event(e)[0]
 
 
 def test_an_epsilon_in_the_log_names_its_accountant_as_elsewhere() -> None:

@@ -1,0 +1,45 @@
+"""The connection to a coordinator, for all commands that act as its admin."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from murmur.output import exit_on_error
+
+if TYPE_CHECKING:
+    from murmur.client import Client
+
+Data = Annotated[Path | None, typer.Option("--data", help="data folder of a coordinator on this machine")]
+
+
+def connected(data: Path | None) -> Any:
+    """Return a `Client` for the coordinator that --data or the environment selects."""
+    from murmur.client import Client, find_access
+
+    return Client(find_access(data))
+
+
+@contextmanager
+def connect_for_runs(data: Path | None, *runs: str) -> Generator[Client]:
+    """Connect for a command about these runs, and exit on errors. For an unknown id, suggest a completion."""
+    from murmur.protocol.errors import NotFound
+
+    with exit_on_error(), connected(data) as client:
+        try:
+            yield client
+        except NotFound as error:
+            similar_ids: list[str] = []
+            for run_id in runs:
+                similar_ids += [match.id for match in client.runs(search=run_id[:64], limit=500)]
+            unknown_id = next((run_id for run_id in runs if run_id not in similar_ids), None)
+            if unknown_id is None:
+                raise  # all runs exist, so something else was not found
+
+            suggestion = next((run_id for run_id in similar_ids if run_id.startswith(unknown_id)), None)
+            hint = f"did you mean {suggestion}?" if suggestion else "see `murmur run list`"
+            raise NotFound(f"{error.detail}: {hint}") from None

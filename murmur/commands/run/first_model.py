@@ -1,0 +1,61 @@
+"""The first model of a run that a command starts."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from murmur.clients.initial_weights import as_model_file
+from murmur.output import USAGE, fail
+from murmur.protocol.recipe import Recipe
+
+
+@contextmanager
+def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
+    """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
+    with prepare_first_model(task, options, recipe, init) as (path, _):
+        yield path
+
+
+@contextmanager
+def prepare_first_model(
+    task: str, options: dict[str, Any], recipe: Recipe, init: Path | None
+) -> Generator[tuple[Path, Recipe]]:
+    """Yield a run's initial model as a file, which may be temporary, and its recipe with the task's defaults.
+
+    The command exits if there is neither a task nor `init`.
+
+    Args:
+        task: The task's reference; empty to use `init` without loading a task.
+        options: The task's options.
+        recipe: The run's recipe. Only a Flower app adds defaults to it.
+        init: A file with the first weights; None for a new model of the task, with the recipe's seed.
+    """
+    if not task and not init:
+        fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
+
+    if init is not None and not task:
+        with tempfile.TemporaryDirectory() as folder:
+            yield as_model_file(init, Path(folder) / "model.safetensors"), recipe
+        return
+
+    from murmur.clients.engine.state import initial_model
+    from murmur.clients.task import load_task, recipe_defaults
+    from murmur.protocol.recipe import parse_recipe
+
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "model.safetensors"
+        loaded_task = load_task(task, options, recipe.task_options)
+        if init is None:
+            initial_model(loaded_task, recipe.seed, path)
+        else:
+            as_model_file(init, path, loaded_task)
+
+        if defaults := recipe_defaults(loaded_task, recipe):  # they leave the recipe's own settings alone
+            settings = recipe.model_dump(exclude_unset=True)
+            train_settings = settings.get("train", {}) | defaults.get("train", {})
+            recipe = parse_recipe(settings | defaults | {"train": train_settings})
+        yield path, recipe
