@@ -417,7 +417,7 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
     "warning of near sets": (0, differences, "find_usable_and_near", _judge(0)),
     "padding": (1, differences, "find_usable_and_near", _judge(0)),
     "totals of a site": (0, differences, "find_usable_and_near", _judge(1)),
-    "frozen rows": (0, Memory, "frozen", lambda self: {}),
+    "frozen rows": (0, Memory, "frozen_table", lambda self: {}),
 }
 
 

@@ -177,7 +177,7 @@ def test_the_rank_that_died_is_named_and_not_its_peer(trainer, job):
 class Script:
     """Simulates a group of ranks that send given messages."""
 
-    pids, world, speakers = (1, 2), 2, 2
+    pids, world, reporting_ranks = (1, 2), 2, 2
 
     def __init__(self, *heard: list[tuple[int, dict]]) -> None:
         self.heard = [*heard]
@@ -186,7 +186,7 @@ class Script:
 
     def end(self) -> None: ...
 
-    def hear(self, timeout_s: float) -> list[tuple[int, dict]]:
+    def receive(self, timeout_s: float) -> list[tuple[int, dict]]:
         return self.heard.pop(0) if self.heard else []
 
 
