@@ -420,7 +420,8 @@ def _comparison_sides(node: Node, left: Variable, right_node: Node, study: Study
     Next to a date, a text is a date.
 
     Raises:
-        OperatorError: The sides are of different kinds, or categories are compared by order.
+        OperatorError: The sides are of different kinds, categories are compared by order, or the right side is both
+            a column and a label.
     """
     if left.column.categories:
         if node.kind not in ("==", "!="):
@@ -428,6 +429,11 @@ def _comparison_sides(node: Node, left: Variable, right_node: Node, study: Study
         names_column = right_node.kind == "name" and right_node.value in study.columns
         if not names_column or right_node.value in left.column.categories:
             return [left, _constant(right_node.source, _category_index(left, right_node), left.column)]
+        if right_node.value in left.column.labels.values():
+            raise OperatorError(
+                f"{right_node.source} is both a column and a category of {left.name}: put the category in quotes, or "
+                "swap the two sides to compare the columns"
+            )
 
     if left.column.type == "date" and right_node.kind == "text":
         try:

@@ -1,0 +1,38 @@
+"""Refusals of new questions that can be computed, but whose result would not be what they seem to ask for."""
+
+from __future__ import annotations
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.formula_syntax import quoted
+from murmur.tables.study import Study
+
+from .expressions import Variable
+from .formula import Formula
+
+
+def check_formula(formula: Formula, study: Study) -> None:
+    """Raise OperatorError if a part of the formula would be ignored, counted twice or mistaken for a column."""
+    if formula.outcome.reference:
+        raise OperatorError(
+            f"relevel() has no effect on the outcome {formula.outcome.name}: name the category to model with --event"
+        )
+    if len(set(formula.offsets)) < len(formula.offsets):
+        raise OperatorError("the formula has the same offset twice: remove one")
+
+    for variable in formula.all_variables:
+        check_variable(variable, study)
+
+    # Joint tests find the terms of an effect by its name.
+    for effect in formula.effects:
+        name = ":".join(variable.name for variable in effect)
+        if len(effect) > 1 and name in formula.columns:
+            raise OperatorError(f"{name} is both a column and an interaction: leave out one of them")
+
+
+def check_variable(variable: Variable, study: Study) -> None:
+    """Raise OperatorError if a computed variable has the name of a column. Results and reports know it only by name."""
+    if variable.derived and variable.name in study.columns:
+        raise OperatorError(
+            f"{variable.name} is both a column and an expression: write {quoted(variable.name)} for the column, or "
+            "change the spaces in the expression"
+        )
