@@ -25,7 +25,8 @@ FOLDER = "before-upgrade"
 def back_up_before_migration(settings: Settings) -> Path | None:
     """Write a backup into the data folder if this release will migrate the database.
 
-    Only the database is copied. Models and the CA are symbolic links, because a migration does not change them.
+    Only the database is copied. Models, the CA and the trackers' positions are symbolic links, because a migration
+    does not change them.
 
     Returns:
         The backup's folder; None if the database is new, is up to date, or has a schema that this release doesn't know.

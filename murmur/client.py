@@ -124,9 +124,9 @@ class Client(Transport):
         """List runs, newest first.
 
         Args:
-            search: Text in the name or the id.
+            search: Text in the name, the id, the description or the tags.
             name: The exact name.
-            state: One state, or `going` or `over` for several.
+            state: One state, or `going` for all runs that have not ended, or `over` for all that have.
             task: The task's name.
             dp: Only runs with differential privacy.
             sort: `created`, `name`, `task`, `state`, `metric.NAME` or `best.NAME`. A minus sign reverses the order.
@@ -257,9 +257,11 @@ class Client(Transport):
         key = secrets.token_hex(16)  # an idempotency key: repeating the request starts no second run
         params = {"code": code} if code else {}
         try:
+            # The request is repeated while the coordinator answers 202 (still working), or is briefly unavailable.
             response = repeat_until_done(lambda: self._request("PUT", f"/runs/{key}", json=body, params=params))
             return response.json()["id"]
         except MurmurError as error:
+            # "gateway" is the HTTP status of a response that is not in the coordinator's error format.
             if error.facts.get("gateway") not in UNKNOWN_ROUTE_STATUSES:
                 raise
             # A coordinator of version 0.1 only has the route without a key.
@@ -519,7 +521,7 @@ class Client(Transport):
         Raises:
             OperatorError: Several runs have reached `number`; or, without one, all runs ended before they trained.
         """
-        runs = [run for run in self.runs(name=name) if run.name == name and run.has_model]
+        runs = [run for run in self.runs(name=name) if run.name == name and run.has_model]  # newest first
 
         if number:
             run_ids = [run.id for run in runs if int(number) <= run.version]
@@ -527,6 +529,7 @@ class Client(Transport):
                 choices = ", ".join(f"{run_id}@{number}" for run_id in run_ids)
                 raise OperatorError(f"several runs have the name {name!r}: choose one of {choices}")
         else:
+            # `run.version` is the number of its newest version, which is 0 until it has trained.
             run_ids = [run.id for run in runs if run.version or run.state == "finished"]
             if not run_ids:  # the model's first run may have only just started
                 run_ids = [run.id for run in runs if not run.over]
@@ -605,6 +608,7 @@ class Client(Transport):
         body["against"], body["against_name"] = self._find_or_upload_model(against) if against else ("", "")
 
         key = secrets.token_hex(16)  # an idempotency key: repeating the request starts no second run
+        # The request is repeated while the coordinator answers 202 (still working), or is briefly unavailable.
         response = repeat_until_done(lambda: self._request("PUT", f"/evaluations/{key}", json=body))
         return response.json()["id"]
 
@@ -642,6 +646,7 @@ class Client(Transport):
 
         evaluation = Evaluation.model_validate(self._request_json("GET", f"/evaluations/{run}"))
         if evaluation.state != "finished":
+            # `describe_failure` names the first site that a failed run lost. Without one, it is empty.
             view = self.run(run, rounds=0).run
             raise OperatorError(
                 f"{run} failed. {describe_failure(view)}"

@@ -43,7 +43,7 @@ def find_access(data: Path | None = None) -> Access:
     """
     url = os.environ.get("MURMUR_URL")
     if url and data is None:
-        token = environment.variable("MURMUR_TOKEN")
+        token = environment.variable("MURMUR_TOKEN")  # or from the file that MURMUR_TOKEN_FILE names
         if not token:
             raise OperatorError(
                 "MURMUR_URL is set, but MURMUR_TOKEN is not: create a token with `murmur coordinator token`"

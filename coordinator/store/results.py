@@ -102,12 +102,13 @@ def _changed_results(
         name = row["name"]
         lower = lower_is_better(name, directions_of(recipe))
         values = _result_after(changed.get(name) or stored.get(name), row, lower=lower)
+        # If other sites measured this version, choose again: among the versions of the group that measured the most.
         if values["sites"] and values["sites"] != row["sites"]:
             values |= _best_at_usual_sites(transaction, row, recipe["cohort"]["size"], lower=lower)
         changed[name] = values
 
     stop_metric = recipe.get("stop", {}).get("metric", "loss")
-    validation_metric = selecting_metric(recipe.get("metrics", ()), stop_metric)
+    validation_metric = selecting_metric(recipe.get("metrics", ()), stop_metric)  # empty if the run has none
     validation_result = changed.get(validation_metric) or stored.get(validation_metric)
     if validation_result:
         of_best_version = (metric.c.run == run_id, metric.c.version == validation_result["best_version"])

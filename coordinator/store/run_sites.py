@@ -38,6 +38,7 @@ class RunSites:
         """
         candidates = _online_candidates(recipe, self._db.clock())
         with self._db.read() as connection:
+            # `test_only` lists the sites that have no training data.
             query = select(run.c.task_code, run.c.test_only).where(run.c.id == run_id)
             recorded, test_only = connection.execute(query).one()
             comparison = _compare_code(connection, recipe, candidates, recorded["code"] if recorded else "")
@@ -101,6 +102,7 @@ def _compare_code(
     unfit = {name: code for name, code in codes.items() if not code.startswith(pinned_code)}
     if pinned_code or recipe.task_options:
         for name, info in connection.execute(select(client.c.id, client.c.info).where(*candidates)):
+            # "knows" lists the agent's features. TASK_TERMS is that of reading `task_sha256` and `task_options`.
             if recipe.task in info.get("tasks", ()) and TASK_TERMS not in info.get("knows", ()):
                 unfit[name] = ""
 

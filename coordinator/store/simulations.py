@@ -216,6 +216,7 @@ def _read_state(connection: Connection | Transaction, run_id: str) -> Simulation
     newest_query = select(version).where(version.c.run == run_id).order_by(version.c.n.desc()).limit(1)
     newest = connection.execute(newest_query).one()
 
+    # A round's column `simulation` has its resume data. The run's column of that name has the description.
     committed_rounds = (
         select(version.c.contributors, round_.c.simulation)
         .join(round_, and_(version.c.run == round_.c.run, version.c.n == round_.c.n))

@@ -56,6 +56,7 @@ class Sites:
         Args:
             reporting: Return only those with a current report of their availability, which are usually few.
         """
+        # A client that timed out in a round counts as offline until its next heartbeat.
         query = _SITES.add_columns(reachable(self._db.clock()).label("online"))
         if reporting:
             query = query.where(_HAS_CURRENT_REPORT)
@@ -102,12 +103,14 @@ class Sites:
             _log_changes(transaction, name, before, availability)
 
             for part in transaction.execute(_OPEN_PARTS.where(assignment.c.client == name)).all():
+                # `why` returns what keeps the site from working on a run, or None.
                 wait_has_ended = before.why(part.run) and not availability.why(part.run)
                 if wait_has_ended:  # its time without progress starts now
                     transaction.execute(
                         update(assignment).where(assignment.c.id == part.id).values(progress_at=transaction.now)
                     )
 
+            # `site` is what keeps it from all runs. It is `absent` unless that is only its working hours.
             if availability.site and availability.absent:
                 _drop_from_open_rounds(transaction, name, availability.site.why)
         return availability != before

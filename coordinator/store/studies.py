@@ -57,6 +57,7 @@ class Studies:
             releases = transaction.execute(_releases_query(name)).all()
             earlier_sites = [row.sites for row in releases]
             if releases and releases[-1].sites == names:
+                # A study's runs have its name as their task.
                 runs_since = select(run.c.id).where(run.c.task == name, run.c.created_at >= releases[-1].created_at)
                 if transaction.scalar(runs_since.limit(1)) is None:
                     return

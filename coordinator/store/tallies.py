@@ -70,6 +70,7 @@ class Tallies:
 
         The sums are computed without the write lock, so the write first checks that the runs have not changed.
         """
+        # During a run, the accountant is "rdp". Afterwards, the tighter "pld" replaces its epsilon.
         epsilon_is_final = or_(run.c.epsilon.is_(None), run.c.epsilon["accountant"].as_string() == "pld")
         ended_runs = select(run.c.id).where(_NOT_TALLIED, run.c.state != "running", epsilon_is_final).limit(BATCH_RUNS)
         with self._db.read() as connection:
@@ -140,8 +141,8 @@ def _count_where(*conditions: ColumnElement[bool]) -> ColumnElement[int]:
 def _assignment_sums(runs: ColumnElement[bool]) -> Query:
     """Return a query for each client's numbers of `done` and `lost` assignments in the matching runs.
 
-    An assignment is lost if it failed, or was dropped through the client's fault. Round 0, in which one client creates
-    the first model, does not count.
+    An assignment is lost if it failed, or was dropped through the client's fault, which excludes being late or excused.
+    Round 0, in which one client creates the first model, does not count.
     """
     in_runs = (assignment.c.run.in_(select(run.c.id).where(runs)), assignment.c.round > 0)
     state = assignment.c.state

@@ -41,6 +41,7 @@ def get(
 
     with exit_on_error():
         if site:
+            # Connect as this client. The requests go into the site's record of what it sends.
             with recorded_link(load_settings(site)) as link:
                 installed = receive_base(name, bases, link.base_file)
         else:

@@ -87,6 +87,7 @@ def pack(
     if not to.parent.is_dir():
         raise OperatorError(f"there is no folder {to.parent}")
 
+    # `task_files` maps paths in the bundle to files here: a whole folder, or a file with the local modules it imports.
     local_tasks = task_files(tasks)
     local_models = task_files(Path(name) for name in models if Path(name).exists())
 
@@ -143,7 +144,7 @@ def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path]
 
     from murmur.installed_wheels import installed_extras, make_wheel, with_dependencies
 
-    if system := other_system():
+    if system := other_system():  # None on Linux
         raise needs_linux("a bundle without --image", system)
 
     extras = installed_extras("murmur-fl", EXTRAS[kind])

@@ -104,7 +104,7 @@ def partition(
         statistics = division.facts(class_labels)
 
     if json_:
-        print_json({"described": division.described, **statistics})
+        print_json({"described": division.described, **statistics})  # "described": the division in words
         return
     _print_partition(division, class_labels, statistics)
 
@@ -112,7 +112,8 @@ def partition(
 def _print_partition(division: Partition, labels: Any, statistics: dict[str, float]) -> None:
     """Print a table of the first clients, and a summary of all.
 
-    `labels` has the class of each example, or is None. `statistics` is the result of `Partition.facts`.
+    `labels` has the class of each example, or is None. `statistics` has the clients' sizes and, with labels, "skew":
+    the mean total variation distance between a client's class distribution and the overall one.
     """
     out.print(plain(division.described))
 

@@ -125,7 +125,7 @@ class Demo:
                 link = sign_in_link(self.folder / COORDINATOR_FOLDER, to=f"/runs/{run_id}", lifetime_s=LINK_LIFETIME_S)
                 screen.print("The dashboard stays up until Ctrl-C. This link signs in once and opens the run:")
                 screen.print(f"[bold]{plain(link)}[/]", soft_wrap=True)
-                wait(children)
+                wait(children)  # until Ctrl-C, or until one of the processes ends
 
     def _create_folder(self, folder: Path) -> Path:
         """Create the demo's folder and return it. It replaces an earlier demo's folder, but never other files."""
@@ -168,6 +168,7 @@ class Demo:
                 shutil.copy(example / "data" / "map.toml", folder)
                 tasks[STUDY_NAME] = TaskEntry(reference=f"{STUDY}{folder / 'map.toml'}")
 
+            # Invite, enroll and approve it.
             admit(
                 client,
                 folder,
@@ -181,6 +182,7 @@ class Demo:
         def all_online() -> bool | None:
             self._require_alive(children)
             for hospital in client.clients():
+                # The agent reports the state of its studies with its polls.
                 is_ready = hospital.online and (hospital.info.get("studies") or not with_study)
                 if not is_ready:
                     return None  # `wait_until` keeps waiting only for None

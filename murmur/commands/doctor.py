@@ -66,6 +66,7 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
     yield from check_machine()
 
     settings = Settings.read(data=data)
+    # A coordinator writes operator.json when it starts. `database` is empty for SQLite in the data folder.
     if (settings.data / "operator.json").exists() or settings.database:
         yield from check_coordinator(settings)
     elif data is not None:
@@ -123,6 +124,7 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
         access = json.loads((settings.data / "operator.json").read_text())
     except (OSError, ValueError):
         return  # without this file, the coordinator's address is unknown
+    # A reverse proxy with its own certificate is checked against the system's CAs.
     ca = "" if settings.proxy_certificate else access.get("ca", "")
     yield from check_responds(access["url"], ca)
 
@@ -221,7 +223,7 @@ def check_responds(url: str, ca: str) -> Iterator[CheckResult]:
         )
         return
 
-    if body.get("troubles"):
+    if body.get("troubles"):  # the reasons why the coordinator is not ready
         yield red("coordinator", f"{url} answers, but: " + "; ".join(body["troubles"]), "see its log")
     else:
         yield green("coordinator", f"{url} answers and is ready")

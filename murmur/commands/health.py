@@ -46,13 +46,13 @@ def check_readiness(data: Path | None) -> str:
     from murmur.client import find_access
 
     access = find_access(data)
-    url = access.local or access.url
+    url = access.local or access.url  # `local` is set only on the coordinator's machine
     try:
         context = ssl.create_default_context(cafile=access.ca or None)
         with httpx.Client(verify=context, timeout=TIMEOUT_S, trust_env=False) as http:
             # The URL may be a local one, but a certificate that the operator supplied has only the public name.
             response = http.get(f"{url}/healthz/ready", extensions={"sni_hostname": httpx.URL(access.url).host})
-        troubles = response.json()["troubles"]
+        troubles = response.json()["troubles"]  # the reasons why it is not ready
     except (httpx.HTTPError, OSError, ValueError, KeyError, TypeError) as error:
         raise Unavailable(f"{url} cannot be reached: {error or type(error).__name__}") from None
 

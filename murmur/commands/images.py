@@ -39,10 +39,11 @@ def describe(
     with exit_on_error(), connected(data) as client:
         recipe = load_recipe(file)
         run_id = start_describing(client, recipe)
-        exit_code = watch(client, run_id, as_json=False, started=True)
+        exit_code = watch(client, run_id, as_json=False, started=True)  # prints the progress until the run ends
         if exit_code:
             raise typer.Exit(FAILED)
 
+        # The run's newest version is not a model: its tensors are the statistics.
         summary = download(client, client.version(run_id).sha256)
         quartiles = [_round_to_two_digits(row) for row in summary["quartiles"].tolist()]
         rows = _quartile_rows(quartiles, recipe.task_options["channels"])
@@ -83,7 +84,7 @@ def start_describing(client: Client, recipe: Recipe) -> str:
     sites_with_task = [
         site.id for site in client.clients() if site.state == "active" and recipe.task in site.info.get("tasks", ())
     ]
-    sites = recipe.cohort.among(sites_with_task)
+    sites = recipe.cohort.among(sites_with_task)  # applies `cohort.clients` and `cohort.hold_out`
     if len(sites) < FEWEST_SITES:
         raise OperatorError(f"a masked sum needs {FEWEST_SITES} approved sites with the task {recipe.task}")
 
@@ -92,7 +93,7 @@ def start_describing(client: Client, recipe: Recipe) -> str:
         "description": "Quartiles of the spacing, size and intensity of scans",
         "rounds": 1,
         "metrics": [],
-        "task_options": labels | {"describe": True},
+        "task_options": labels | {"describe": True},  # the task then yields statistics of its scans, and no model
         "cohort": {"min": len(sites), "clients": sites},
         "strategy": {"name": SCANS, "options": {"channels": len(labels["channels"])}},
     }

@@ -39,7 +39,7 @@ def predict(
             if trained.reference or recipe:
                 if to.resolve() == table.resolve():
                     fail("--out would overwrite the data: choose another name")
-                write_predictions, network = trained.hook("predict")
+                write_predictions, network = trained.hook("predict")  # the task's method, and the trained model
                 summary = write_predictions(network, table, to)
                 return out.print(plain(summary), soft_wrap=True)
 

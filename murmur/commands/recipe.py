@@ -41,7 +41,7 @@ def new_recipe(
     from murmur.protocol.recipe import parse_recipe
 
     with exit_on_error():
-        parse_recipe({"name": name or task, "task": task})
+        parse_recipe({"name": name or task, "task": task})  # only to validate the two names
     text = template(name or task, task)
     if str(path) == "-":
         return typer.echo(text, nl=False)
@@ -176,6 +176,7 @@ def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
         return [Problem(None, "", f"Invalid TOML: {error}")]
 
     values.pop("tune", None)  # only `murmur tune` reads this table
+    # The form that `apply_changes` expects.
     overrides = {key.replace(".", "__"): value for key, value in changes.items()}
     try:
         Recipe.model_validate(apply_changes(values, overrides))

@@ -100,7 +100,7 @@ def site_reports(connection: Connection, run_id: str) -> tuple[SiteReport, ...]:
 
     reports: list[SiteReport] = []
     for row in connection.execute(query):
-        features = row.info.get("knows", ())
+        features = row.info.get("knows", ())  # what the agent announces
         allows_comparison = COMPARE in features
         has_policy = ROUNDS in features  # an agent without this feature is too old to have a policy on comparisons
         hidden = has_policy and not allows_comparison
@@ -187,8 +187,9 @@ def _round_view(row: RowMapping, assignment_rows: Sequence[RowMapping], *, timed
         reason_data=row["reason_data"],
         opened_at=opened_at,
         closed_at=utc(row["closed_at"]),
+        # Training round n creates version n.
         version=row["round"] if state == "committed" and row["kind"] == "train" else None,
-        threshold=row["threshold"],
+        threshold=row["threshold"],  # the number of shares that unmask the sum; 0 in a plain round
         assignments=assignments,
         world=worlds.world_round(row["world"]) if row["world"] else None,
     )
@@ -209,8 +210,8 @@ def _assignment_view(row: RowMapping, *, counted: bool, timed: bool) -> Assignme
         updated_at=utc(row["progress_at"]),
         group=row["group_n"],
         phases=tuple(Phase(name=name, at=utc(at)) for name, at in row["phases"]) if timed else (),
-        heard_at=utc(row["heard_at"]) if timed else None,
-        lost_at=utc(row["lost_at"]) if timed else None,
+        heard_at=utc(row["heard_at"]) if timed else None,  # the last heartbeat
+        lost_at=utc(row["lost_at"]) if timed else None,  # when the coordinator stopped waiting for it
     )
 
 

@@ -104,7 +104,7 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     group that includes those of the newest run.
     """
     results = select(result, run.c.recipe).join(run).where(run.c.name == newest.name, run.c.deleted_at.is_(None))
-    if not newest.metric:
+    if not newest.metric:  # the metric that selects its best version; empty if it is not measured yet
         newest_measured_id = connection.scalar(results.order_by(run.c.created_at.desc()).limit(1))
         if newest_measured_id:
             newest = read_views(connection, [newest_measured_id])[0]
@@ -251,7 +251,7 @@ def _run_view(row: RowMapping, *, latest: dict[str, float], best: dict[str, Best
         latest=latest,
         best=best,
         cause=cause,
-        **(row["task_code"] or {}),
-        test_only=row["test_only"] or (),
+        **(row["task_code"] or {}),  # `code` and `other_code`: the run's task hash, and the sites with another
+        test_only=row["test_only"] or (),  # the sites without training data
         privacy=PrivacyView(**row["epsilon"]) if row["epsilon"] else None,
     )

@@ -43,7 +43,7 @@ def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[da
 
     Args:
         client: Its name.
-        fate: "heard" if it delivered its update, and otherwise why it did not.
+        fate: "heard" if its update counts, and otherwise why it does not. An update may arrive and still not count.
         sent_bytes: The bytes that it sent.
         times: The start of each phase that it began, then the end of the last one; empty if they were not stored.
     """
@@ -59,6 +59,6 @@ def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[da
         bytes=sent_bytes,
         started_at=times[0] if times else None,
         phases=tuple(Phase(name=name, at=at) for name, at in begun),
-        heard_at=ended,
-        lost_at=None if delivered or late else ended,
+        heard_at=ended,  # the last heartbeat
+        lost_at=None if delivered or late else ended,  # when the coordinator stopped waiting for it
     )

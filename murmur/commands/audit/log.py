@@ -63,6 +63,7 @@ def verify_log(
         with exit_on_error(), connected(data) as client:
             entries = _parse_entries(client.audit_log(), "the coordinator's answer")
 
+    # Each entry must contain the hash of the one before it, and the entries of --kept must be there unchanged.
     report = verify(entries, earlier_hashes)
     if json_:
         print_json(report.model_dump(mode="json") | {"ok": report.ok})

@@ -247,11 +247,11 @@ def model_hashes(path: Path) -> dict[str, str]:
 
 def print_report(report: Report) -> None:
     """Print the verified rounds of each run, then the problems, notes on what was not checked, and the verdict."""
-    for chain in report.chains:
+    for chain in report.chains:  # one for each run
         first_problem = next((finding for finding in report.broken if finding.run == chain.run), None)
         out.print(f"[bold]{plain(chain.run)}[/]  {_describe_chain(chain)}", soft_wrap=True)
         if first_problem is None:
-            signatures = ", and all signatures are valid" if chain.masked else ""
+            signatures = ", and all signatures are valid" if chain.masked else ""  # `masked` counts the masked rounds
             out.print(f"  no round is missing or changed{signatures}")
         else:
             out.print(f"  [bold red]round {first_problem.round} is the first invalid one[/]")
@@ -300,7 +300,7 @@ def _report_as_json(report: Report) -> dict[str, Any]:
         }
 
     return {
-        "ok": report.ok,
+        "ok": report.ok,  # at least one run was verified, and nothing is broken
         "broken": [finding_as_json(finding) for finding in report.broken],
         "notes": [finding_as_json(finding) for finding in report.notes],
         "runs": [asdict(chain) for chain in report.chains],

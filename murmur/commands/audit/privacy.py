@@ -69,6 +69,7 @@ def audit_privacy(
     if recipe_file.exists():
         recipe = load_recipe(recipe_file, **changes)
     else:
+        # The default settings, with placeholders for the two required ones.
         recipe = parse_recipe(apply_changes({"name": "audit", "task": "audit"}, changes))
 
     shows_spinner = out.is_terminal and not json_
@@ -130,10 +131,10 @@ def _audit_as_json(audit: Audit, claimed_epsilon: float | None, claim_holds: boo
     return {
         "unit": UNITS[audit.unit],
         "canaries": finding.canaries,
-        "included": audit.included,
-        "guesses": finding.guesses,
+        "included": audit.included,  # the number of canaries that took part
+        "guesses": finding.guesses,  # of whether a canary took part
         "correct": finding.correct,
-        "tries": finding.tries,
+        "tries": finding.tries,  # how many different numbers of guesses were tried; the bound is the best of them
         "epsilon_at_least": finding.epsilon,
         "delta": finding.delta,
         "confidence": finding.confidence,

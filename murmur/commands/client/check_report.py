@@ -108,6 +108,7 @@ def plan_command(site: SiteUnderCheck, *, as_json: bool) -> int:
     with TemporaryDirectory(prefix="murmur-plan-") as folder:
         process_count = check_world_size(site, report)  # 0 if the parallel plan is impossible here
         if process_count:
+            # Examines data and model in another process, and adds to `report.facts`.
             inspect(site, report, Path(folder))
     plan = resolve_plan(site, report)
     errors = [finding for finding in report.findings if finding.level == "red"]
@@ -134,11 +135,12 @@ def resolve_plan(site: SiteUnderCheck, report: Report) -> dict[str, Any]:
     # The replicas of the model divide a batch among them, and each works through its share in micro-batches.
     replicas = processes // _processes_per_replica(site) if processes else 0
     examples_per_replica = _divide_rounding_up(train.batch_size, replicas)
+    # `piece`: the recipe's micro-batch size, or its batch size.
     micro_batch_size = min(train.piece, examples_per_replica)
 
     plan: dict[str, Any] = {
         "processes": processes,
-        "of the site": site.processes,
+        "of the site": site.processes,  # the processes that it has, of which the plan may use fewer
         "plan from": "client.toml" if site.settings and site.settings.parallel else "the recipe",
         "parallel": {name: getattr(site.parallel, name) for name in type(site.parallel).model_fields},
         "batch_size": train.batch_size,

@@ -39,6 +39,7 @@ def compare(
             if file.suffix == ".safetensors" or file.name != model:
                 fail(f"there is no file {model}", USAGE)
             file = Path(folder, "model.safetensors")
+            # Connect as this client. The requests go into the site's record of what it sends.
             with recorded_link(settings) as link:
                 link.pull(model, file)
 

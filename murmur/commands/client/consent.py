@@ -73,6 +73,7 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
 
     with exit_on_error(), closing(Record(directory / FILE)) as record:
         # The request of a run that has just started, or got more rounds, may still be on its way.
+        # Requests arrive only if the policy asks for approval and the agent is running.
         receives_requests = load_settings(directory).policy.ask and agent_pid(directory)
         wait_s = REQUEST_WAIT_S if approved and receives_requests else 0
         deadline = time.monotonic() + wait_s
@@ -87,7 +88,7 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
             status_command = shell_command("murmur", "client", "status", "--dir", directory)
             out.print(f"{plain(run)} was approved before, and no new request has arrived.", soft_wrap=True)
             return out.print(f"More rounds need a new approval. To see requests: {status_command}", soft_wrap=True)
-        record.decide(run, "approved" if approved else "denied")
+        record.decide(run, "approved" if approved else "denied")  # raises NotFound if the run has sent no request
     out.print(f"{plain(run)} is {'approved' if approved else 'denied'} at this site.")
 
 
@@ -147,7 +148,7 @@ def _verify_receipt_file(path: Path, key: str, *, as_json: bool) -> None:
             raise OperatorError(f"it is signed with the key {contents['fingerprint']}, not with {key}")
 
     messages = contents["sent"]
-    runs = sorted({assignment["about"]["run"] for assignment in contents["asked"]})
+    runs = sorted({assignment["about"]["run"] for assignment in contents["asked"]})  # "asked": the site's assignments
     summary = {
         "client": contents["client"],
         "fingerprint": contents["fingerprint"],

@@ -134,7 +134,7 @@ def study_from_variables(directory: Path) -> None:
         table = str(Path(table).absolute())
 
     require_writable(directory)
-    enrol_once(directory)
+    enrol_once(directory)  # with MURMUR_CLIENT_JOIN and MURMUR_CLIENT_NAME, unless it is enrolled
     map_file = load_settings(directory).studies.get(study) or add_study(directory, study, table)
 
     mapping = load_mapping(map_file)

@@ -131,7 +131,7 @@ def join(
 
     with exit_on_error():
         tasks = flower_tasks(flower or [], parse_values(node_config), parse_values(run_config))
-        study_from_variables(directory)
+        study_from_variables(directory)  # if MURMUR_CLIENT_STUDY is set: enrolls if necessary, and adds that study
         raise typer.Exit(run_agent(["--dir", str(directory)], tasks=tasks))
 
 

@@ -28,8 +28,10 @@ def show_ledger(directory: Path, *, as_json: bool) -> None:
         out.print("Nothing spent: no training with local differential privacy yet.")
         return
 
+    # "reserved" counts the trainings that are charged, but whose update has not been sent yet.
     columns = ("data set", "epsilon", "budget", "trainings", "reserved", "steps", "runs")
     print_table(f"Spent at delta {policy.delta:g}, per training example", columns, map(_table_row, summaries))
+    # The accountant and the assumptions are printed once, from the first data set.
     epsilon = summaries[0]["epsilon"]
     accountant = epsilon["accountant"].upper()
     assumptions = "; ".join(epsilon["assumptions"])

@@ -36,7 +36,7 @@ def ranks(
 
         from murmur.clients.engine.parallel.multi_node import serve
 
-        exit_code = serve(launched, agent_socket, wait_s=wait_s)
+        exit_code = serve(launched, agent_socket, wait_s=wait_s)  # runs the agent's jobs until the agent ends
     raise typer.Exit(exit_code)
 
 

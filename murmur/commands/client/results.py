@@ -30,12 +30,13 @@ def results(
     with exit_on_error(), closing(Record(directory / FILE)) as record:
         settings = load_settings(directory)
         with recorded_link(settings) as link:
+            # The site's own figures come from its record. The link only fetches the federation's.
             runs = own_results(record, link, run)
         if release:
             # Only the results of an evaluation name a model.
             if not (run and runs[0].model and settings.policy.share_results == "ask"):
                 fail('--release needs the run of an evaluation, and share_results = "ask" in the policy', USAGE)
-            record.release(runs[0].model)
+            record.release(runs[0].model)  # lets later evaluations of this model name the site's metrics
         if json_:
             return print_json({measured.run: record.measurements(measured.run) for measured in runs})
 

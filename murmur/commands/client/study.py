@@ -84,6 +84,7 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     if table:
         check_table(table)
         mapping = mapping.model_copy(update={"table": _absolute_table(table)})
+    # Reads the table. The returned mapping may now name a sheet, but does not have the suggested columns yet.
     mapping, _, suggestion = propose(study, mapping)
 
     # Earlier mappings stay if the study still has their column. Unconfirmed guesses among them are suggested again.
@@ -95,6 +96,7 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     sources = earlier_sources | suggestion.columns
     sources_in_study_order = {column: sources[column] for column in study.columns if column in sources}
     mapping = mapping.model_copy(update={"study": DICTIONARY_FILE, "columns": sources_in_study_order})
+    # Each doubt becomes a comment above its column's line.
     path.write_text(mapping_text(mapping, suggestion.doubts), encoding="utf-8")
 
     _show_mapping(path, study, mapping, suggestion)

@@ -34,5 +34,6 @@ def certificate_of(data: Path | None, *, without: str = "") -> tuple[tuple[str, 
         current_names = tls.names(chain)
         if name not in current_names:
             raise NotFound(f"the certificate is not for {name}, but for {', '.join(current_names)}")
+        # Issues a new certificate without the name. It keeps a name that is still one of the public hosts.
         tls.ensure(folder, settings.public_hosts, now=dt.datetime.now(dt.UTC), without=name)
     return tls.names(chain), tls.expires(chain)

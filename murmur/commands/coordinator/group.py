@@ -104,6 +104,7 @@ def serve(
             out.print(f"sign in{validity}: [bold]{address.login}[/]", soft_wrap=True)
 
     with exit_on_error():
+        # `announce` is called once the server has started. `BrowserStudies` works on studies for the dashboard.
         serve_until_stopped(Settings.read(**flags), started=announce, studies=BrowserStudies)
 
 
@@ -221,7 +222,7 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
         rows.append((site.id, state, presence, site.seen_at, site.fingerprint))
     print_table("Clients", ("client", "state", "", "seen", "fingerprint"), rows)
 
-    waits = [wait for site in sites for wait in site.waits]
+    waits = [wait for site in sites for wait in site.waits]  # the reasons why sites are not working
     for line in wait_lines(waits):
         out.print(plain(line), soft_wrap=True)
 
@@ -386,6 +387,7 @@ def sign_in_policy(
 
     options = {"second_factor": second_factor, "token_days": token_days}
     changes = {name: value for name, value in options.items() if value is not None}
+    # This opens the database directly. The audit log names the operator of this machine as the one who acted.
     with exit_on_error(), second_factors_of(data) as factors:
         if reset:
             factors.remove(reset, by=OPERATOR)
@@ -495,6 +497,7 @@ def openapi_document() -> str:
 
 
 def _open_accounts(data: Path | None) -> AbstractContextManager[People]:
+    """Open the accounts directly in the coordinator's database, so the coordinator need not be running."""
     from murmur.commands.coordinator.accounts import people_of
 
     return people_of(data)

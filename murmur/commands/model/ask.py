@@ -24,8 +24,8 @@ def ask(
 ) -> None:
     """Show the answers of the base and of the tuned model. Both run on this machine."""
     with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as tuned:
-        answer, model = tuned.hook("answer")
-        answers: dict[str, str] = answer(model, question, tokens)
+        answer, model = tuned.hook("answer")  # the task's method `answer`, and the trained model
+        answers: dict[str, str] = answer(model, question, tokens)  # by label, such as "base" and "tuned"
 
     if json_:
         return print_json(answers)

@@ -86,7 +86,7 @@ def export(
             return _export_folder(tuned, hf, license_, merged, data, json_)
 
         assert to is not None
-        if onnx and not tuned.reference:
+        if onnx and not tuned.reference:  # `reference` names the task; it is empty if that is unknown
             fail("--onnx needs --task, because a version has only weights", USAGE)
         if onnx:
             return _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
@@ -148,7 +148,10 @@ def _export_folder(
 
 
 def _export_onnx(version: str, original: Path, to: Path, task: str, options: dict[str, Any], as_json: bool) -> None:
-    """Write a version as ONNX, with its name and hash as metadata, and print how far its outputs differ."""
+    """Write a version as ONNX, with its name and hash as metadata, and print how far its outputs differ.
+
+    `version` is its name and `original` its file. `task` is a reference such as "file.py:Class".
+    """
     import hashlib
 
     from murmur.clients.task import load_task
@@ -270,9 +273,9 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
             id="measure",
             kind="evaluate",
             model=model_file,
-            update=Path(folder) / "none",
+            update=Path(folder) / "none",  # an evaluation writes no update
             train=Train(batch_size=256),
-            mu=0.0,
+            mu=0.0,  # no proximal term
             metrics=("loss", "accuracy"),
             seed=0,
             round=0,

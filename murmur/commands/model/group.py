@@ -116,6 +116,7 @@ def pull(
     if json_:
         return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
     out.print(f"{view.run}@{view.n} is in [bold]{plain(to)}[/] ({view.bytes} bytes)")
+    # SCAFFOLD stores its control variates in the model's file.
     if extra_tensors := extras(read_layout(to)):
         out.print(
             f"{len(extra_tensors)} tensors named control/… belong to SCAFFOLD: leave them out when you load the model"
@@ -192,6 +193,7 @@ def history(
     if json_:
         return print_json([change.model_dump(mode="json") for change in changes])
     rows = (
+        # `before` is the version to which a rollback of this change returns.
         (change.alias, change.action.replace("_", " "), change.version, change.before or "–", change.by, change.at)
         for change in changes
     )

@@ -40,7 +40,7 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     """
     check_empty(to)
     layout = read_layout(version)
-    if task is None and layout.base:
+    if task is None and layout.base:  # the file lacks the frozen base model
         raise OperatorError("this version needs the frozen base that the task builds: add --task")
 
     extra_names = {spec.name for spec in extras(layout)}  # an algorithm's tensors, such as control variates

@@ -64,7 +64,7 @@ def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | N
         raise OperatorError(f"{', '.join(missing)} is not installed: pip install {' '.join(missing)}")
 
     model = load_model(task, version)
-    with task_imports(task), _silence_exporter():
+    with task_imports(task), _silence_exporter():  # lets the task import the modules next to its file
         for_onnx = optional(task, "for_onnx")
         if for_onnx:
             model, inputs = for_onnx(model)

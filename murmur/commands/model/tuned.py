@@ -97,6 +97,6 @@ def open_version(
             version = f"{stored_version.run}@{stored_version.n}"
 
         if run_recipe:
-            task = task or built_in(run_recipe)
+            task = task or built_in(run_recipe)  # empty unless the recipe has a built-in task and a [model] table
             options = options | run_recipe.task_options
         yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage)

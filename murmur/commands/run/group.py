@@ -69,7 +69,8 @@ def start_run(
                 first_model = nullcontext((None, run_recipe))  # a site creates the model
 
             with first_model as (model_file, run_recipe), connected(data) as client:
-                warn_of_memory(run_recipe, model_file)
+                warn_of_memory(run_recipe, model_file)  # if the coordinator will need much memory to aggregate
+                # The hash of the task's code goes into the versions' lineage. It is empty without --task.
                 run_id = client.start_run(run_recipe, model_file, code=code_digest(task))
                 _report_new_run(client, run_id, watch_=watch_, timeout=timeout, json_=json_)
 
@@ -100,6 +101,7 @@ def _report_new_run(client: Client, run_id: str, *, watch_: bool, timeout: float
         out.print(f"run [bold]{run_id}[/] started")
     elif not watch_:
         print_json({"id": run_id})
+    # With `rounds=0`, the run is fetched without its list of rounds.
     printed_warnings = warn(client.run(run_id, rounds=0))
 
     if watch_:
@@ -176,6 +178,7 @@ def _print_run_table(runs: Sequence[RunView], sort: str) -> None:
     rows: list[tuple[Any, ...]] = []
     for view in runs:
         value = view.best[metric].value if shows_best and metric in view.best else view.latest.get(metric)
+        # `word` is the state for display. `describe_updates` says "masked" or "plain", and marks simulations.
         progress = f"{view.round}/{view.rounds}"
         rows.append(
             (view.id, view.word, progress, view.recipe.strategy.name, describe_updates(view), value, view.created_at)
@@ -217,6 +220,7 @@ def log_of_run(
     from murmur.commands.run.watch import log_line
 
     with connect_for_runs(data, run_id) as client:
+        # The planned number of rounds. With `rounds=0`, the run is fetched without its list of rounds.
         rounds = client.run(run_id, rounds=0).run.rounds  # raises an error for an unknown run
         events = client.watch(run_id) if follow else client.history(run_id)
         for event in events:

@@ -89,8 +89,9 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
         show_privacy(run.privacy)
 
     _show_rounds(detail)
-    if detail.rounds and detail.rounds[-1].groups:
+    if detail.rounds and detail.rounds[-1].groups:  # groups of clients that are summed separately
         last_round = detail.rounds[-1]
+        # `left` counts the clients that remain. `why` says why a group was dropped, if it was.
         rows = ((group.n, group.clients, group.left, translate_reason(group.why)) for group in last_round.groups)
         print_table(f"Groups of round {last_round.n}", ("group", "clients", "left", "reason"), rows)
     show_contributors(newest)
@@ -218,7 +219,7 @@ def show_comparison(
     metric = metric or next(iter(available_metrics), "")
 
     target_and_costs = costs(runs, metric) if metric else None
-    target, run_costs = target_and_costs or (None, [])
+    target, run_costs = target_and_costs or (None, [])  # `target` is the worst of the runs' best values
     metric_name = parse_metric(metric)[0] if metric else ""
     different_settings = differing_settings(runs)
     absent_clients = left_out(runs, metric_name)  # by run: those that measured the metric, but not for its result
