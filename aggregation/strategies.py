@@ -175,6 +175,7 @@ def fast_version(name: str, options: Mapping[str, Any], base: Strategy) -> Strat
         case _:
             return None
 
+    # Such a preset still runs an algorithm's file: FedAdam without bias correction.
     if preset.custom:
         return None
     return _extend(base, server=preset.server, server_lr=preset.server_lr, server_options=preset.server_options)

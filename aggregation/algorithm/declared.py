@@ -43,6 +43,7 @@ def declaration_of(algorithm: Algorithm, version: Version, **other_fields: Any) 
                 f"{class_name}.sends declares {key!r}, the name of a buffer of the model: choose another name"
             )
         if isinstance(value, Sent):
+            # `most` bounds the values. A wide tensor has 64 bits per value, any other as many as a parameter.
             sends.append(SentTensor(name=key, shape=tuple(value.shape), most=value.most, wide=value.wide))
         elif isinstance(value, Tensor) and key in model and value.shape == model[key].shape:  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
             changed_names.append(key)
@@ -77,8 +78,8 @@ def options_of(algorithm: Algorithm) -> dict[str, bool | int | float | str]:
 def to_update(custom: CustomAlgorithm, returned: Mapping[str, Tensor], version: Version, class_name: str) -> Tensors:
     """Check what `work` returned against the declaration, and convert it to the tensors of an update.
 
-    Changes of the model only get their wire dtype. Other tensors are divided by their `custom.unit`, and rounded to
-    int64 if they are wide.
+    Changes of the model only get their wire dtype. Other tensors are divided by their scale, `custom.unit`. They are
+    then rounded to int64 if they are declared `wide` (64 bits per value), and otherwise become float32.
 
     Args:
         custom: The declaration. Its `model` names the tensors whose change is sent; None means all.
@@ -158,8 +159,8 @@ def from_sums(
     Args:
         custom: The declaration of what sites send; None if they train as usual.
         means: The weighted mean of each tensor of the updates.
-        totals: The exact weighted sums of the integer tensors. Wide tensors are taken from here, because their means
-            are rounded to integers.
+        totals: The exact weighted sums of the integer tensors. Wide tensors, which are sent as scaled int64, are taken
+            from here, because their means are rounded to integers.
         weight: The sum of the weights.
         as_sums: Whether to return weighted sums instead of means.
 

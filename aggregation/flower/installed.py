@@ -69,6 +69,7 @@ def build(strategy: Strategy) -> FlowerStrategy:
         )
 
     try:
+        # Hide Flower's log messages below ERROR.
         with quiet():
             source = loaders[name]() if given is None else given
             instance = _instantiate(source, strategy.flower_options)

@@ -92,7 +92,7 @@ def _reply_message(round: int, old: Mapping[str, Values], reply: Reply, metric_n
         run_id=HUB,
         message_id=f"{round}.{reply.client}",
         src_node_id=int(sha256_hex(reply.client.encode())[:16], 16) >> 1,  # 63 bits that are stable between rounds
-        dst_node_id=HUB,
+        dst_node_id=HUB,  # the server's node id
         reply_to_message_id="",
         group_id=str(round),
         created_at=0.0,

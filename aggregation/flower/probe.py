@@ -98,12 +98,14 @@ def check_flower(recipe: Recipe, layout: Layout, *, refresh: bool = False) -> No
             'strategy.combine = "median" with secure.groups = 5 or so, which sums inside groups and combines their '
             "means"
         )
+    # The modes "central" and "distributed" protect a client's whole update.
     if recipe.dp.of_clients:
         raise OperatorError(
             f'{problem}, and dp.mode = "{recipe.dp.mode}" calibrates its noise for their sum: use "local"'
         )
     if strategy.combine != "mean":
         raise OperatorError(f'{problem}, and so does strategy.combine = "{strategy.combine}": remove one of them')
+    # SCAFFOLD and FedNova are the algorithms that are not "plain".
     if strategy.algorithm != "plain":
         raise OperatorError(f'{problem}, and strategy.name = "{strategy.name}" needs their mean: set name = "fedavg"')
 
@@ -149,6 +151,7 @@ def _check_client_config(strategy: Strategy, weights: Mapping[str, Array]) -> No
     The round's number is harmless, and so is a FedProx mu that equals the recipe's.
     """
     try:
+        # `begin` calls the strategy's configure_train, and returns the configuration in its messages.
         config = begin(build(strategy), round=1, old=weights)
     except OperatorError:
         raise
@@ -219,6 +222,7 @@ class _Trial:
                 if mean_only:
                     old = {name: old[name] for name in self._trained}
                     replies = [_mean_reply(replies)]
+                # Run one round of the strategy, which returns the new weights.
                 new = ask(instance, round, old, replies)
                 if missing := sorted(old.keys() - new.keys()):
                     raise BadUpdate(f"the Flower strategy gave no {missing[0]!r}")

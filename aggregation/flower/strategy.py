@@ -77,6 +77,7 @@ def flower_step(
     specs = list(layout.update().tensors)
     if mean:
         specs = [spec for spec in specs if spec.dtype in FLOATS and spec.name not in layout.buffers]
+    # The strategy gets the current weights in the dtypes named above, and `ask` runs its round.
     old = {spec.name: widened(mapped[spec.name], dtypes[spec.name]) for spec in specs}
     new = ask(instance, round, old, replies)
 

@@ -112,6 +112,7 @@ class Agent:
         )
         self._link.before_sending = self._site.before_sending
         algorithm_files = installed(settings.algorithms)
+        # Polls tell the coordinator which algorithms are installed here, and which version of each.
         self._link.algorithms = ",".join(header_entry(name, digest(file)) for name, file in algorithm_files.items())
         self._site.link = self._link
         self._site.use_policy(settings.policy)
@@ -141,6 +142,7 @@ class Agent:
         log.info("agent started", extra={**facts, "tasks": sorted(self._trainers)})
         try:
             for trainer in self._trainers.values():
+                # Start its processes in the background, so that the first job does not wait for imports.
                 trainer.warm()
             if self.page is not None:
                 self.page.start()
@@ -149,9 +151,11 @@ class Agent:
             threading.Thread(target=self._enforce_switch_and_hours, name="switch", daemon=True).start()
             self._site.reporter.send(self._link)  # before the first poll, so that no round asks a site that can't work
             threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
+            # The steward's thread describes new runs and notifies the site's data steward.
             steward = self._site.steward
             threading.Thread(target=steward.run, args=(self._link, self._stopped), name="steward", daemon=True).start()
 
+            # Polls carry the training settings that the installed Flower apps define.
             flower_defaults = app_defaults(self.settings.tasks, self._stopped)
             self._info = self._info.model_copy(update={"defaults": flower_defaults})
             while not self._stopped.is_set():
@@ -182,7 +186,7 @@ class Agent:
         previous_code = None
         while not self._stopped.wait(SWITCH_S):
             wait = self._site.reporter.site_wait()  # None while the site may work
-            code = wait.code if wait else None
+            code = wait.code if wait else None  # "stopped" (by the switch), "shut_down" or "hours"
             if code != previous_code:
                 if code == "stopped":
                     log.warning("stopped by the site")
@@ -217,6 +221,7 @@ class Agent:
 
         busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
         try:
+            # A long poll, which is retried without limit while the coordinator is unavailable.
             work = self._link.poll(Poll(info=self._current_info(), busy=busy))
         except NotApproved:
             if not self._waiting_for_approval:
@@ -248,6 +253,7 @@ class Agent:
             self._waiting_for_approval = False
             log.info("this client was approved")
 
+        # These are the assignments in `busy` that the coordinator no longer wants.
         for assignment_id in work.void:
             if (active := self._conversations.get(assignment_id)) is not None:
                 active.conversation.cancel(TooLate("cancelled by the coordinator"))
@@ -284,6 +290,7 @@ class Agent:
 
         def converse() -> None:
             try:
+                # Keep the assignment's model in the cache until the conversation ends.
                 with self._site.models.holding(assignment):
                     conversation.run()
             finally:
@@ -355,6 +362,7 @@ def main(argv: Sequence[str] | None = None, *, tasks: Mapping[str, TaskEntry] | 
 
     if options.dir.exists():
         require_writable(options.dir)
+    # Enroll first if MURMUR_CLIENT_JOIN has an invitation and the client is not enrolled yet.
     enrol_once(options.dir)
     agent = Agent(with_tasks(load_settings(options.dir), tasks or {}))
     ended = threading.Event()

@@ -100,7 +100,8 @@ class Reporter:
     def send(self, link: Channel) -> None:
         """Report the site's availability if it has changed or is due again.
 
-        A report that fails is repeated by a later call.
+        A report that fails is repeated by a later call. A site whose runs need approval reports every ASK_S, unless it
+        is `absent`: stopped or shutting down.
         """
         with self._sending:
             now = time.monotonic()

@@ -127,8 +127,8 @@ class Link(Transfers):
         self._polls += 1
         headers = {
             "Prefer": f"wait={wait_s}",  # RFC 7240; other servers ignore it
-            POLL_HEADER: f"{self._instance}.{self._polls}",
-            KNOWS_HEADER: ",".join((FEATURES, *self.allows)),
+            POLL_HEADER: f"{self._instance}.{self._polls}",  # this process, and the number of its poll
+            KNOWS_HEADER: ",".join((FEATURES, *self.allows)),  # what this agent supports and its policy allows
         }
         if self.algorithms:
             headers[ALGORITHMS_HEADER] = self.algorithms
@@ -140,6 +140,8 @@ class Link(Transfers):
                 return parse_answer(response, Work)
         except Unavailable as error:
             waited_s = self._monotonic() - began
+            # "gateway" is the status of a response that seems to come from a proxy. "lost" means that the
+            # connection broke after it was established.
             is_gateway_error = error.facts.get("gateway") in GATEWAY_STATUSES
             was_cut_off = error.facts.get("lost") and waited_s > PROXY_CUTOFF_S
             if is_gateway_error or was_cut_off:

@@ -98,6 +98,7 @@ def enrol(
     _make_directory(directory)
     key_file = settings.key_file.with_suffix(".new.pem") if new_key else settings.key_file
     identity = load_identity(key_file) if key_file.exists() else create_identity(key_file)
+    # A pinned invitation has the fingerprint of the coordinator's own CA, which is then the only trusted one.
     if invitation.pinned:
         ca_pem = fetch_ca(invitation, proxy=proxy, transport=transport)
         settings.ca_file.write_text(ca_pem)

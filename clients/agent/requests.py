@@ -256,6 +256,7 @@ class Channel:
         request = self._http.build_request("POST", path, content=body, headers=headers)
         signature = sign(
             "POST",
+            # The signed path starts at /v1/, without any prefix of the coordinator's public URL.
             route(request.url.raw_path.decode()),
             body,
             key=self._identity.key,
@@ -341,6 +342,7 @@ class Channel:
             sent_bytes = int(response.request.headers.get("Content-Length", 0))
             if status == 413 and sent_bytes > SMALL_BYTES:
                 message = f"a proxy refuses requests of {sent_bytes:,} bytes: raise its limit"
+                # `gateway` marks an error as a proxy's. `without_data` lets the agent report its message in full.
                 raise TooLarge(message, gateway=status).without_data()
             raise Unavailable(f"an answer {status} that is not a coordinator's: is a proxy in between?", gateway=status)
 

@@ -45,6 +45,7 @@ class Transfers(Channel):
         with part.open("a+b") as file:
             resumed = file.tell() > 0
             while True:
+                # Retry without limit while the coordinator is unavailable. Pauses get short again when the file grows.
                 self.persist(lambda: self._fetch_rest(sha256, file, size, on_bytes), mark=file.tell)
                 file.flush()
                 os.fsync(file.fileno())
@@ -99,6 +100,7 @@ class Transfers(Channel):
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
             size = file.tell()
             upload_route = f"{assignment_path(assignment)}/upload"
+            # The fence tells this assignment from earlier ones with the same id. The response has the offset.
             offer = UploadOffer(fence=assignment.fence, sha256=sha256, size=size)
 
             def send_offer() -> UploadState:
@@ -113,7 +115,7 @@ class Transfers(Channel):
     def _send_pieces(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> None:
         """Send a file from `offset` to its end, piece by piece. After an error, ask the coordinator where to resume.
 
-        Outages of the coordinator are waited out without limit.
+        `path` is the upload's route at the coordinator. Outages of the coordinator are waited out without limit.
 
         Raises:
             Unavailable: The agent is stopping during an outage.
@@ -135,6 +137,7 @@ class Transfers(Channel):
                 self._halve_pieces(refused_bytes)
                 continue
             except Unavailable as error:
+                # Wait with backoff. The following request is itself retried until the coordinator answers.
                 self.pause(outages, error)
                 was_unavailable = True
                 state = self.bearer("GET", path, UploadState)
@@ -158,7 +161,10 @@ class Transfers(Channel):
         log.warning("proxy refuses large requests", extra={"refused": refused_bytes, "now": self._piece_bytes})
 
     def _send_piece(self, path: str, file: BinaryIO, offset: int, size: int, on_bytes: OnBytes | None) -> UploadState:
-        """Stream the piece of a file that starts at `offset` in one attempt, and return the state of the upload."""
+        """Stream the piece of a file that starts at `offset` in one attempt, and return the state of the upload.
+
+        `path` is the upload's route at the coordinator, and `size` is that of the whole file.
+        """
         end = min(offset + (self._piece_bytes or PIECE_BYTES), size)
 
         def body() -> Iterator[bytes]:

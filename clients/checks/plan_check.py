@@ -12,7 +12,8 @@ def check_plan(job: Job, gpus: int) -> None:
     """Raise OperatorError, with an alternative, if this job can't be trained with its parallel plan.
 
     Args:
-        job: The job, whose `parallel` says over how many processes the model is split (`model`), and how.
+        job: The job, whose `parallel` says how the model is split. Its `model` is the number of processes that share
+            one copy: `shard` * `tensor` * `pipeline`.
         gpus: The number of GPUs on this machine.
     """
     plan = job.parallel
@@ -43,6 +44,7 @@ def check_plan(job: Job, gpus: int) -> None:
                 f"{setting} needs the whole model on each process: use only parallel.data, or leave it out"
             )
 
+    # Both split single tensors, and only an elementwise optimizer can step a part of a tensor.
     if plan.shard * plan.tensor > 1 and job.train.optimizer not in ELEMENTWISE:
         raise OperatorError(
             f"train.optimizer = {job.train.optimizer!r} looks at whole weights, of which each process has a part: use "

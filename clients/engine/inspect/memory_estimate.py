@@ -53,6 +53,7 @@ def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     module.zero_grad()
 
+    # FedProx (mu above 0) keeps a copy of the round's parameters for its proximal term.
     anchor_bytes = _bytes(parameters) if recipe.strategy.mu else 0
     return {
         "device": str(device) if device.type == "cpu" else torch.cuda.get_device_name(device),

@@ -31,8 +31,8 @@ RowSelector = Callable[[Tensor], tuple[Any, Any]]  # selects rows of output and 
 def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh) -> None:
     """Try the task's loss on a few examples of each data set. All ranks call it.
 
-    If the objective is `undecided`, this sets `whole`: whether it needs whole batches. Warnings about possible errors
-    are logged and stored in the objective's `advice`.
+    If the objective is `undecided`, as for a criterion with the task's own `count`, this sets its
+    `needs_whole_batch`. Warnings about possible errors are logged and stored in the objective's `advice`.
 
     Raises:
         OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
@@ -43,6 +43,7 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
     for rows in spread_rows(dataset, PROBE_EXAMPLES):
         with torch.no_grad():
             inputs, target = next(task.batches(dataset, iter([rows])))
+            # A pipeline needs one micro-batch per stage, so the input is repeated.
             outputs = model.outputs([inputs] * mesh.size("pipeline"), "fp32")
             if outputs is None:  # they are on another rank
                 continue
@@ -50,6 +51,7 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
             target = move(target, mesh.ranks.device)
             select_rows = _row_selector(outputs[0], target, len(rows))
             _refuse_broadcast(objective, outputs[0], target)
+            # The task has a `loss`, which must be a sum, instead of a `criterion`, which is a mean.
             if objective.criterion is None:
                 _refuse_mean(objective, select_rows, len(rows))
                 _warn_about_count(objective, target, len(rows))

@@ -73,6 +73,7 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
 
     def engine_step(parts: int) -> Tensor:
         """Compute the gradients as the engine does, with the examples divided into this many micro-batches."""
+        # The scale of 1.0 is not used here, and any `counted` above 0 includes a piece in the loss.
         pieces = [Piece(inputs, target, 1.0, counted=1) for inputs, target in batches(parts)]
         count = sum(objective.count(piece.target, len(rows)) for piece in pieces) or 1
         if objective.needs_whole_batch and parts > 1:
@@ -95,6 +96,7 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
     # Take the script's step, which must not change the criterion.
     model.train(False)
     criterion_module = criterion if isinstance(criterion, nn.Module) else nn.Module()
+    # With empty roles, this watches all tensors of the criterion for changes.
     criterion_state = UnsentTensors(criterion_module, TensorRoles(travels=(), buffers=frozenset()))
     try:
         expected = _step_fingerprint(model, script_step, device, seed=0)
@@ -147,6 +149,7 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
     custom_buffer_ids = {
         id(buffer) for layer in custom_layers for buffer in layer.buffers(recurse=False) if buffer.is_floating_point()
     }
+    # The tensors that outlast a round: those that are sent, and those that the site keeps.
     persistent_names = {*model.roles.travels, *model.roles.local}
     compared_names = [
         name

@@ -81,6 +81,7 @@ def backward(
         if not has_several_pieces:
             outputs = [forward(number=0, module=model)]
         detached = [_pytree.tree_map_only(Tensor, _detach_as_leaf, value) for value in outputs]
+        # A piece without counted examples is only padding, and stays out of the loss.
         rank_pairs = [
             (detached[number], move(piece.target, device)) for number, piece in enumerate(batch) if piece.counted
         ]
@@ -154,7 +155,10 @@ def join_pairs(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
 
 
 def _join_leaves(leaves: tuple[Any, ...], order: Tensor | None) -> Any:
-    """Join the values that the pieces have at one place: tensors are concatenated, and other values must be equal."""
+    """Join the values that the pieces have at one place: tensors are concatenated, and other values must be equal.
+
+    `order` permutes the joined rows, if there are as many. A scalar tensor is only accepted from a single piece.
+    """
     first = leaves[0]
     if not isinstance(first, Tensor):
         if any(leaf != first for leaf in leaves):

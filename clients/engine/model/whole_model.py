@@ -73,7 +73,7 @@ class WholeModel:
         }
 
         self._wrapped: tuple[str, nn.Module] | None = None  # a value of parallel.reduce, and the DDP module for it
-        self._needs_company: bool | None = None
+        self._needs_company: bool | None = None  # the cached result of `needs_two_examples`
         self.independent_for: Task | None = None
 
         # For noticing what training adds to the model.
@@ -222,6 +222,7 @@ class WholeModel:
             find_unused_parameters=self._ranks.sum([unused])[0] > 0,
         )
 
+        # Only "bf16" and "fp16" have a hook, which averages the gradients in that precision.
         if (exchange_bucket := ddp_hook(reduce)) is not None:
             wrapped.register_comm_hook(None, lambda _, bucket: exchange_bucket(bucket))
         return wrapped
@@ -248,12 +249,14 @@ class WholeModel:
             saved = [(parameter, parameter.clone()) for parameter in self.parameters]
             for parameter, _ in saved:  # an EMA copy only moves if it differs from the weights
                 parameter.add_(torch.rand_like(parameter), alpha=0.01)
+            # With empty roles, this watches all tensors of the model for changes.
             all_tensors = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
 
             self.train(False)
             self.module(move(clone_tensors(inputs), self._ranks.device))
             self.train()
             output = self.module(move(clone_tensors(inputs), self._ranks.device))
+            # `renormalizes` finds embeddings with max_norm, which change their weights when they are used.
             changed = all_tensors.changed() or self.has_leftover_state or any(map(renormalizes, self.module.modules()))
 
             for parameter, value in saved:

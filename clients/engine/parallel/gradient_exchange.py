@@ -64,6 +64,7 @@ def make_exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) ->
         case "gossip-pairs":
             seed = derive_seed("gossip", job.seed, job.round, job.client)
             return Gossip(ranks, parameters, job.parallel.sync_every, pairs=seed)
+        # For "bf16" and "fp16", DDP exchanges the gradients with `ddp_hook`.
         case _:
             return Exchange(ranks)
 

@@ -175,6 +175,7 @@ def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies
         task_key = json.dumps([request["task"], job.task_options, job.run])  # each run reads the current data
         if loaded is None or loaded.key != task_key:
             task = load_task(request["task"]["reference"], request["task"]["options"], job.task_options)
+            # `enforce` refuses data that violates the task's contract.
             loaded = _LoadedTask(task_key, task, Session(ranks, enforce=True))
 
         report = _progress_sender(agent, job)
