@@ -65,6 +65,7 @@ def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> B
         OperatorError: The base is missing, was changed, or has another hash.
     """
     folder = folder_of(name, bases)
+    # `without_data` marks a message as free of site data, so an agent may send it to the coordinator in full.
     if not (folder / MANIFEST).is_file():
         raise OperatorError(f"the base {name} is not installed: run `murmur base get {name}`").without_data()
 

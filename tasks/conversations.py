@@ -35,6 +35,7 @@ def conversation(number: int, row: dict[str, Any], question_columns: Sequence[st
     """
     messages: Any = row.get("messages", row.get("conversations"))
     if messages is None:
+        # `cell` returns a value as text, and raises if it is missing or empty.
         question = prompt(number, row, question_columns)
         return [*question, Turn("assistant", cell(number, row, answer_column), trained=True)]
 

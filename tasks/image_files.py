@@ -25,6 +25,7 @@ def read_image(file: Path, window: Window = None) -> Image.Image:
     Raises:
         Unusable: The file can't be read, or has several frames.
     """
+    # `reading` turns a library's errors into `Unusable` with this remedy, because they may quote paths and tags.
     with reading("export it again as PNG, JPEG or DICOM, or remove it"), file.open("rb") as stream:
         has_dicom_signature = stream.read(132)[128:] == b"DICM"
         if has_dicom_signature or file.suffix.lower() == ".dcm":

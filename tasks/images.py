@@ -125,6 +125,7 @@ class Images(Classifier):
 
         def read_images() -> Iterator[Array]:
             for name, file in named_files:
+                # `catching` records an unusable file under this name, and the loop continues.
                 with problems.catching(name):
                     yield self._read_pixels(file)
 
@@ -186,11 +187,13 @@ class Images(Classifier):
         def read_images() -> Iterator[Array]:
             rows = self._table_rows(problems) if self.table else self._folder_rows()
             for name, file, row in rows:
+                # `spelled` gives the recipe's spelling of a class that differs only in letter case.
                 label = self.spelled(row["label"])
                 name_in_problems = name if label in self.classes else f"{name} ({label!r})"
                 with problems.catching(name_in_problems):
                     case = self._make_case(name, file, label, row)
                     pixels = self._read_pixels(file)
+                    # This records a problem if another split has the same person or pixels. The case is kept.
                     problems.check_split_overlap(case, pixels)
                     cases.append(case)
                     yield pixels
@@ -234,8 +237,10 @@ class Images(Classifier):
         """
         path = Path(self.table).expanduser()
         try:
+            # The two columns are required, and `whole` returns all others too.
             table = read_table(path, ["file", "label"], whole=True)
         except (OperatorError, OSError) as error:  # it may quote the table, so it stays at the site like a file name
+            # The key is the broken rule and its remedy. The error takes the place of a file's name.
             problems.names["the table can't be read", "it needs the columns file and label"].append(str(error))
             return
         problems.notes += (f"{path.name}: {note}" for note in table.notes)

@@ -132,6 +132,7 @@ class Pretrained(Options):
             lora_alpha=self.alpha,
             target_modules=list(targets),
             modules_to_save=list(saved) or None,
+            # The Conv1D of transformers is a linear layer whose weight is stored transposed.
             fan_in_fan_out=layer_types[targets[0]] == "Conv1D",
             task_type="CAUSAL_LM" if model.can_generate() else None,
         )
@@ -161,6 +162,7 @@ class Pretrained(Options):
             if not belongs_to_weights and not file.name.startswith("."):
                 shutil.copyfile(file, folder / file.name.replace("README", "BASE_README"))
 
+        # `agreed` returns the options that all sites share, with the base's hash.
         terms = self.agreed() | {"base_licence": self.installed.licence}
         (folder / "murmur.json").write_text(json.dumps(terms, indent=2) + "\n")
         return self._usage_section(adapter_only=adapter_only)

@@ -65,7 +65,10 @@ class RowFiles(Options):
         return {number: cell(number, row, self.person) for number, row in rows.items()}
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
-        """Yield warnings for what the table reader left out or assumed, and for texts that are in both splits."""
+        """Yield warnings for what the table reader left out or assumed, and for texts that are in both splits.
+
+        They are lines of `murmur client check`. `show` allows quoting the data, which this method never does.
+        """
         for file in (self.file, self.test_file):
             path = Path(file)
             if not file or _is_json(path):
@@ -124,7 +127,7 @@ def read_rows(path: Path, columns: Sequence[str]) -> Rows:
         columns: The columns that a table must have, in any spelling. JSON files are not checked for them.
 
     Raises:
-        OperatorError: The file is missing, empty or unreadable, or a table lacks a column.
+        OperatorError: The file is missing, empty or malformed, or a table lacks a column.
     """
     if not path.is_file():
         raise OperatorError(f"there is no file {path}: correct the task's options")
@@ -133,6 +136,7 @@ def read_rows(path: Path, columns: Sequence[str]) -> Rows:
             return rows
         raise OperatorError(f"{path.name} is empty")
 
+    # `whole` also returns the other columns. `table.rows` has the rows' numbers.
     table = read_table(path, columns, whole=True)
     for note in table.notes:
         log.warning("%s: %s", path.name, note)

@@ -197,6 +197,7 @@ def class_numbers(folder: Path, classes: Sequence[str], channels: Sequence[str])
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         labels = {name: number for number, name in enumerate(("background", *classes))}
         example = json.dumps({"channel_names": dict(enumerate(channels)), "labels": labels}, ensure_ascii=False)
+        # `without_data` marks a message as free of site data, so an agent may send it to the coordinator in full.
         raise OperatorError(f"the site's folder needs a dataset.json such as {example}").without_data() from None
 
     # The site must have every class, because an organ that was never drawn is not background.
@@ -280,6 +281,7 @@ def _read_nifti(file: Path) -> Volume:
 
     Raises Unusable if the file can't be read, has no clear orientation, or is not a volume of finite values.
     """
+    # `reading` turns a library's errors into `Unusable` with this remedy, because they may quote paths and tags.
     with reading("export it again as NIfTI"):
         image: Any = nib.load(file)
         header = image.header

@@ -207,6 +207,7 @@ class Volumes(Options):
         model.to(device).eval()
         scans = list[Scan]()
         for name, files in cases.items():
+            # `catching` records an unusable case under this name, and the loop continues.
             with problems.catching(name), torch.no_grad():
                 volume = Volume.read(files)
                 values_CXYZ = self._normalize(volume)
@@ -278,6 +279,7 @@ class Volumes(Options):
                     volume = Volume.read(case.files)
                     values_CXYZ = self._normalize(volume)
                     mask_XYZ = volume.mask(case.label, class_by_label)
+                    # This records a problem if another split has the same person or voxels. The case is kept.
                     problems.check_split_overlap(case, volume.values_CXYZ)
                     scans.append(_measure_scan(case, volume, values_CXYZ, mask_XYZ))
 
@@ -327,7 +329,10 @@ class Volumes(Options):
         return contact_sheet(tiles, columns=6)
 
     def _deviations_from_plan(self, scans: list[Scan]) -> Problems:
-        """Return the scans whose spacing, size, tilt or intensity is far from the plan's, which suggests a mistake."""
+        """Return the scans whose spacing, size, tilt or intensity is far from the plan's, which suggests a mistake.
+
+        The plan is the recipe's spacing, size and intensity. A scan without a mask passes the check of the intensity.
+        """
         deviations = Problems()
         low_C, high_C = np.reshape(self.intensity, (-1, 2)).T
         for scan in scans:

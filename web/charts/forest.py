@@ -120,6 +120,7 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
         headed: Whether to add the formula above the plot and the result's notes below it.
         shape: The layout: `WIDE`, or `NARROW` for phones.
     """
+    # The intercept has no column.
     estimates = [estimate for estimate in fit.estimates if estimate.column]
     notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
     effect_axis = _fit_axis(estimates, shape)
@@ -154,6 +155,7 @@ def _fit_axis(estimates: Sequence[Estimate], shape: Shape) -> _EffectAxis:
     has_ratios = any(estimate.ratio is not None for estimate in estimates)
     positions: list[float] = []
     for estimate in estimates:
+        # `effect` is the ratio, or else the coefficient, followed by the ends of its interval.
         _effect, *interval = estimate.effect
         positions += [_position(end, has_ratios) for end in interval]
     positions.append(_NO_EFFECT)

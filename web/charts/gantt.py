@@ -67,7 +67,10 @@ def scale(*, end: float) -> Markup:
 
 
 def _draw_span(span: Span, end: float) -> Markup:
-    """Return a rounded bar with a tooltip. However short or late the span is, the bar stays visible."""
+    """Return a rounded bar with a tooltip. However short or late the span is, the bar stays visible.
+
+    `end` is the time in seconds at the row's right edge.
+    """
     thickness = THICKNESS.get(span.kind, USUAL_THICKNESS)
     left = min(_percent(span.since, end), 100 - LEAST_WIDTH)
     width = max(_percent(span.until, end) - left, LEAST_WIDTH)

@@ -153,6 +153,7 @@ def _round_alerts(
             text = _("No contact with {client} in {round}", client=wait.who, round=round_name)
             yield Alert(text=text, tone="warn", run=run, at=wait.since, incident=incident)
 
+    # A client is excused if it left for a reason that is no failure, such as the end of its working hours.
     dropouts = [
         assignment.client
         for assignment in round.assignments
@@ -192,6 +193,7 @@ def _past_alerts(events: Sequence[EventView], runs: dict[str, RunView]) -> Itera
 
         run = runs.get(event.run or "")
         text = describe_event(event, planned_rounds)[0]
+        # `run.cause` is the first client that the last round lost. The headline names it and its reason.
         if run and run.state == "failed" and run.cause and event.kind == "run":
             text = _("Run failed at {cause}", cause=labels.headline(run))
 
@@ -242,6 +244,7 @@ def _select_failures(events: Sequence[EventView]) -> Iterable[EventView]:
         elif event.kind == "run" and state == "failed":
             last_attempts.setdefault(event.run, None)
             yield event
+        # An excused attempt does not count against the run's limit of attempts, and causes no alert.
         elif event.kind == "phase" and state == "failed" and not event.data.get("excused"):  # a failed attempt
             if event.run not in last_attempts:
                 yield event

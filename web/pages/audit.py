@@ -41,11 +41,13 @@ class AuditPage:
         check: bool = False,
     ) -> Response:
         """The newest matching entries; with `check`, also the result of checking the whole log."""
+        # `by` filters by the acting account, and `what` by a part of the action or of its subject.
         filters = {"by": by.strip(), "what": what.strip()}
         # People search for translated actions, but the log stores English ones.
         action = stored_action_name(filters["what"])
         rows, total = self._console.audit(by=filters["by"], what=action, skip=(page - 1) * PAGE_ROWS, limit=PAGE_ROWS)
 
+        # "audit" is the page's key for live updates.
         return self._live_page(
             request,
             "audit",

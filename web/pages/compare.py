@@ -209,6 +209,7 @@ def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | N
     should_fall = lower_is_better(metric, directions)
     best_of = min if should_fall else max
     worst_of = max if should_fall else min
+    # `metric` may end in ":min" or ":max", which is not part of its name.
     name = parse_metric(metric)[0]
 
     best_by_run = [best_of((point.value for point in run.points.get(name, ())), default=None) for run in runs]
@@ -241,6 +242,7 @@ def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
     missing_by_run: dict[str, list[str]] = {}
     for run in runs:
         view = run.detail.run
+        # A size of 0 means that each round invites all clients that are online.
         if view.recipe.cohort.size:
             continue
 

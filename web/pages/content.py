@@ -271,7 +271,11 @@ class Audit:
 
 
 def overview(console: Console, _: str) -> Overview:
-    """Read the content of the overview: runs in progress and ended ones, clients, the newest model, log and alerts."""
+    """Read the content of the overview: runs in progress and ended ones, clients, the newest model, log and alerts.
+
+    The second argument is the subject that every `Page.read` gets. The overview has none.
+    """
+    # The state "going" selects running and paused runs, and "over" those that have ended.
     in_progress = console.run_page(RunQuery(state="going", limit=RUNNING_SHOWN))
     running = [console.run(run.id, rounds=summary.PACE_ROUNDS) for run in in_progress.runs]
     state_counts = console.run_states()
@@ -280,6 +284,7 @@ def overview(console: Console, _: str) -> Overview:
     events = [
         event
         for event in console.recent_events(run=None, limit=EVENTS_READ)
+        # Clients' progress reports and messages of secure aggregation are too frequent for this log.
         if event.kind not in ("progress", "secure")
     ]
     run_ids = dict.fromkeys(event.run for event in events if event.run)
@@ -370,6 +375,7 @@ def models(console: Console, run: str, page: int = 1, search: str = "") -> Model
         versions = console.versions(run, most=PAGE_ROWS, skip=skip)
         total = console.count_versions(run)
     else:
+        # This leaves out the intermediate steps of studies.
         versions, total = console.model_versions(PAGE_ROWS, skip)
 
     return Models(

@@ -137,6 +137,7 @@ class Live:
         """Count a viewer in the channel of its page during the block, and make sure that the follower runs.
 
         A channel is removed when its last viewer leaves, and the follower is cancelled when no channel remains.
+        `run` is what the page is about: a run's id, a study's name, a query string, or nothing.
         """
         key = (page, run, language)
         channel = self._channels.setdefault(key, Channel(*key))
@@ -189,6 +190,7 @@ class Live:
         """
         self._followed_id = after
         try:
+            # `changes` yields the newest event's id whenever the log grows, until the coordinator stops.
             async for announced_id in self._console.changes(after):
                 await asyncio.sleep(COALESCE_S)
                 events = await run_in_threadpool(self._console.events, after, None, MAX_EVENTS)

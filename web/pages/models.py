@@ -68,6 +68,7 @@ class Registry:
     def version(self, request: Request, id: str, n: int) -> Response:
         """One version with its ancestors, newest first."""
         lineage = self._console.lineage(id, _check_version_number(id, n))
+        # The ancestors are the run's earlier versions: `n=` selects those up to that number.
         ancestors = self._console.versions(id, n=n - 1, most=HISTORY_SHOWN) if n else []
         aliases = self._console.aliases(lineage.run.name)
         evaluations = self._console.evaluations(lineage.version.sha256)
@@ -88,6 +89,7 @@ class Registry:
             "more": ancestors[-1].n if ancestors else 0,  # the number of ancestors that are not shown
             "card": card_text,
             "names": sorted({*USUAL_ALIASES, *(alias.alias for alias in aliases)}),
+            # The model's aliases that point to another version.
             "others": [alias for alias in aliases if (alias.version.run, alias.version.n) != (id, n)],
         }
         return self._html(request, "version.html", **values)
@@ -167,6 +169,7 @@ class Registry:
 
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
+        # A model consists of the runs with this name. A move is a change of one of its aliases.
         moves = self._console.alias_history(name)
         runs = self._console.run_page(RunQuery(name=name))
         by_site = versions_table(self._console.model_evaluations(name))
@@ -191,6 +194,7 @@ class Registry:
         old_settings = recipe_form.field_texts(before.run.recipe.model_dump(mode="json"))
         new_settings = recipe_form.field_texts(after.run.recipe.model_dump(mode="json"))
         metrics = summary.main_metrics((*before.version.metrics, *after.version.metrics), most=None)
+        # `who` has the clients that contributed in the version's own round.
         old_clients = set(before.version.who)
         new_clients = set(after.version.who)
 

@@ -91,6 +91,7 @@ def _parse_subscription(fields: Mapping[str, str], dashboard_url: str) -> Subscr
     if "to" in values:
         values["to"] = re.findall(r"[^\s,;]+", values["to"])
 
+    # Each topic is a checkbox, which the form has only if it is ticked.
     topics: tuple[Topic, ...] = tuple(topic for topic in TOPICS if topic in fields)
     if not topics:
         raise BadRequest(_("Choose at least one event."))

@@ -210,6 +210,8 @@ class Pages:
                     """Check a form, call the endpoint, and answer an error with the sign-in or an error page."""
                     try:
                         if request.method == "POST":
+                            # A study's data dictionary may be larger than other forms. `check_form` raises for a wrong
+                            # origin or size.
                             uploads_dictionary = request.url.path == "/studies"
                             check_form(request.headers, DICTIONARY_BYTES if uploads_dictionary else MAX_FORM_BYTES)
                         response = await call_endpoint(request)
@@ -324,14 +326,17 @@ class Pages:
         if board.run.recipe.run_kind is RunKind.EVALUATION and not wants_details:
             if board.run.state == "finished":
                 return models.Registry(self.console, self._html).evaluation(request, id)
+            # There are no results to show (`shown`) unless it has finished.
             return self._live_page(request, "run", "evaluation.html", board, event_id, run_id=id, shown=None)
         if study_results.is_study_run(board.run) and not wants_details:
             answer = study_results.answer(self.console, board.run)
             return self._live_page(request, "run", "study_run.html", board, event_id, run_id=id, answer=answer)
 
+        # "run-log" is the same live page with logarithmic axes.
         return self._live_page(request, "run-log" if log_scale else "run", "run.html", board, event_id, run_id=id)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
+        # `current` is the newest round, also in a run that has ended. `rounds=0` reads no list of rounds.
         current = self.console.run(id, rounds=0).current
         total = current.n if current else 0
 
@@ -401,6 +406,7 @@ class Pages:
             client=client,
             tables=tables,
             history=self.console.client_history(id),
+            # By client, the tasks whose file differs from the majority's.
             differing=differing_tasks(clients),
         )
 
@@ -516,6 +522,8 @@ class Pages:
                 self.console.describe_client(name, Profile(display_name=display_name, contact=contact), admin_name)
 
             instructions["command"] = enroll_command(invited.join, name, *enroll_options)
+            # "next" is the `murmur client` command to run after enrolling. "folder" is a ZIP file with a Compose setup,
+            # for a site that runs its agent in a container.
             instructions["next"] = "map" if is_study else "check"
             instructions["folder"] = b64(zipped_folder(invited, task if is_study else ""))
         except ValidationError:
@@ -549,7 +557,8 @@ class Pages:
         after: Annotated[int, Query(ge=0, le=MAX_ID)] = 0,
         last_event_id: Annotated[str, Header()] = "",
     ) -> Response:
-        # This is the stream of server-sent events that keeps an open page up to date.
+        # This is the stream of server-sent events that keeps an open page up to date. `run` is what the page is about:
+        # a run's id, a study's name, a query string, or nothing. `after` is the newest event that the page reflects.
         try:
             self.signed_in(request)
         except NotAuthenticated:  # an EventSource can't read a status, so send a message

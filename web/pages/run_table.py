@@ -143,6 +143,7 @@ def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, s
 
     row: list[tuple[str, str]] = []
     for column in table_columns:
+        # A key is a setting, "best.NAME" for a metric's best value, or "metric.NAME" for its newest.
         kind, _dot, metric = column.key.partition(".")
         if not column.measured:
             row.append((settings.get(column.key, "–"), ""))

@@ -49,6 +49,7 @@ class Listing:
             "runs.html",
             board,
             event_id,
+            # `run_id` tells the live stream what the page is about. Here it is the list's query string.
             run_id=board.choice.address,
             tasks=self._console.run_tasks(),
             states=labels.RUN,
@@ -76,6 +77,7 @@ class Listing:
         offered = [detail.run for detail in details] + [run for run in newest_runs if run.id not in run_ids]
 
         charts = [(metric, compare.chart(runs, metric, by, log=scale == "log")) for metric in metrics]
+        # A cost is the time and traffic that a run needed for the best value that all runs reached.
         costs = [(metric, compare.costs(runs, metric)) for metric in metrics[:2]]
         return self._html(
             request,
@@ -83,6 +85,7 @@ class Listing:
             runs=runs,
             charts=charts,
             costs=[(metric, metric_costs) for metric, metric_costs in costs if metric_costs],
+            # By run, the clients that did not measure the first metric for its best or final version.
             left_out=compare.left_out(runs, metrics[0]) if metrics else {},
             differing=compare.differing_settings(runs),
             offered=offered,

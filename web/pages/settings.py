@@ -78,8 +78,10 @@ class SettingsPage:
             lesser=token_roles,
             days=token_days,
             policy=policy,
+            # Whether local accounts may sign in with a password.
             passwords=self._console.sign_in_ways()[0],
             everybody=is_admin,
+            # The operator runs commands on the coordinator's machine, and has no user account or password.
             operator=account.id == OPERATOR,
             **(no_outcome | outcome),
         )
@@ -113,9 +115,12 @@ class SettingsPage:
     ) -> Response:
         account: Account = request.state.account
         try:
+            # `before` is the current password, and `caller` gives the network address. A change ends the account's
+            # other sessions, but its API tokens stay valid.
             self._console.set_password(account, password, before, caller(request))
         except MurmurError as error:
             status = 400 if isinstance(error, NotAuthenticated) else error.status  # the session is still valid
+            # `with_retry` adds a Retry-After header if the error says how long to wait.
             return with_retry(
                 self._render(request, status=status, wrong={"password": translate_reason(error.detail)}), error
             )

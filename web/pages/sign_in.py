@@ -58,12 +58,14 @@ class SignInPage:
         if not link:
             return self._render_form(request, next)
 
+        # `link` is the one-time link's token, and `caller` gives the request's network address.
         link_account = self._console.link_account(link, caller(request))
         if link_account is None:
             return self._render_bad_link(request)
 
         token = self._cookie.read(request)
         current_account = self._console.account(token) if token else None
+        # `local_path` replaces an address on another host by "/".
         if current_account is not None and current_account.id == link_account.id:
             return RedirectResponse(local_path(next), 303)
 
@@ -90,6 +92,7 @@ class SignInPage:
         try:
             token = self._console.login(user, password, caller(request))
         except (TooManyTries, Unavailable) as error:
+            # `with_retry` adds a Retry-After header if the error says how long to wait.
             return with_retry(self._render_form(request, next, translate_reason(error.detail), error.status), error)
         if token is None:
             return self._render_form(request, next, _("Name or password is wrong."), status=401)

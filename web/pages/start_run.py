@@ -73,6 +73,7 @@ class Starting:
 
     def form(self, request: Request, source: str = "", text: bool = False) -> Response:
         """The page, empty, or with the recipe and the initial model of the run `source`."""
+        # With `text`, the recipe is edited as TOML instead of in the form's fields.
         values: dict[str, Any] = {}
         model = ""
         if source:
@@ -93,6 +94,7 @@ class Starting:
             if len(tasks) == 1:
                 fields["task"] = tasks[0]
 
+        # This keeps only the settings that differ from their defaults.
         values = recipe_form.values_of(fields)
         draft = Draft(fields=fields, model=model, text=recipe_form.as_toml(values) if text else None)
         return self._render(request, draft)
@@ -152,6 +154,7 @@ class Starting:
         if draft.model and not DIGEST.fullmatch(draft.model):
             message = _("Choose an initial model, or enter the SHA-256 of an uploaded one.")
             draft.errors.setdefault("model", []).append(message)
+        # A study can be the task only with a custom algorithm. Its built-in analyses start from its own page.
         if draft.recipe and draft.recipe.task in self._study_names() and not draft.recipe.strategy.custom:
             draft.errors["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
         if draft.recipe is None or draft.errors:
@@ -183,10 +186,12 @@ class Starting:
             sections=recipe_form.form_sections(),
             presets=[(name, urlencode(changes)) for name, changes in recipe_form.PRESETS.items()],
             models=models,
+            # The text of the field for a SHA-256 that is not in the list.
             other="" if is_model_listed else draft.model,
             tasks=self._count_online_by_task(),
             chosen=chosen,
             boxes=clients if use_checkboxes else [],
+            # Clients report "defaults" for Flower apps that have their own training settings.
             flower=any(client.info.get("defaults") for client in clients),
             open=[section.key for section in recipe_form.form_sections() if _is_open(section, draft)],
         )

@@ -31,6 +31,7 @@ def proposal_fields(proposal: Proposal) -> dict[str, str]:
             "unit": column.get("unit", ""),
             "low": low,
             "high": high,
+            # Which of the column's two categories counts as the event; empty if that is in doubt.
             "event": proposal.events.get(name, ""),
             "missing": ", ".join(column.get("missing", ())),
         }

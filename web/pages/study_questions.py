@@ -47,9 +47,11 @@ class QuestionForm(BaseModel):
                 return StatsQuestion(by=self.by, columns=self.columns, where=where)
             case "survival":
                 groups = [self.by] if self.by else []
+                # This writes "Surv(time, outcome) ~ by", or "~ 1" without groups.
                 formula = formula_of(self.outcome, groups, time=self.time)
                 return SurvivalQuestion(formula=formula, event=self.event, where=where)
             case "fit_risk_model":
+                # `kind` is the type of model: additive curves, boosted trees or a neural network.
                 return RiskQuestion(kind=self.kind, formula=self._model_formula(), event=self.event)
             case "fit":
                 return FitQuestion(

@@ -114,6 +114,7 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
             continue
 
         try:
+            # An analysis stores its result in the file of its newest version.
             last_version = console.versions(run.id, most=1)[0]
             result = read_result_file(console.version_file(last_version.sha256))
         except (MurmurError, LookupError):
@@ -150,6 +151,7 @@ def render_result(result: Result | None) -> Answer:
     title = section(result).title
     html = result_html(result)
     narrow_plot = forest(result, headed=False, shape=NARROW) if isinstance(result, Fit) else Markup()
+    # A summary of the other kind, "table", has no histograms and gets no tiles.
     tiles = _statistics_tiles(result) if isinstance(result, Summary) and result.kind == "statistics" else curves
 
     # A report numbers the files of its results, which a single result doesn't need.
@@ -190,6 +192,7 @@ def _statistics_tiles(summary: Summary) -> list[Tile]:
         suppressed_text = _("hidden")
         if column.counts:
             bars = [(summary.label(name, code), count) for code, count in column.counts.items()]
+            # `count_text` gives a percentage of the known values, or the count if their number is suppressed.
             lines.append(", ".join(f"{label} {column.count_text(count, suppressed_text)}" for label, count in bars))
         else:
             low, high = summary.dictionary["columns"][name]["range"]

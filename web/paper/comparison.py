@@ -71,6 +71,7 @@ def site_section(comparison: SiteComparison) -> Section:
             "Training alone had the run's model, training settings and number of rounds ({rounds}), but not its "
             "algorithm; fine-tuning had {more}. A model designed for this site may do better.",
             rounds=comparison.rounds,
+            # The number of rounds of fine-tuning.
             more=comparison.fine_tune,
         )
     )
@@ -136,7 +137,11 @@ def _differences_table(comparison: SiteComparison, metrics: list[str]) -> Table:
 
 
 def _clients_table(baselines: Baselines, metric: str, other_models: list[str], clients: list[str]) -> Table:
-    """Return one metric by model: at each of these clients, on all examples, and as means over the clients."""
+    """Return one metric by model: at each of these clients, on all examples, and as means over the clients.
+
+    `other_models` are those that the federated one is compared with. The means cover all clients that have a model of
+    their own, listed or not. "worst tenth" is the mean of the tenth of them at which that model does worst.
+    """
 
     def row_of(name: str, comparison: Comparison) -> list[str]:
         row = [name]

@@ -149,6 +149,7 @@ def scores_notes(scores: Scores) -> Iterator[str]:
     else:
         yield _("{examples}; the intervals count each as another person.", examples=examples)
 
+    # Only a model with one binary output has these two counts.
     if scores.outcomes:
         yield _("{ill:,} have the outcome, {well:,} don't.", ill=scores.outcomes[1], well=scores.outcomes[0])
     if scores.kind == "binary":
@@ -285,6 +286,7 @@ def _sites_figure(
 def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> list[str]:
     """Return warnings about the sites whose results are withheld, and about external sites that released none."""
     warnings = list[str]()
+    # These sites would share their results, but that would reveal those of the sites that don't.
     if evaluation.withheld:
         warnings.append(
             _(
@@ -294,6 +296,7 @@ def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> 
             )
         )
 
+    # An external site is not pooled, and only reports results under its own name.
     accounted_for = (*evaluation.by_site, *evaluation.withheld)
     silent_sites = [site for site in evaluation.external or () if site not in accounted_for]
     if silent_sites:

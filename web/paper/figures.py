@@ -77,6 +77,7 @@ def survival_plot(result: SurvivalCurves) -> Markup:
     parts = _draw_survival_axes(result, axes, ticks)
 
     heading = _("Number at risk")
+    # `by` is the column that divides the rows into groups.
     if result.by:
         heading += f" ({result.label(result.by)})"
     parts.append(_text(8, axes.bottom + 72, heading, bold=True))
@@ -175,6 +176,7 @@ def flow_chart(result: Result) -> Markup:
 
     If the result has groups, a last row has a box for each of them.
     """
+    # `result.screened` counts the rows before the exclusions, and `result.rows` those after them.
     exclusion_lines = _exclusion_lines(result)
     screened_bottom = 58
     analysed_top = 106 + LINE_HEIGHT * (len(exclusion_lines) + 2)

@@ -95,6 +95,7 @@ def section(result: Result) -> Section:
         parts = [*_risk_model_parts(result)]
         records = [{"column": name, "importance": share} for name, share in _by_importance(result)]
 
+    # `where` is the question's filter on the rows.
     if result.where:
         parts = [Figure("flow", _("Flow chart"), flow_chart(result)), *parts]
 
@@ -213,6 +214,7 @@ def _summary_records(summary: Summary) -> Iterator[Record]:
                     "column": name,
                     "category": category,
                     "rows": group.rows,
+                    # The number of rows that have a value.
                     "known": column.known or None,
                     "count": count,
                     **column.model_dump(include={"mean", "deviation"}),
@@ -246,6 +248,7 @@ def _survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
         [_("Without the event, % (95 % CI)"), *[""] * len(curves), ""],
     ]
     rows += [_survival_row(result, time) for time in result.times or result.ticks[1:]]
+    # `target` names what is modelled, as in "died = Yes".
     yield Table("survival", result.target, rows)
 
 
@@ -293,6 +296,7 @@ def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
         for estimate in estimates:
             effect = _with_minus_signs(_interval_text(*estimate.effect_texts))
             rows.append([estimate.label, effect, p_text(estimate.p, named=False)])
+        # The caption `target` names what is modelled, as in "died = Yes".
         yield Table("estimates", fit.target, rows)
     if any(estimate.column for estimate in estimates):
         yield Figure("forest", fit.target, forest(fit, headed=False))

@@ -54,6 +54,7 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
     if run.state != "running" or run.simulation or round is None or round.closed_at:
         return None
 
+    # A client that has answered the current step of secure aggregation is not waited for.
     unfinished = [
         assignment
         for assignment in round.assignments
@@ -66,6 +67,7 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
         times = (assignment.heard_at, assignment.updated_at, assignment.started_at)
         return max((time for time in times if time), default=round.opened_at)
 
+    # A client is dropped after `patience_s` without contact.
     patience_s = run.recipe.cohort.patience_s
     quiet_s = patience_s * QUIET_SHARE
     silent = [assignment for assignment in unfinished if (now - last_contact(assignment)).total_seconds() > quiet_s]
@@ -124,6 +126,7 @@ def retry(run: RunView) -> Retry | None:
     if run.state != "failed":
         return None
 
+    # `run.cause` is the first client that the last round lost. `chain` yields a reason and those nested in it.
     client_reasons = run.cause.why.chain() if run.cause else ()
     codes: set[object] = set()
     for reason in (*client_reasons, *run.why.chain()):

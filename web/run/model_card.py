@@ -118,6 +118,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         ("made from", f"`{version.parent}`" if version.parent else _describe_origin(lineage)),
         ("made", f"{labels.date(version.created_at)} UTC"),
     ]
+    # `version.contributors` counts this round's clients, and `lineage.contributors` those of all rounds so far.
     if version.n:
         asked = version.contributors + len(version.missing)
         contributors = (
@@ -128,6 +129,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
             ("local training", _describe_training(recipe)),
             ("updates", _describe_updates(recipe)),
         ]
+        # `origin` is the version of another run from which this run started.
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:
@@ -237,6 +239,8 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
     yield "## Privacy"
     yield ""
 
+    # `lineage.privacy` is as of this version, and `lineage.run.privacy` as of now. Their `spent` counts the sums,
+    # including failed ones.
     if lineage.privacy:
         yield f"Differential privacy: {lineage.privacy.text}, after {labels.many(lineage.privacy.spent, 'sum')}."
         if lineage.privacy.meaning:
@@ -260,6 +264,7 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
     else:
         yield "The run adds noise; what it comes to at this version is not known."
 
+    # `origin` is the version of another run from which this run started.
     if lineage.origin:
         yield ""
         yield f"What {lineage.origin} had spent before is not part of this."

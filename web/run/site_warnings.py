@@ -43,6 +43,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
             "No training data at {clients}: only the final version is measured there.", clients=names(run.test_only)
         )
 
+    # `run.metric` decides which version is best. Only versions that were measured at the same sites compete.
     sites_of_best = run.best[run.metric].sites if run.metric else ()
     if sites_of_best and any(point.name == run.metric and point.sites != sites_of_best for point in detail.metrics):
         yield _(

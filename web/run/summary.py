@@ -82,6 +82,7 @@ def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
 
     All are pending if there is no round, or if its state is no phase, as after a failure.
     """
+    # Each row of these tables begins with a round's state, in the order of the phases.
     phase_table = labels.SECURE if secure else labels.PLAIN
     keys = [row[0] for row in phase_table]
     state = round.state if round else ""
@@ -179,6 +180,7 @@ def describe_loss_margin(count: CohortCount, *, secure: bool) -> tuple[str, str]
     """Return a sentence about how many more clients the attempt can lose, and the sentence's tone."""
     if not count.asked:
         return _("The clients of this round are not chosen yet."), "mute"
+    # `needed` is 0 if the round has groups, which have their own minimums.
     if not count.needed:
         return _("{clients} taking part.", clients=many(count.left, "client")), "mute"
 
@@ -219,7 +221,7 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
     """Estimate the seconds until the run's last round ends, from the pace of its last ten rounds.
 
     Returns:
-        None before two rounds are done, unless the run is running, and while it waits for clients.
+        None if the run is not running, has completed fewer than two rounds, or waits for clients to come online.
     """
     run = detail.run
     committed = [

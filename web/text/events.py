@@ -119,6 +119,7 @@ def describe_event(view: EventView, planned: Mapping[str, int] | None = None) ->
     """
     data = view.data
     training_rounds = (planned or {}).get(view.run or "")
+    # If a run gets more rounds, the phase events of its earlier final evaluation are marked "final".
     is_final = "final" in data or (training_rounds is not None and data.get("round", 0) > training_rounds)
 
     variant = _event_variant(view, final=is_final)
@@ -231,11 +232,13 @@ def _event_variant(view: EventView, *, final: bool) -> str:
             return "first"
         if "unmoved" in data:
             return "unmoved"
+        # "clipped" is the share of values that were clipped. `clipped_tensors` names the tensors, if it can.
         if data.get("clipped", 0.0) > CLIPPED:
             return "tensor_clipped" if clipped_tensors(data) else "clipped"
         if "capped" in data:
             return "capped"
 
+    # "said" is the kind of a client's message in secure aggregation.
     if variant := state or data.get("said") or data.get("action"):
         return str(variant)
     return "online" if data.get("online") else ""
