@@ -229,7 +229,9 @@ def _referenced_blobs(database: Path) -> tuple[set[str], dict[str, str]]:
     """Check the integrity of a SQLite file, and return the blobs that its rows refer to.
 
     Returns:
-        The SHA-256 of every referenced blob; and for each blob that a backup must have, its version as "RUN@N".
+        The SHA-256 of every referenced blob; and for each blob that a backup must have, its version as "RUN@N". It must
+        have the models and server states of versions, but no updates, and of a simulation only the first and last
+        version once it has ended.
 
     Raises:
         OperatorError: The database is damaged or incomplete.

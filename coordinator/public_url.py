@@ -94,6 +94,7 @@ class AtPublicUrl:
         prefix = self._url.path
         other_headers = [header for header in scope["headers"] if header[0] != b"host"]
         headers = [self._host_header, *other_headers]
+        # Pages read the public path from `PREFIX_KEY` to build absolute URLs.
         scope = {**scope, "scheme": self._url.scheme, "headers": headers, PREFIX_KEY: prefix}
         if f"{scope['path']}/".startswith(f"{prefix}/"):
             scope["path"] = "/" + scope["path"].removeprefix(prefix).lstrip("/")  # "$URL/v1" may have two slashes

@@ -96,7 +96,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     back_up_before_migration(settings)
     ca_pem = certificates.ca.read_text() if certificates else None
     app = create_app(settings, ca_pem=ca_pem, studies=studies)
-    record_settings(settings)
+    record_settings(settings)  # in the data folder, for backups
     parts: Parts = app.state.parts
     _warn_of_unreadable_second_factors(parts)
 
@@ -183,19 +183,20 @@ def _grant_operator_access(parts: Parts, settings: Settings, url: str, ca_file: 
     two URLs, the CA's file (empty without a CA) and a new API token. That token replaces the previous start's.
     """
     if not parts.store.accounts.has_admin():
-        parts.people.add(ADMIN, "admin")
+        parts.people.add(ADMIN, "admin")  # its name and its role; it has no password
 
     path = settings.data / "operator.json"
     token = parts.people.api_token(None, lifetime_s=OPERATOR_TOKEN_S, label=MACHINE_TOKEN).token  # None: the operator
     with suppress(FileNotFoundError, json.JSONDecodeError):  # earlier releases could leave it empty after a crash
         previous_token = json.loads(path.read_text()).get("token", "")
+        # This ends the previous token. The tokens that it created now belong to the new one.
         parts.people.replace(previous_token, token)
     with whole_file(path, mode=0o600) as file:  # commands may read it at any moment
         file.write(json.dumps({"url": url, "token": token, "ca": ca_file, "local": local_url}).encode())
 
     login_url = f"{url}/login"
     if not parts.service.sign_in_policy().second_factor:
-        login_url += f"?link={parts.people.link(None)}"
+        login_url += f"?link={parts.people.link(None)}"  # a one-time sign-in link for the operator
     return Address(url=url, login=login_url, token_file=str(path))
 
 

@@ -50,6 +50,7 @@ class _CoordinatorCollector(Collector):
         yield GaugeMetricFamily("murmur_event_id", "Number of the latest event.", self._parts.hub.newest_event)
 
         # Ended runs are left out: they do not change, and there may be thousands.
+        # "going" matches running and paused runs.
         runs_in_progress = service.run_page(RunQuery(state="going", limit=MAX_RUNS)).runs
         yield from self._run_gauges(runs_in_progress)
 

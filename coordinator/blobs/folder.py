@@ -36,7 +36,7 @@ class FolderBlobs:
     def __init__(self, root: Path, disk: Disk | None = None) -> None:
         """Create the folders and the lock file if they are missing, and make them durable."""
         self.root = root
-        self.failpoint: Callable[[str], None] = lambda name: None
+        self.failpoint: Callable[[str], None] = lambda name: None  # tests crash the process at named steps
         self._disk = disk or Disk()
         self._digests = Digests()
         self._blobs_folder = root / "sha256"
@@ -84,7 +84,13 @@ class FolderBlobs:
             return 0
 
     def append(self, part: str, offset: int, data: bytes, *, limit_bytes: int) -> int:
-        """Append to an upload under its file's lock, and return the new size. Only offset 0 may start an upload."""
+        """Append to the upload named `part` under its file's lock, and return the new size. Only offset 0 starts one.
+
+        Raises:
+            WrongOffset: `offset` is not the upload's current size.
+            TooLarge: The upload would exceed `limit_bytes`.
+            StorageFull: There is not enough free space.
+        """
         with (
             self._disk.reporting_full_disk(len(data), self.root),
             self._locked_upload(part, create=offset == 0) as file,
@@ -107,6 +113,7 @@ class FolderBlobs:
         After a failed write, the file is cut back to `size`, and the hash is forgotten.
         """
         hasher = self._digests.take(part, file)
+        # `take` has removed the hasher from the cache; only `put` returns it. `feed` may hash in another thread.
         hashing = self._digests.feed(hasher, data) if hasher else None
         try:
             self._disk.write(file, data)
@@ -128,7 +135,8 @@ class FolderBlobs:
     def finish(self, part: str, sha256: str) -> Path:
         """Check an upload's hash, make it a blob, and return the blob's path.
 
-        If the blob exists already, it is renewed and the upload is discarded.
+        If the blob exists already, the upload is discarded, and the blob is renewed: its grace period before garbage
+        collection starts again.
 
         Raises:
             BadUpdate: Nothing was uploaded, or the hash differs; the upload is then deleted.
@@ -144,6 +152,7 @@ class FolderBlobs:
                 raise BadUpdate("nothing has been uploaded")
 
             hasher = self._digests.take(part, file)
+            # A hasher has read the bytes as they arrived. Without one, the file is read again.
             actual_sha256 = hasher.hexdigest() if hasher else hash_file(self._upload_path(part))
             if actual_sha256 != sha256:
                 self._disk.unlink(self._upload_path(part))

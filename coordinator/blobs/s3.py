@@ -77,7 +77,7 @@ class S3Blobs:
         Raises:
             OperatorError: The URL or the AWS_… environment variables are invalid.
         """
-        self.failpoint: Callable[[str], None] = lambda name: None
+        self.failpoint: Callable[[str], None] = lambda name: None  # tests crash the process at named steps
         self.wait: Callable[[float], None] = time.sleep
         self._url = url
         self._cache_folder = cache
@@ -166,7 +166,8 @@ class S3Blobs:
     def finish(self, part: str, sha256: str) -> Path:
         """Join an upload's pieces, check their hash, store them as a blob, and return the path of its local copy.
 
-        If the blob exists already, it is only renewed. In both cases, the pieces are deleted.
+        If the blob exists already, it is only renewed, which protects it from garbage collection. In both cases, the
+        pieces are deleted.
 
         Raises:
             BadUpdate: Nothing was uploaded, or the hash differs; the upload is then deleted.

@@ -61,6 +61,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
         has_model = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
         trains = has_model and recipe.run_kind is not RunKind.EVALUATION
         server = _load_server(recipe, files, clients, trains=trains)
+        # This writes the files `version` and `state`; `adopt` then stores them as blobs.
         plan = server.begin(blobs.path(model), version, state)
 
         size = version.stat().st_size

@@ -51,6 +51,7 @@ class Janitor:
             self._resume_runs_with_space()
             self._pause_runs_without_space()
             self._clean_up_simulations()
+            # The totals are stored sums over ended runs, such as the done and lost assignments of each client.
             while self._store.tallies.add_ended() and time.monotonic() - now < TALLY_S:
                 pass  # each call adds one batch of runs
 

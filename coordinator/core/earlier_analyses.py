@@ -40,7 +40,7 @@ def restart_analyses(store: Store, blobs: Blobs, algorithms: Installed, begin: C
         rounds = key.round + MOST_COUNTS + recipe.rounds
         try:
             new_recipe = recipe.model_copy(update={"strategy": strategy, "rounds": rounds})
-            start = begin(new_recipe, base, (), blobs, algorithms)
+            start = begin(new_recipe, base, (), blobs, algorithms)  # (): no list of approved clients
         except OperatorError as error:
             store.rounds.fail(key, state, error.detail, retry=False)
             continue

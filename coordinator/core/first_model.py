@@ -122,6 +122,7 @@ def preliminary_assignment(attempt: Attempt, client: str, fence: int, online: Se
         empty_model = Layout(()).header()
         attempt = replace(attempt, base=hashlib.sha256(empty_model).hexdigest(), base_bytes=len(empty_model))
 
+    # With a threshold of 0, the assignment gets no terms of secure aggregation.
     plain_assignment = masked_round.assignment(replace(attempt, threshold=0), client, fence)
     if not recipe.secure.on:
         return plain_assignment

@@ -49,6 +49,7 @@ class Bus:
             threading.Thread(target=work, name=f"bus {work.__name__}", daemon=True)
             for work in (self._send, self._listen)
         ]
+        # The hub calls `outside` with each notice that other processes should get.
         hub.outside = self._queue.put
         for thread in self._threads:
             thread.start()
@@ -113,7 +114,7 @@ class Bus:
         connection.rollback()
         connection.autocommit = True
         connection.execute(f"LISTEN {CHANNEL}")
-        # Notifications may have been lost before this connection.
+        # Notifications may have been lost before this connection, so wake all requests and the conductor (`work`).
         self._hub.wake_locally(Notice(wake=(ALL,), work=True))
 
         while not self._stopping:

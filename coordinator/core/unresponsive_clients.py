@@ -33,8 +33,8 @@ def why_lost(
         part: The client's part in it.
         now: The current time on the store's clock.
         gaps_s: Returns a client's longest time without progress in each of its last assignments.
-        wait: The client's own reason for not working, if it gives one. It then needs no progress, and with an excuse
-            its silence is no failure.
+        wait: The client's own reason for not working, if it gives one. It then needs no progress. If it falls
+            silent and the reason is one of `EXCUSES`, that reason is returned, so that the drop is no failure.
     """
     patience_s = attempt.recipe.cohort.patience_s
     silent_s = now - max(part.heard_at, attempt.state_at)

@@ -35,6 +35,7 @@ def before_round(
     named_by_recipe = set(cohort.clients)  # empty: any site
     chosen_by_algorithm = attempt.plan.clients  # None: any site
     held_out = set(cohort.hold_out)
+    # The sites that have other task code than the recipe pins, or no training data for a round that trains.
     unfit = store.run_sites.review(attempt.key.run, attempt.recipe, trains=attempt.kind == Kind.TRAIN, record=record)
 
     obstacles: dict[str, Reason | None] = {}
@@ -75,10 +76,12 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
         return Why.TASK_MISSING(task=attempt.recipe.task)
     if site.suspended_by is not None:
         return Why.SUSPENDED(by=site.suspended_by)
+    # `absent`: the site has reported that it takes no work at all, for example because its staff stopped it.
     if site.availability.absent or (reported and reported.code is Why.DENIED_AT_SITE):
         return reported
     if not site.online:
         return Why.OFFLINE()
+    # `knows` lists the agent's features and algorithms. It must have exactly this file of the algorithm.
     if custom is not None and header_entry(custom.name, custom.sha256) not in site.knows:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
     if reported and reported.code is Why.BUSY:

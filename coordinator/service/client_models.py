@@ -23,7 +23,7 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
             for site in service.clients()
             if site.state == "active" and run.recipe.task in site.info.get("tasks", ())
         }
-        cohort = run.recipe.cohort.among(list(sites_with_task))
+        cohort = run.recipe.cohort.among(list(sites_with_task))  # those that the recipe allows
         if client in cohort and not run.simulation:
             other_sites = [_site_label(sites_with_task[name]) for name in cohort if name != client]
             run_fields = run.model_dump(include={"description", "tags", "rounds"})

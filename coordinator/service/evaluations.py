@@ -45,6 +45,7 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     name = f"{origin.version.run}@{origin.version.n}" if origin else (request.name or request.model)
     other_origin = _find_version(store, request.against, request.against_name)
     uses_local_dp = any(version.run.recipe.dp.mode == "local" for version in (origin, other_origin) if version)
+    # With "private", a site only takes part if its policy shares metrics, because no noise protects an evaluation.
     choices = {"task": task, "sites": pooled, "external": external, "name": name, "private": uses_local_dp}
     question = Question.model_validate(request.model_dump() | choices)
 
@@ -53,6 +54,7 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
         "name": "evaluation",
         "task": task,
         "description": f"Measure {question.name} on test data",
+        # The evaluation's algorithm has three phases of sums: a description, histograms and moments.
         "rounds": 3,
         "metrics": [],
         "cohort": {"min": len(question.cohort), "clients": question.cohort},
@@ -88,6 +90,7 @@ def with_history(store: Store, recipe: Recipe) -> Recipe:
         if unfinished_run:
             raise Conflict(f"{unfinished_run} is measuring this model: wait for it, or stop it")
 
+        # `reveals` returns the sites whose results could be derived from the new pool, these pools and the known sites.
         question = question.model_copy(update={"groups": earlier_pools, "named": known_sites})
         if exposed_sites := question.reveals():
             remedy = f"pool the same sites as before ({', '.join(earlier_pools[0])}), and " if earlier_pools else ""
@@ -137,6 +140,7 @@ def _choose_sites(
     default_external = ()
     if real_origin:
         cohort = real_origin.run.recipe.cohort
+        # The sites that measured the version; else those that trained it; else all that its recipe allows.
         default_pooled = real_origin.sites or real_origin.version.who or cohort.among(sites_with_task)
         default_external = cohort.hold_out
     elif last_evaluation := store.evaluations.last_pooled(task):

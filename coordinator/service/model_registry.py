@@ -44,7 +44,7 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         code=origin.code,
         recipe=origin.recipe,
         manifest=origin.manifest,
-        origin=origin.version,
+        origin=origin.version,  # the version of another run from which this run started, if any
         creator=origin.creator,
         metrics=store.runs.metrics(run, n, n),
         privacy=_privacy_spent(store, run_view, n),

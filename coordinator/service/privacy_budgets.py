@@ -23,12 +23,12 @@ def budgets(store: Store, query: RunQuery) -> BudgetPage:
 
 
 def _budget(run: RunView, rounds: dict[str, int]) -> RunBudget:
-    """Return a run's row in the list of budgets. `rounds` counts the accepted updates of each client."""
+    """Return a run's row in the list of budgets. `rounds` counts each client's accepted training updates."""
     dp = run.recipe.dp
     return RunBudget(
         run=run.id,
         name=run.name,
-        state=run.word,
+        state=run.word,  # the state, except that a paused simulation is "interrupted"
         mode=dp.mode,
         done=run.round,
         planned=run.rounds,

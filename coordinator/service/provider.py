@@ -105,7 +105,7 @@ class Provider:
             subject=claims["sub"],
             name=str(_get_claim(claims, settings.name_claim) or claims.get("email") or claims["sub"]),
             role=role,
-            verified=bool(settings.require_acr),
+            verified=bool(settings.require_acr),  # passed a second factor; `_fetch_claims` has checked that
         )
 
     def _fetch_claims(self, cookie: str, code: str) -> dict[str, Any]:
@@ -162,6 +162,7 @@ class Provider:
                 if metadata["issuer"] != issuer:
                     raise ValueError(f"its issuer is {metadata['issuer']}, but oidc.issuer is {issuer}")
                 for key in ("authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint"):
+                    # Plain HTTP passes only for loopback.
                     if not is_protected(metadata.get(key, issuer)):
                         raise ValueError(f"its {key} does not use HTTPS")
                 yield http, metadata

@@ -40,7 +40,8 @@ def estimate(
         min_clients = min_remaining_clients(cohort_size, degree, threshold, min_clients)
 
     privacy = None
-    if recipe.dp.of_clients:
+    if recipe.dp.of_clients:  # client-level differential privacy
+        # The cost of one noisy sum, repeated for each round.
         event = replace(event_of(recipe.dp_of_round()), count=recipe.rounds)
         privacy = view_of(recipe, [event])
 
@@ -50,6 +51,7 @@ def estimate(
         download_bytes=version.file_bytes,
         upload_bytes=_upload_layout(recipe, custom.upload(version) if custom else version).file_bytes,
         needed=min_clients,
+        # Without a cohort size, report 0 (all online), although a masked run is then limited by its ring.
         asked=recipe.asked if recipe.cohort.asked else 0,
         online=len(online),
         privacy=privacy,

@@ -109,7 +109,10 @@ class SharedAttempts:
         self._lock = threading.Lock()
 
     def get(self, key: Key, group: int) -> SharedAttempt:
-        """Return the shared data of an attempt's group. It replaces that of the run's other attempts in the cache."""
+        """Return the shared data of an attempt's group. It replaces that of the run's other attempts in the cache.
+
+        In a run without groups, `group` is 0, which stands for the whole attempt.
+        """
         with self._lock:
             shared = self._attempts.get((key.run, group))
             if shared is not None and shared.attempt.key == key:

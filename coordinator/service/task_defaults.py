@@ -22,7 +22,7 @@ def with_task_defaults(recipe: Recipe, clients: Sequence[ClientView]) -> Recipe:
         for client in clients
         if client.state == "active"
     }
-    sites = recipe.cohort.among([*defaults_by_site])
+    sites = recipe.cohort.among([*defaults_by_site])  # those that the recipe allows
 
     defaults = dict[str, Any]()
     for name in TrainDefaults.model_fields:

@@ -126,13 +126,15 @@ def _send_event(sink: Sink, source: Source, pull: Pull, event: EventView, runs: 
     state = event.data.get("state")
     if event.kind == "run" and "name" in event.data:  # only the event of a run's start has its name
         sink.began(runs.detail(event.run).run)
-    elif event.kind == "phase" and state == "committed":
+    elif event.kind == "phase" and state == "committed":  # a round has completed
         round = event.data["round"]
         detail = runs.detail(event.run, round)
         for version, values in _metrics_of_round(detail, round).items():
             sink.measured(detail.run, version, event.at, values)
     elif event.kind == "model" and event.data["version"]:  # version 0 is not the result of a round
         detail = runs.detail(event.run)
+        # The number of clients, and for a masked sum the largest share of clipped values in a tensor and the relative
+        # rounding error.
         names = ("contributors", "clipped", "rounding")
         values = {name: float(event.data[name]) for name in names if name in event.data}
         sink.measured(detail.run, event.data["version"], event.at, values)
@@ -189,6 +191,7 @@ def _metrics_of_round(detail: RunDetail, round: int) -> dict[int, dict[str, floa
     new_version["round_s"] = (round_view.closed_at - round_view.opened_at).total_seconds()
     new_version["asked"] = float(len(round_view.assignments))
     if round_view.world:  # the time and traffic of a simulation
+        # "world" is the simulated world: this is the simulated time at the end of the round.
         new_version["world_s"] = round_view.world.ends_s
         new_version["world_down_bytes"] = float(round_view.world.down_bytes)
         new_version["world_up_bytes"] = float(round_view.world.up_bytes)

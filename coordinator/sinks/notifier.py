@@ -120,7 +120,7 @@ class Notifier:
         topic = _topic(first) or "failed"
         run_or_clients = first.run or ", ".join(event.data["client"] for event in events)
         _sentence, tone = describe_event(first)
-        facts = {
+        facts = {  # further keys for a webhook's JSON
             "topic": topic,
             "level": tone,
             "run": first.run,

@@ -97,7 +97,8 @@ class Deletion:
     def expire_states(self, age_s: float) -> set[str]:
         """Unlink a batch of server states from versions that were superseded at least `age_s` ago.
 
-        Runs continue only from their newest version. The first one's state stays, because a new run may have the same.
+        A server state is the blob in a version's column `optimizer`. Runs continue only from their newest version.
+        The first one's state stays, because a new run may have the same.
 
         Returns:
             The blobs of these states that no version references any more, and that the caller may delete.
@@ -150,7 +151,7 @@ class Deletion:
 
         Raises:
             NotFound: There is no such run, or it is already deleted.
-            Conflict: It is running, or an alias points to one of its versions.
+            Conflict: It is running or paused, or an alias points to one of its versions.
         """
         with self._db.write() as transaction:
             row = transaction.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()

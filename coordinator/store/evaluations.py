@@ -66,6 +66,7 @@ class Evaluations:
         Figures come from evaluations, even deleted ones, and from the masked rounds that measured the file. Callers
         need them because the difference between two means over almost the same sites would reveal a site's own figures.
         """
+        # Only masked runs have a `masked_seed`. Training metrics are left out, because they do not measure this file.
         sites_of_masked_rounds = (
             select(metric.c.sites)
             .join(version, (version.c.run == metric.c.run) & (version.c.n == metric.c.version))
@@ -76,6 +77,7 @@ class Evaluations:
         with self._db.read() as connection:
             groups = {tuple(sites) for sites in connection.scalars(sites_of_masked_rounds) if sites}
 
+        # `against` is the model that an evaluation compares its own with.
         involves_file = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
         evaluations = self._read_matching(involves_file, run.c.state.in_(("running", "finished")))
         named_sites = set[str]()

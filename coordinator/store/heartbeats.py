@@ -169,6 +169,7 @@ def _record_polls(transaction: Transaction, seen: dict[str, ClientSeen]) -> None
     """Record the polls of clients, by name: who is online again, until when, and what its agent says of itself."""
     rows = {row.id: row for row in transaction.execute(_CLIENTS_BY_NAME, {"names": list(seen)})}
 
+    # A client counts as online until its `expected_at`, which each poll sets again below.
     back_online = [name for name, row in rows.items() if (row.expected_at or 0.0) < transaction.now]
     if back_online:
         transaction.append_each("client", [{"client": name, "online": True} for name in back_online])
@@ -181,6 +182,7 @@ def _record_polls(transaction: Transaction, seen: dict[str, ClientSeen]) -> None
     if times:
         transaction.execute(_RECORD_SEEN, times)
 
+    # An empty `info` keeps the stored one.
     with_new_info = [name for name, row in rows.items() if seen[name].info and row.info != seen[name].info]
     if with_new_info:
         transaction.execute(_UPDATE_CLIENT, [{"_id": name, "info": seen[name].info} for name in with_new_info])

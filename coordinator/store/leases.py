@@ -38,12 +38,13 @@ class Lease:
 
         Each new holder gets a higher fence, which makes the writes of the previous one fail.
         """
-        if not self._db.shared:
+        if not self._db.shared:  # SQLite
             return True
         if self.renew():
             return True
 
         held_by_another = (lease.c.name == ROUNDS, lease.c.holder != self.holder, lease.c.until >= _NOW)
+        # `at_once` runs one statement without queuing for the write lock, and returns its first value.
         if self._db.at_once(select(lease.c.fence).where(*held_by_another)):
             self._fence = 0
             return False

@@ -50,7 +50,7 @@ class Reopening:
             deleted_at = select(version.c.deleted_at).where(version.c.run == run_id, version.c.n == last_version)
             if transaction.scalar(deleted_at) is not None:
                 raise Conflict(Why.FILE_DELETED(version=f"{run_id}@{last_version}"))
-            subtract_run(transaction, run_id)
+            subtract_run(transaction, run_id)  # from the stored totals over ended runs
 
             details = {"rounds": str(recipe.rounds)}
             old_rounds = row.recipe["rounds"]
@@ -60,6 +60,7 @@ class Reopening:
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
 
+            # `held_by` and `held_why` record a pause. The reason for the end is cleared, too.
             values = {"state": "running", "finished_at": None, "held_by": None, "held_why": "", **reason_fields("")}
             new_recipe = row.recipe | {"rounds": recipe.rounds}
             transaction.execute(update(run).where(run.c.id == run_id).values(recipe=new_recipe, **values))

@@ -106,7 +106,7 @@ class Accounts:
                 factor = "provider" if person.verified else ""
                 open_session(transaction, name, session_hash, lifetime_s, how="provider", factor=factor)
 
-        self._credentials.report_ended(ended)
+        self._credentials.report_ended(ended)  # ends their open event streams
         if person.role is None:  # raised only now, so that the revocations are committed
             raise NotAuthenticated(Why.NO_GROUP(user=person.name[:MOST_CHARS]))
 

@@ -121,7 +121,7 @@ class Credentials:
         self.report_ended(ended)
         return CredentialView(
             id=token_hash[:ID_DIGITS],
-            kind="api" if kind == "api" else "session",
+            kind="api" if kind == "api" else "session",  # a link is reported as a session
             account=holder,
             name=label,
             role=acts_as,
@@ -253,7 +253,7 @@ class Credentials:
             self.on_end(ended)
 
     def _note_use(self, rows: Sequence[RowMapping], now: float) -> None:
-        """Set `used_at` of those credentials where it is more than `USED_S` old."""
+        """Set `used_at` of those credentials where it is more than `USE_INTERVAL_S` old."""
         stale = [row["token_hash"] for row in rows if row["used_at"] is None or now - row["used_at"] > USE_INTERVAL_S]
         if stale:
             # Reading must work even if writing fails.
