@@ -71,6 +71,7 @@ def compare_at_site(
     if save and (save.is_dir() or not save.parent.is_dir()):
         raise OperatorError(f"can't save the fine-tuned model as {save}: name a file in an existing folder")
     if model_assignment and model_assignment.custom:
+        # Refuse an algorithm with which each site predicts with other weights than those of the run's model.
         algorithm_file = installed(settings.algorithms)[model_assignment.custom.name]
         refuse_personal_weights(load(algorithm_file, model_assignment.custom))
 
@@ -105,6 +106,7 @@ def compare_at_site(
         used_scaffold = first_training and first_training.algorithm == "scaffold"
         strategy = Strategy(name="scaffold") if used_scaffold else Strategy()
         start_layout = initial_model(task, recipe.seed, start_file)
+        # Rewrite the file in place as a run stores it: for SCAFFOLD, with control variates of zero.
         first_version(start_file, start_layout, strategy, start_file)
 
         comparison = SiteComparison.of(
@@ -115,6 +117,7 @@ def compare_at_site(
             created_at=datetime.now(UTC),
             rounds=recipe.rounds,
             fine_tune=fine_tune,
+            # Whether the run may have begun from other weights than the training alone did.
             other_start=not init and not (first_training and first_training.model == _hash_file(start_file)),
         )
         keep_comparison(settings, comparison)

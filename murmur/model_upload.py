@@ -37,6 +37,7 @@ def send_model(request: SendRequest, path: Path) -> str:
             response = request("POST", "/uploads", json={"sha256": sha256, "size": size})
             offset = int(response.json()["offset"])
         except MurmurError as error:
+            # "gateway" is the HTTP status of a response that is not in the coordinator's format.
             if error.facts.get("gateway") not in UNKNOWN_ROUTE_STATUSES:
                 raise
             # A coordinator of version 0.1 only accepts the whole file in one request.

@@ -116,6 +116,8 @@ class StudyRuns:
     def start(self, plan: Plan, *, model_name: str = "", description: str = "") -> str:
         """Start a plan's run at all sites of the current release, and return its id.
 
+        A release is the frozen list of sites that results sum over. A study's first run creates it.
+
         Raises:
             OperatorError: A site is not ready, or lacks a column that the analysis needs.
         """
@@ -137,18 +139,24 @@ class StudyRuns:
             "strategy": {"name": ANALYSIS + plan.kind, "options": options},
         }
         with tempfile.TemporaryDirectory() as folder:
+            # `start_run` requires a first model. An analysis has none, so it gets a file without tensors.
             empty_model = Path(folder) / "model.safetensors"
             write_file(empty_model, {}, Layout(()))
             return self.coordinator.start_run(parse_recipe(recipe), empty_model)
 
     def _release_for_run(self, columns: Collection[str]) -> Release:
-        """Return the current release if all its sites have these columns. A study's first run creates release 1."""
+        """Return the current release, or create release 1 if there is none, for a run that needs these columns.
+
+        Raises:
+            OperatorError: A site is not ready or lacks one of the columns, or there are too few sites.
+        """
         releases = self._ensure_releases()
         statuses = self.status()
         if releases:
             self._check_ready(releases[-1].sites, statuses, columns)
             return releases[-1]
 
+        # `why` returns the reason why a site can't take part in a run with these columns, or "".
         unready_sites = [status.site for status in statuses if status.why(columns)]
         ready_sites = [status.site for status in statuses if status.site not in unready_sites]
         # With too few ready sites, `release` refuses instead.

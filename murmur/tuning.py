@@ -72,6 +72,7 @@ def tune(
     tune_table = _validate_tune_table(values.pop("tune", {}))
     # With dotted names, each of the caller's entries replaces only that entry of the file.
     flat_space = _flatten(tune_table.get("space", {})) | _flatten(space or {})
+    # Ranges and lists are searched. Single values are applied to the recipe's values.
     search_space, base_values = parse_space(flat_space, values)
     base_recipe = parse_recipe(dict(base_values))
 
@@ -95,6 +96,7 @@ def tune(
         """Prefer the argument, then the table [tune], then the default."""
         return argument if argument is not None else tune_table.get(name, default)
 
+    # `selects_by` is the recipe's validation metric, if any. `trials=0` means each point of a grid, or else 20.
     return search(
         base_values,
         search_space,
@@ -198,7 +200,7 @@ class SimulatedTrials:
 
         def on_round(finished_round: Round) -> None:
             round_cost: Spent = self._local_round_cost(recipe, finished_round.cohort)
-            if recipe.dp.of_clients:
+            if recipe.dp.of_clients:  # central or distributed DP, which has one ledger for all clients
                 round_cost = {ALL_CLIENTS: (event_of(recipe.dp),)}
             for ledger, events in round_cost.items():
                 earlier_events = total_cost.get(ledger, ())
@@ -260,6 +262,7 @@ class CoordinatorTrials:
         try:
             for event in self._client.watch(run):
                 is_commit = event.kind == "phase" and event.data.get("state") == "committed"
+                # A "model" event announces a new version.
                 if event.kind == "model" or is_commit:
                     self._report_progress(attempt, self._client.run(run))
         except Pruned:

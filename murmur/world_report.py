@@ -26,6 +26,11 @@ def _print_attempts(attempts: Sequence[AttemptSummary]) -> None:
     """Print a row for each attempt at a round, or for `MAX_ROWS` evenly spaced ones, including the first and last.
 
     The columns for partial and stale updates appear only if an attempt had such updates.
+
+    "after" is the time since the run began. "asked" counts the clients whose work ended in the attempt, "heard" those
+    whose updates count, "lost" those that went offline or crashed, and "late" those that were not waited for or missed
+    the deadline. "partial" counts updates from only part of the work, and "stale" is the updates' mean staleness.
+    "down" and "up" are the bytes to and from the clients.
     """
     has_stale = any(attempt.staleness for attempt in attempts)
     has_partial = any(attempt.partial for attempt in attempts)
@@ -65,6 +70,7 @@ def _print_attempts(attempts: Sequence[AttemptSummary]) -> None:
 
 def _print_fairness(timeline: Timeline) -> None:
     """Print how often the clients contributed, and how evenly. Jain's index is 1 if all did so equally often."""
+    # "least", "median" and "most" are updates per client, and "never" counts the clients without any.
     fairness = timeline.fairness()
     never = f", {many(int(fairness['never']), 'client')} never" if fairness["never"] else ""
 

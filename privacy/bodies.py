@@ -182,6 +182,7 @@ class Advert:
             raise refusal("not_in_cohort", f"{client[:80]!r} is not in the cohort")
         if parse_digest(fields["context"], "context") != context_digest:
             raise refusal("wrong_context", f"{client} made its keys for other terms or another round", clients=[client])
+        # An X25519 key is canonical if its number is below the curve's prime, so that it has only one encoding.
         check_canonical(keys["channel"], client)
         check_canonical(keys["mask"], client)
         if len(set(keys.values())) != len(keys):

@@ -275,6 +275,7 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
         np.divide(piece, weight, out=piece)
         mean_D[first : first + CHUNK] = piece
 
+    # `in_order` takes a function that makes each thread's worker. It is lazy, so the loop makes it run.
     for _ in in_order(lambda: convert_chunk, range(0, len(sum_D), CHUNK), threads=threads):
         pass
     return mean_D

@@ -103,5 +103,6 @@ def apply(keys: Sequence[tuple[bytes, bool]], values: Array, *, start: int = 0, 
 
         return mask_chunk
 
+    # `in_order` calls `make_worker` once per thread. It is lazy, so the loop makes it run.
     for _ in in_order(make_worker, range(0, len(values), CHUNK), threads=1 if len(values) <= CHUNK else threads):
         pass

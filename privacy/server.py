@@ -224,6 +224,7 @@ class ServerSession:
                 raise ValueError(f"expected a writeable ({size},) {dtype}, got {vector.shape} {vector.dtype}")
 
         masks, faults = self.remaining_masks(adverts=adverts, shares=shares, survivors=survivors, reveals=reveals)
+        # Each mask has one key for the auxiliary block and one for the ring vector, and the sign that removes it.
         apply([(key.aux, is_added) for key, is_added in masks], aux_sum)
         apply([(key.ring, is_added) for key, is_added in masks], ring_sum)
         return faults

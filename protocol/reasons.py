@@ -380,6 +380,7 @@ def _parse(text: str, depth: int) -> Reason:
             name: _parse(value, depth - 1) if name in _NESTED_FIELDS else value
             for name, value in match.groupdict().items()
         }
+        # An older agent sends "…" for private values. Without values, the reason uses its wording in WITHOUT_VALUES.
         redacted = code in WITHOUT_VALUES and all(value == REDACTED for value in values.values())
         return Reason(text, code, {} if redacted else values)
     return Reason(text)

@@ -76,6 +76,7 @@ class VisibleResults:
             wire: The layout of an update.
         """
         for client, client_result in zip(clients, results, strict=True):
+            # `sees` is "sum", "metrics" or "updates". Each allows more than the one before.
             if self.algorithm.sees != "sum":
                 self.reports[client] = {
                     name: total / count for name, (total, count) in client_result.metrics.items() if count
@@ -135,6 +136,7 @@ class AlgorithmServer:
             )
         if secure.groups:
             raise OperatorError(f"{self.class_name} needs one sum over all clients: set secure.groups = 0")
+        # `works_at_sites`: the algorithm has its own code for the sites (`work`, `sends` or `use`).
         if self.recipe.dp.mode == "local" and works_at_sites(self.algorithm):
             raise OperatorError(
                 f'{self.class_name} trains in its own way, and dp.mode = "local" covers plain training only'
@@ -219,6 +221,7 @@ class AlgorithmServer:
         server.weight = mean.total_weight
         server.updates = seen.updates if seen else {}
         as_sums = self.algorithm.weighting == "sum"
+        # Undo the scaling that sites applied for sending. The results are weighted sums if `as_sums`, else means.
         tensors = from_sums(plan.custom, mean.tensors, mean.totals, mean.total_weight, as_sums=as_sums)
 
         for name in version.buffers.keys() & tensors.keys():
@@ -278,6 +281,7 @@ class AlgorithmServer:
             )
         self._check_ask(ask, server)
         custom = self._declaration(new_version)
+        # `sends` lists the algorithm's own tensors in an upload. `of_clients` is central or distributed DP.
         if custom and custom.sends and self.recipe.dp.of_clients:
             raise OperatorError(
                 f"{self.class_name} sends {custom.sends[0].name!r}, and differential privacy for clients covers "
@@ -329,6 +333,7 @@ class AlgorithmServer:
         if version.sent and not works_at_sites(self.algorithm):
             raise OperatorError(f"{self.class_name} fills server.sent, which only a custom work() can use")
 
+        # Extras are the tensors of a version that are not the model's: control variates, and an algorithm's own.
         for spec in without_extras(previous).tensors:
             if spec.name in version.buffers:
                 continue
@@ -386,7 +391,8 @@ class AlgorithmServer:
     def _call_seeded(self, name: str, function: Callable[[], T]) -> T:
         """Call a method of the algorithm with the global random generators seeded by the recipe, then restore them.
 
-        Its exceptions become OperatorError.
+        Its exceptions become OperatorError, except for a MurmurError, which passes unchanged. `name` is the method's
+        name, for the message.
         """
         torch_state = torch.get_rng_state()
         numpy_state = np.random.get_state()

@@ -135,6 +135,7 @@ def simulate(
     overrides: dict[str, Any] = {"rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure}
 
     with ExitStack() as stack:
+        # Turn SIGTERM into SystemExit, so that workers and temporary files are cleaned up.
         stack.enter_context(ended_by_sigterm())
         run_store = None
         if resume and resume != LAST:
@@ -147,6 +148,7 @@ def simulate(
         else:
             recipe = _load_recipe(target, recipe_changes)
             if data is not None:
+                # UNNAMED is the recipe of a target that has none: only a name and a task, so all defaults apply.
                 total_rounds = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
                 # The store recognizes earlier runs of the same command by this call.
                 call = {"target": _absolute_target(target), "recipe": _recipe_digest(recipe), **arguments, **overrides}
@@ -282,9 +284,11 @@ def _show_history(history: History, *, ideal: bool) -> None:
 
     _show_versions(history, ideal=ideal)
     seconds = sum(round_.seconds for round_ in history.rounds)
+    # `unsuited` says why the backend "auto" did not train the clients together.
     backend_reason = f": {plain(history.unsuited)}" if history.unsuited else ""
     out.print(f"{len(history.rounds)} rounds in {seconds:.1f} s, {history.backend}{backend_reason}", soft_wrap=True)
 
+    # The best version by `selects_by`, the recipe's validation metric; None if that is not set or not measured.
     best = history.best
     if best is not None:
         metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(history.versions[best].items()))
@@ -298,6 +302,7 @@ def _show_history(history: History, *, ideal: bool) -> None:
 
     # The ledger has the cost of noise in the sums. Clients that add noise while training each have their own epsilon.
     if history.ledger:
+        # "pld" is the accountant that is tighter and slower than RDP.
         show_privacy(view_of(history.recipe, history.ledger, "pld"))
     if epsilons := [epsilon.value for epsilon in history.epsilons().values()]:
         out.print(
@@ -318,6 +323,7 @@ def _show_versions(history: History, *, ideal: bool) -> None:
     world = history.world
     tests = history.tests
     test_names = sorted({name for test_metrics in tests.values() for name in test_metrics})
+    # The column "after": the simulated time from the start of the run to each version.
     times = [format_duration(elapsed_s) for elapsed_s in world.versions_s] if world else []
     train_losses = [None, *(round_.train_loss if round_.trained else None for round_ in history.rounds)]
 

@@ -91,6 +91,7 @@ def sweep(
     remaining = [point for point in points if not (results_folder / f"{point.key}.json").exists()]
 
     with ExitStack() as stack:
+        # Turn SIGTERM into SystemExit, so that the cleanup runs as it does for Ctrl-C.
         stack.enter_context(ended_by_sigterm())
         bar = stack.enter_context(_progress_bar(hidden=json_ or not err.is_terminal))
         bar_task = bar.add_task("sweeping", total=len(points), completed=len(points) - len(remaining))
@@ -114,6 +115,7 @@ def sweep(
             trials.append(_parse_output(point, result_file.read_text()))
         else:
             trials.append(SweepResult(params=point.params, reason=failure_reasons[point.key]))
+    # Best first; trials without a finite value of the metric are last.
     trials = rank_trials(trials, metric)
 
     reports = {
@@ -174,6 +176,7 @@ def _list_points(target: str, settings: list[str] | None, arguments: list[str], 
     from murmur.simulation.search.sweep import axes, grid
 
     path = Path(target) / "recipe.toml"
+    # UNNAMED has only a name and a task, so all defaults apply.
     values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
     values.pop("tune", None)  # only `murmur tune` reads this table
 
@@ -234,6 +237,7 @@ def _run_simulations(points: Sequence[SweepPoint], logs: Path, jobs: int) -> Ite
             can_start = waiting and len(running) < jobs
             if can_start and (not running or _free_bytes() > MEMORY_MARGIN * largest_peak_bytes):
                 point = waiting.pop(0)
+                # "--resume last" continues an unfinished run of the same command if there is one, and else starts one.
                 command = ("murmur", "simulate", *point.arguments, "--resume", "last", "--json")
                 environment = {"OMP_NUM_THREADS": str(threads_per_job)}
                 running[point.key] = point, children.start(point.key, *command, environment=environment)

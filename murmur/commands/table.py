@@ -91,6 +91,8 @@ def map_(
     with exit_on_error():
         dictionary = load_study(study)
         mapping = Mapping(study=str(study.absolute()), table=str(file.absolute()), sheet=sheet, encoding=encoding)
+        # `propose` reads the table and, if no sheet is named, selects the one with most of the study's columns.
+        # The suggested columns are not yet in the mapping that it returns.
         mapping, _, suggestion = propose(dictionary, mapping)
         mapping = mapping.model_copy(update={"columns": suggestion.columns})
         to.write_text(mapping_text(mapping, suggestion.doubts), encoding="utf-8")
@@ -189,6 +191,7 @@ def _read_columns(file: Path, map_: Path | None, sheet: str, encoding: str) -> t
     from murmur.tables.study import load_mapping, load_study, read_columns, values
 
     if map_ is None:
+        # With no column names, `read_table` reads all columns.
         source_table = read_table(file, (), Format(sheet=sheet, encoding=encoding))
         return source_table, {name: [*cells] for name, cells in source_table.columns.items()}
 

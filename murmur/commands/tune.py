@@ -139,6 +139,7 @@ def _show_search(search: Search, folder: Path) -> None:
 
     _show_trials(search)
 
+    # There is one epsilon for all clients, or one for each client, or none without differential privacy.
     if search.epsilons:
         worst = max(search.epsilons.values(), key=lambda epsilon: epsilon.value)
         whose = (
@@ -176,6 +177,7 @@ def _show_trials(search: Search) -> None:
 
     visible = [column for column in range(len(columns)) if column == 0 or has_values(column)]
     visible_rows = [[row[column] for column in visible] for row in rows]
+    # The "d" turns the direction into "minimized" or "maximized".
     print_table(f"{search.metric}, {search.direction}d", [columns[column] for column in visible], visible_rows)
 
 

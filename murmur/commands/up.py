@@ -60,6 +60,7 @@ def up(
         _prepare_client(client, client_folder, tasks)
         start_agent(children, CLIENT_NAME, client_folder)
 
+        # `exit_codes()` lists only the processes that have ended, so it is empty while all of them run.
         def online_or_dead() -> bool | None:
             if any(view.online for view in client.clients()) or children.exit_codes():
                 return True
@@ -72,7 +73,7 @@ def up(
             data_folder = shell_command(folder / "coordinator")
             out.print(f"[bold]export MURMUR_DATA={data_folder}[/], and in that shell:", soft_wrap=True)
             out.print(shlex.join(_start_run_command(client_folder)), soft_wrap=True, markup=False, highlight=False)
-            wait(children)
+            wait(children)  # until Ctrl-C, or until a process ends
         if exit_codes := children.exit_codes():
             raise OperatorError(f"a process ended with code {exit_codes[0]}; see {logs}")
 

@@ -173,7 +173,7 @@ def rounds_within(
 def _canonical_ledger(events: Iterable[PrivacyEvent]) -> tuple[PrivacyEvent, ...]:
     """Return the events in a canonical order, with equal ones merged; raise OperatorError for mixed relations.
 
-    Composition depends on neither, and caching works better.
+    Order and merging don't change the epsilon, but equivalent ledgers then share one entry of the cache.
 
     All events without sampling become a single one, even if their noise differs: Gaussian mechanisms compose by adding
     their precisions 1 / z^2. So n equal uses are equivalent to one with 1 / sqrt(n) of the noise.

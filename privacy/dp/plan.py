@@ -38,7 +38,7 @@ def check_run(recipe: Recipe, layout: Layout) -> None:
     dp = recipe.dp_of_round()
     if not dp.of_clients:
         return
-    check_model(layout)
+    check_model(layout)  # refuses buffers and integer tensors, such as BatchNorm's, which the noise would not cover
 
     if recipe.secure.on:
         # Check both extremes: with n, the capacity of the ring falls and the share of honest clients grows.

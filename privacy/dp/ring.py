@@ -91,6 +91,7 @@ def encoding_of(dp: Dp, *, n: int, fewest: int, dim: int, ring_bits: int) -> Enc
     """
     is_distributed = dp.mode == "distributed"
     sqrt_honest = math.sqrt(fewest - dp.colluders)  # sqrt(t - c): the variances of the honest clients add up
+    # One client's noise, as a multiple of B. `update_noise` is z, raised if adaptive clipping uses part of the budget.
     client_multiplier = dp.update_noise / sqrt_honest if is_distributed else 0.0
     units_per_client = (1 << (ring_bits - 1)) / n - 1
     bound = math.floor(units_per_client / (1 + TAIL * client_multiplier))
@@ -105,6 +106,7 @@ def encoding_of(dp: Dp, *, n: int, fewest: int, dim: int, ring_bits: int) -> Enc
     sigma = client_multiplier * bound
     bit_sigma = 0.0
     if is_distributed:
+        # For adaptive clipping, each client also sends a noisy bit that says whether its update was clipped.
         if dp.adaptive:
             bit_sigma = dp.bit_noise * BIT / sqrt_honest
         smallest_sigma = min(sigma, bit_sigma or sigma)

@@ -222,10 +222,13 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
     if blank.kind in ("regression", "tokens"):  # one person gives no interval
         limit = max(limit, 2)
     summed = _Moments(total)
+    # The sums cover one model, or also a second one to compare it with.
     first, *others = _estimate_metrics(blank, frame, cells, summed, limit)
     other = others[0] if others else {}
 
     has_area = ("auc", None) in first
+    # For one binary output: the numbers of people with a non-event and with an event. With a limit, they are
+    # reported only if the area is, because both then reach the limit.
     outcomes: list[int] = []
     if _has_one_output(blank) and (has_area or not limit):
         outcomes = [round(summed.contributors[column]) for column in OUTCOME_COLUMNS]
@@ -258,6 +261,7 @@ def _estimate_metrics(
     for index, model_histograms in enumerate(cells):
         measurements: dict[Key, _Measurement] = {}
         for key, ratios in _metrics(blank, frame, index):
+            # `of` is the metric's class, or None for a metric of the whole model.
             name, of = key
             # Each ratio has two columns, in the order in which `moments` wrote them: numerator, then denominator.
             numerators = next_column + 2 * np.arange(len(ratios))
@@ -276,6 +280,7 @@ def _estimate_metrics(
                 classes = blank.detailed if of is None else [of]
                 ratio, variance = _mean_area([model_histograms[curve] for curve in classes], summed, variance)
 
+            # `unit` matters only for a regression, whose errors were summed in multiples of it.
             _, unit = frame.scales[index, 0]
             estimate, slope = _metric_from_ratio(key, _with_interval(name, blank.kind, ratio, variance, people), unit)
             measurements[key] = _Measurement(estimate, gradient * slope, people)
@@ -429,7 +434,11 @@ def _segmentation_metrics(model: Predictions) -> Iterator[Metric]:
 
 
 def _classifier_metrics(model: Predictions, frame: Frame, index: int) -> Iterator[Metric]:
-    """Yield the metrics of the whole model, then those of each class or binary output."""
+    """Yield the metrics of the whole model, then those of each class or binary output.
+
+    `index` is the model's position in the frame. `model.actual` and `model.chosen` mark each example's true and
+    predicted classes. `model.detailed` lists all classes, or none if there are more than MOST_CLASSES.
+    """
     actual = model.actual
     chosen = model.chosen
     ones = np.ones(len(actual))

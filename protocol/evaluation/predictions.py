@@ -196,7 +196,7 @@ def _overlaps(output: Array, target: Array) -> tuple[Array, Array]:
         chosen = output.argmax(1)
         is_class = (target >= 0) & (target < width)
         empty = np.zeros_like(is_class)
-        mask_pairs = [(empty, empty)]  # the background has no Dice score
+        mask_pairs = [(empty, empty)]  # class 0 is the background, which has no Dice score
         mask_pairs += [((chosen == index) & is_class, target == index) for index in range(1, width)]
 
     overlaps = np.stack([2.0 * (predicted & true).sum(1) for predicted, true in mask_pairs], 1)

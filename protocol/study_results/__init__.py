@@ -87,7 +87,7 @@ def _fields_of_earlier_releases(fields: Mapping[str, Any], dictionary: Mapping[s
         dictionary: The study's dictionary that was stored with it.
     """
     if fields["kind"] in ("statistics", "table"):
-        return {"quartile_type": 1}
+        return {"quartile_type": 1}  # the number of the rule for quartiles in Hyndman and Fan (1996)
     if "outcome" in fields:  # this result lacks nothing
         return {}
 

@@ -97,7 +97,7 @@ class ClientFolder:
         self._task_files()
         list(self._env_lines())
 
-        require_writable(self.path.parent)
+        require_writable(self.path.parent)  # this also creates the parent folder if it is missing
 
     def write(self, view: InvitationView) -> None:
         """Write compose.yaml, .env with the invitation, the tasks' files, and empty folders for data and models."""

@@ -133,7 +133,7 @@ class Email(BaseModel):
         """Send a message to all recipients through the SMTP server.
 
         Raises:
-            Unavailable: No one got the message, so it can be repeated.
+            Unavailable: The connection failed, or the server refused the whole message. It can be repeated.
             BadRequest: Only some recipients got it. Don't repeat it then.
         """
         import smtplib

@@ -16,6 +16,7 @@ def differing_tasks(clients: Iterable[ClientView]) -> dict[str, list[str]]:
     hashes_by_task = defaultdict[str, dict[str, str]](dict)
     for client in clients:
         if client.state == "active":
+            # The agent reports each task's code as "SHA256:Class", so another class in the same file differs too.
             for task, sha256 in client.info.get("code", {}).items():
                 hashes_by_task[task][client.id] = sha256
 

@@ -63,6 +63,7 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
         detail = _fetch_run_when_available(client, run_id)
         latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
         out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
+        # For a failed run, name the first client that was lost, and why.
         if cause := describe_failure(detail.run):
             out.print(plain(cause), soft_wrap=True)
     return 0 if state == "finished" else FAILED
@@ -115,6 +116,8 @@ def follow(
         for event in client.watch(run.id, timeout_s=timeout_s):
             state = _state_after(event, state)
 
+            # A "phase" event reports a round's new state. "final" marks the final evaluation of a run that was
+            # extended later.
             is_commit = event.kind == "phase" and event.data["state"] == "committed"
             if is_commit and (round_n := event.data["round"]):  # round 0 only creates the first model
                 # A snapshot has the metrics from its round on, so it also serves later rounds that had ended by then.
@@ -168,6 +171,8 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
         rounds: The run's number of rounds.
         live: There is a live view, which already shows why a round waits.
     """
+    # "phase" events are about a round, "client" about one client's part in it, and "model" about a new version.
+    # "final" marks the final evaluation of a run that was extended later.
     data = event.data
     round_n = event.data.get("round", 0)
     if event.kind == "phase" and "withheld" in data:
@@ -235,7 +240,8 @@ def log_line(event: EventView, rounds: int) -> str:
 def _live_view(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
     """Keep a run's status current while the block runs, from a thread that asks the coordinator every second.
 
-    A terminal shows the board at its bottom. Any other screen gets a line for each thing that a round waits for.
+    A terminal shows the board at its bottom. Any other screen gets a line for each site that is not working, once
+    per round and reason.
     """
     ended = threading.Event()
     printed_waits = set[tuple[int, str]]()  # the round and the line
@@ -288,8 +294,10 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
         rows.append(line)
     if run.privacy:
         rows.append(plain(run.privacy.text))
+    # Round 0 only creates the first model, so it has no table.
     if current and current.n and current.assignments and not run.over:
         rows.append(_client_table(current, secure=secure))
+    # A line for each site that is not working, with the reason.
     rows += [f"[yellow]{plain(line)}[/]" for line in wait_lines(detail.waits)]
     return Group(*rows)
 

@@ -41,6 +41,7 @@ def new(
         fail(f"{file} exists: name another file, or delete it")
 
     with exit_on_error():
+        # `imported.person` is the column with the record's id, if there is one.
         imported = import_dictionary(from_)
         columns = _ask_for_units(imported.columns) if ask else imported.columns
         name_words = file.stem.lower().replace("_", " ").split()
@@ -191,6 +192,7 @@ def stats(
 
     watch = watch or bool(csv)  # writing a file needs the result
     with exit_on_error():
+        # Refuse an unsuitable output file before the analysis starts.
         check_files("statistics", csv=csv)
         question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names)
         summary = answer(
@@ -238,6 +240,7 @@ def survival(
 
     watch = watch or bool(csv or plot)  # writing a file needs the result
     with exit_on_error():
+        # Refuse unsuitable output files before the analysis starts.
         check_files("survival", csv=csv, plot=plot)
         question = SurvivalQuestion(formula=formula, where=all_of(where or ()), event=event, times=report_times)
         curves = answer(
@@ -311,6 +314,7 @@ def fit(
 
     watch = watch or bool(csv or plot or save)  # writing a file needs the result
     with exit_on_error():
+        # Refuse unsuitable output files before the analysis starts.
         check_files(risk_kinds[0] if risk_kinds else "regression", csv=csv, plot=plot, save=save)
         if risk_kinds:
             question = RiskQuestion(kind=risk_kinds[0], formula=formula, event=event, hold_out=hold_out)
@@ -383,6 +387,7 @@ def report(
         else:
             client = stack.enter_context(connected(data))
             analyses = client.study(name_of(target))
+        # This runs the analyses in `questions` again, or else takes the stored results, and writes all files.
         results = analyses.report(to, questions)
 
     if json_:

@@ -21,6 +21,8 @@ def show_status(study: PublishedStudy, *, as_json: bool) -> None:
         document = {"study": study.name, "sha256": study.sha256, "sites": rows, "runs": [run.id for run in runs]}
         return print_json(document | study.model_dump(mode="json", include={"releases"}))
 
+    # A site is ready if it can take part in every analysis; otherwise `why()` has the reason. An `obstacle` keeps it
+    # out of all analyses.
     ready_count = sum(site.ready for site in sites)
     print_table(
         f"{plain(study.name)}, {study.sha256[:12]}: {ready_count} sites are ready",
@@ -37,6 +39,7 @@ def show_status(study: PublishedStudy, *, as_json: bool) -> None:
         strategy = run.recipe.strategy
         kind = strategy.name.removeprefix(ANALYSIS)
         question = strategy.options.get("formula", kind)
+        # The number of the release, the frozen list of sites, that the run sums over.
         release = study.release_of(run.recipe.cohort.clients, strategy.options) or "-"
         out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")
 
