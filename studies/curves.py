@@ -63,7 +63,11 @@ class Curves(RiskModel):
         )
 
     def improve(self, server: Server, total: Tensors, step: int) -> None:
-        """Take a damped Newton step from the best model so far. The last step returns to that model and rounds it."""
+        """Take a damped Newton step from the best model so far. The last step returns to that model and rounds it.
+
+        The server's state keeps the `best` model, its penalized `loss`, the Newton `direction` from it, and the current
+        `rate`. The model's `base` is the intercept.
+        """
         model = server.model
         state = server.state
         _, hessian_KB, people_KB = total["sums"].unbind(2)

@@ -188,6 +188,7 @@ class Evaluation(Algorithm):
             name=site.client,
             index=question.cohort.index(site.client),
             predictions=[Predictions(state["kind"], outputs, targets, people) for outputs, targets in by_model],
+            # A site is pooled unless the question lists it as external.
             is_pooled=bool(question.pooled([site.client])),
             min_people=state["min_people"],
             min_clients=state["min_clients"],
@@ -225,7 +226,10 @@ class Evaluation(Algorithm):
         sums = Tensors(tasks=tasks, limits=limits)
         if participant.is_pooled:
             data = SiteData({}, participant.people)
+            # Without columns, `known` selects all rows.
             sums["people"] = data.count([data.known()])
+            # `locate` gives the sums from which the server finds the predictions' middle and spread. `split` sends each
+            # value as a whole part and a fraction, so that the masked sum keeps all its digits.
             sums |= precise_sums.split(location=torch.from_numpy(pooling.locate(participant.predictions)))
         return sums
 
@@ -246,6 +250,7 @@ class Evaluation(Algorithm):
         limit = int(total["limits"][MIN_PEOPLE].nonzero().max())
         min_clients = int(total["limits"][MIN_CLIENTS].nonzero().max())
         fewest_sites = max(min_clients, FEWEST_SITES)
+        # `question.sites` are the pooled sites. They need enough people for a sum, even without any two of them.
         if question.sites and not Counts(total["people"], limit).widespread:
             raise OperatorError(
                 f"fewer than {FEWEST_SITES} sites have {ENOUGH_PEOPLE} or more people in their test data, or they are "
@@ -254,6 +259,7 @@ class Evaluation(Algorithm):
 
         willing = [site for site, is_willing in zip(question.cohort, tasks[:, WILLING], strict=True) if is_willing]
         named = _sites_to_name(question, willing, fewest_sites)
+        # "withheld" are the sites that would share their results, but would thereby reveal those of silent sites.
         server.state |= {"limit": limit, "fewest": fewest_sites, "withheld": sorted({*willing} - {*named})}
 
         # The sites have their predictions now, so later versions don't need the models' files.
@@ -304,6 +310,7 @@ class Evaluation(Algorithm):
         """
         sums = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in self._moment_shapes(model).items()}
         first = participant.predictions[0]
+        # The site's own metrics, without those that rest on too few people.
         shareable = pooling.measure(first, limit=participant.fewest_people)
 
         is_named = bool(model["released"][participant.index])
@@ -316,10 +323,12 @@ class Evaluation(Algorithm):
             sums["moments"] = torch.from_numpy(pooling.moments(participant.predictions, _frame(model)))
             main_metric = _shared_metrics(first.kind)[0]
             if estimate := pooling.measure(first).metric(main_metric):
+                # `question.named` has the sites whose own results for this model are already known.
                 is_ever_named = is_named or participant.name in self.parsed_question.named
                 is_silent = not (is_ever_named and shareable.metric(main_metric))
                 examples = len(participant.people)
                 sums["mean"] += torch.tensor([estimate.value * examples, examples, 1, is_silent], dtype=torch.float64)
+        # `split` sends each value as a whole part and a fraction, so that the masked sum keeps all its digits.
         return precise_sums.split(**sums)
 
     def _step_moments(self, server: Server, total: Tensors) -> None:
@@ -347,6 +356,7 @@ class Evaluation(Algorithm):
             if scores := _unpack_scores(block, blank.kind):
                 by_site[site] = scores
         findings = Findings(by_site=by_site, withheld=state["withheld"], min_people=limit)
+        # Without pooled sites, there are no pooled figures.
         if not question.sites:
             return findings
 
@@ -355,6 +365,7 @@ class Evaluation(Algorithm):
         no_histograms = np.zeros((model_count, 0, *HISTOGRAM_SHAPE))
         histograms = state["cells"].numpy() if "cells" in state else no_histograms
         moments = total["moments"].numpy()
+        # With no minimum cell size. This is not published: it only shows whether `pooled` lacks a metric.
         unsuppressed = pooling.summarize(blank, frame, histograms, moments, limit=0)
         pooled = pooling.summarize(blank, frame, histograms, moments, limit)
         if tables := pooling.confusion(blank):

@@ -127,7 +127,7 @@ class _Task:
                 model=model_path,
                 update=update_path,
                 train=train,
-                mu=0.0,
+                mu=0.0,  # no proximal term
                 metrics=(),
                 seed=seed,
                 round=round,

@@ -145,6 +145,7 @@ def write_predictions(
             for name, position in table.positions.items():
                 cells = [row[position] for row in block.rows]
                 values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
+                # A category for which the model has no estimate counts as missing.
                 if unused := model.unused.get(name):
                     values = [None if value in unused else value for value in values]
                 columns[name] = encode_column(study.columns[name], values)

@@ -168,6 +168,7 @@ class Regression(Filtered):
         remedy = "leave out terms that sites lack"
         if self.where:
             remedy += ", or widen the filter"
+        # Refuse if too few people have complete rows, or if using these rows would reveal a site's totals.
         complete = census.require(COMPLETE, "complete rows", remedy)
         self._check_values(census)
         self.record_exclusions(server, census)
@@ -193,6 +194,7 @@ class Regression(Filtered):
         server.model |= self._first_model(state, complete, census.cells["missing"])
         has_intercept_and_terms = design.formula.has_intercept and design.formula.effects
         can_adjust = has_intercept_and_terms and (varying.sites >= FEWEST_SITES).all()
+        # Adding its coefficients to the model starts the second fit, with site effects.
         if can_adjust and not self._has_site_intercepts(MAIN):
             server.model[ADJUSTED] = torch.zeros_like(server.model[MAIN])
 
@@ -372,6 +374,8 @@ class Regression(Filtered):
 
         is_first_step = "spread" not in fit_state
         if is_first_step:
+            # Refuse constant and collinear terms. `spread` measures how much each term varies; it later serves to name
+            # the term that diverges.
             check_terms(design, full_likelihood.of_terms(state["places"]).information, site_intercepts=site_intercepts)
             fit_state["spread"] = spread(full_likelihood.information)
             if design.family.start and design.formula.has_intercept and not site_intercepts:
@@ -409,7 +413,8 @@ class Regression(Filtered):
         """Put into the model what sites need to know about the converged main fit in the next phase.
 
         With site effects, they compare their own fits with its estimates and standard errors. A pooled model of a
-        binary outcome is validated with its information matrix, unless that has a sum over too few people.
+        binary outcome is validated with its information matrix, unless that has a sum over too few people:
+        from the matrix, each site approximates the other sites' estimate, and tests that on its own rows.
         """
         model = server.model
         state = server.state
@@ -455,17 +460,22 @@ class Regression(Filtered):
         for fit in _active_fits(model):
             evaluation = self._evaluate(model, sample, fit)
 
+            # The meat is the middle of the sandwich estimator. Pearson's chi² gives the dispersion for "scaled" errors.
             # Each of these two is multiplied by 0 unless the standard errors need it, so that it stays at the site.
             meat = sandwich_meat(evaluation.scores, self._clusters(sample))
             pearson_chi2 = evaluation.residuals.square().sum()
             sums[f"{fit}/meat"] = meat * model[USES_SANDWICH]
             sums[f"{fit}/pearson"] = pearson_chi2 * (self.errors == "scaled")
 
-            if self.design.family.timed:
+            if self.design.family.timed:  # a Cox regression
                 sums |= _cox_sums(self.design, sample, evaluation)
             elif fit == MAIN and self._performance_fields(model):
                 shares = torch.from_numpy(data.shares(data.rows[COMPLETE]))
                 performance_sums = self._performance_sums(model, sample, evaluation, shares)
+
+        # `split` sends each value as a whole part and a fraction: under the large bound `most`, one masked number would
+        # keep too few digits. The performance sums are not split, because they are declared with a much smaller bound,
+        # `performance.MOST`, which leaves enough digits.
         return precise_sums.split(**sums) | performance_sums
 
     def _step_check(self, server: Server, total: Tensors, design: Design) -> Fit | None:
@@ -476,6 +486,7 @@ class Regression(Filtered):
         if not self.site_effects:
             return self._result(server, design, random_sums=None)
 
+        # The sums over the sites' own fits, so far with tau² = 0. tau² is the variance of an estimate between sites.
         fixed_sums = sites.FitSums(*total["fits"])
         if fixed_sums.sites.max() < sites.FEWEST_FITS:
             return self._result(server, design, random_sums=None)
@@ -560,6 +571,7 @@ class Regression(Filtered):
         check_fields: dict[str, Any] = {}
         if ADJUSTED in fitted:
             without_intercept = estimates[1:]
+            # The terms whose interval excludes 0 in only one of the two fits, or on different sides.
             check_fields["site_warning"] = report.changed_conclusions(without_intercept, fitted[ADJUSTED].estimates())
         if random_sums is not None:
             check_fields["heterogeneity"] = _heterogeneity(server, design, estimates, random_sums)
@@ -574,7 +586,7 @@ class Regression(Filtered):
 
         # With site effects, a site that has only one outcome adds nothing. Risk ratios do use sites with only events.
         one_outcome_sites = 0
-        if self.site_effects and not design.family.robust:
+        if self.site_effects and not design.family.robust:  # only risk ratios are a `robust` family
             one_outcome_sites = state["facts"]["sites"] - state["informative"]
 
         return Fit(
@@ -621,7 +633,7 @@ class Regression(Filtered):
         dispersion = state[fit]["scale"]
         inverse_information = torch.linalg.inv(state[fit]["information"])
 
-        if errors in SANDWICHES:
+        if errors in SANDWICHES:  # robust, or clustered by person or by site
             meat = state["checks"][f"{fit}/meat"][terms][:, terms]
             covariance = sandwich_covariance(inverse_information, meat, dispersion)
             if self.design.family.gaussian:

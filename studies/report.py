@@ -207,6 +207,7 @@ def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
         sentences.append(f"{name} was a restricted cubic spline with knots at {knots_text}.")
     if design.row_weights:
         sentences.append(f"Rows were weighted by {design.row_weights.name}.")
+    # `NOTES` has a sentence for each kind of standard errors except "model", the usual one.
     sentences.append(NOTES.get(f"{errors}_errors", ""))
     return " ".join(filter(None, sentences))
 
@@ -219,6 +220,8 @@ def paragraph(fit: Fit) -> str:
     )
     opening += f" with {fit.events} events." if fit.event else "."
 
+    # `note_values` yields the result's notes as keys of the templates in `NOTES`, with their values. "to_check" lists
+    # the columns that sites still have to confirm; it is added below, without the names of the sites.
     in_other_sentences = ("rows", "event", "to_check", "site_effects", "weights", f"{fit.errors}_errors")
     notes = [NOTES[key].format(**values) for key, values in fit.note_values() if key not in in_other_sentences]
     if fit.to_check:

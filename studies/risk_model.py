@@ -191,6 +191,7 @@ class RiskModel(Analysis):
     def begin(self, server: Server, census: Census) -> None:
         """Refuse a rare outcome. Otherwise decide which columns are used, which bins merge, and whether to test."""
         training = census.require(TRAINING, f"a value of {self.parsed_dictionary.outcome}", "use another outcome")
+        # A column is used if it is known for enough people, even without those of any two sites.
         used_K = torch.cat([census.cells["known", name].widespread for name in self.columns])
         if not used_K.any():
             raise OperatorError(
@@ -203,6 +204,7 @@ class RiskModel(Analysis):
         fewest = self.fewest_people(server.model)
         if training_outcomes.people.min() < fewest:
             raise OperatorError(f"the rarer outcome has fewer than {fewest} people, too few for a model")
+        # This also refuses an outcome that only one site has.
         training_outcomes.require("the rarer outcome", "use another outcome")
 
         rows = int(training.rows)
@@ -301,6 +303,7 @@ class RiskModel(Analysis):
         model = server.model
         _mark_sum_done(model)
 
+        # The first of the totals is the number of tested rows. It is 0 if too few people were held out, or none.
         row_total, *_ = total["totals"].tolist()
         tested_rows = round(row_total)
         test = performance.performance(total, limit_of(model)) if tested_rows else None

@@ -44,6 +44,7 @@ class Scans(Algorithm):
 
     def work(self, site: Site) -> Tensors:
         """Return a site's histogram of each figure, and what the server needs to check that there are enough people."""
+        # The task's data has one row of figures for each person. A figure that is not known is NaN.
         values_NF = site.tensors()[0].double().cpu()
         declared = self.sends(Tensors())
         if values_NF.shape[1:] != declared["spread"].shape:
@@ -65,6 +66,7 @@ class Scans(Algorithm):
 
     def step(self, server: Server, mean: Tensors) -> None:
         """Replace the model by the quartiles, or raise OperatorError if a figure has too few sites or people."""
+        # Despite its name, `mean` is the sum over the sites, because the weighting is "sum".
         cumulative = mean["cells"].cumsum(1)
         people_F = cumulative[:, -1]
         limit = int(mean["limits"].nonzero().max())

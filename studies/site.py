@@ -141,6 +141,7 @@ class StudyTable(Dataset[Any]):
             checks = check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
 
         failed = [check for check in checks if check.level == Level.RED and check.name in needed]
+        # This raises if any check has failed. The keys may leave the site; the details stay there.
         refuse_data({f"{check.name}: does not fit the study": f"{self._path}: {check.message}" for check in failed})
 
         values_by_column = {check.name: check.values for check in checks if check.level != Level.RED}

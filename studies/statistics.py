@@ -199,6 +199,7 @@ class Statistics(Analysis):
             rows = data.rows[f"known {name}"] & bool(model["moments"][index])
             scaled_columns.append(torch.from_numpy(scale_column(column, data.columns[name])[rows]))
 
+        # `split` sends each value as a whole part and a fraction, so that the masked sum keeps all its digits.
         sums = precise_sums.split(
             sum=torch.stack([values.sum() for values in scaled_columns]),
             squares=torch.stack([values.square().sum() for values in scaled_columns]),
@@ -276,6 +277,7 @@ class Statistics(Analysis):
         model = server.model
         coarse = state["first"]["coarse"]
         ranks = _quartile_ranks(state["known"])
+        # A second sum has the histograms for the far values, so the near values of the first sum are kept.
         near_KQ2 = state.setdefault("near", _values_at(coarse, ranks.near, total["fine"]))
 
         far_cells = _cells_at(coarse, ranks.far)
@@ -297,6 +299,7 @@ class Statistics(Analysis):
         """
         state = server.state
         known = state["known"]
+        # "first" has the sums of the phase "totals", of values that are scaled to a range from -1 to 1.
         mean = state["first"]["sum"] / known.clamp(min=1)
         squared_deviations = state["first"]["squares"] - known * mean.square()
         variance = (squared_deviations / (known - 1).clamp(min=1)).clamp(min=0)
@@ -316,8 +319,8 @@ class Statistics(Analysis):
             sites=len(server.asked),
             rows=state["rows"],
             columns=summarize_columns(self.parsed_dictionary, published, state["by_outcome"], state["lacking"], BARS),
-            quartile_type=7,
-            quartile_steps=CELLS * PARTS,
+            quartile_type=7,  # the default of R and NumPy
+            quartile_steps=CELLS * PARTS,  # quartiles are exact to the range divided by this
         )
 
     # Used in several phases

@@ -97,6 +97,8 @@ class Survival(Filtered):
         if complete.rows > complete.people:
             raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
 
+        # `require` raises if a cell is not empty, but has too few people or is at only one site. `ONE_SITE` allows the
+        # latter.
         remedy = "merge groups or use others"
         for index, (_, label) in enumerate(self._codes_and_labels()):
             census.cells["groups"][index].require(f"the group {label}", remedy)
@@ -141,11 +143,13 @@ class Survival(Filtered):
 
         excess, variance = _log_rank_sums(all_times, event_times)
         sums = Tensors(counts=torch.from_numpy(np.array(counts, np.float64)), comparing=variance.any().double())
+        # `split` sends each value as a whole part and a fraction, so that the masked sum keeps all its digits. The
+        # counts are whole numbers, and don't need that.
         return sums | precise_sums.split(excess=excess, variance=variance)
 
     def advance(self, server: Server, total: Tensors) -> SurvivalCurves:
         """Return the curves, and the log-rank test if enough sites have contributed to it."""
-        total = precise_sums.join(total)
+        total = precise_sums.join(total)  # adds up the whole parts and fractions that sites sent separately
         state = server.state
         formula = self.parsed
         curves = self._curves(server, total["counts"])
@@ -154,7 +158,7 @@ class Survival(Filtered):
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
-            **state["selection"],
+            **state["selection"],  # the filter and its counts, from `record_exclusions`
             sites=state["sites"],
             empty_sites=len(server.asked) - state["sites"],
             rows=int(state["groups"].sum()),

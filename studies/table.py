@@ -94,7 +94,10 @@ class Table(Filtered):
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
-        """Refuse a small group. Otherwise begin the statistics of each part that has people, and suppress alike."""
+        """Refuse a small group. Otherwise begin the statistics of each part that has people.
+
+        What one part suppresses is then suppressed in all groups.
+        """
         census.require(TOTAL + ALL, "a selected row", "use a wider filter")
         self.record_exclusions(server, census)
         server.state["sites"] = int(census.rows[TOTAL + ALL].sites)
@@ -106,6 +109,7 @@ class Table(Filtered):
 
         cell_keys = [*self.statistics.cells(_data_of_part(self.blank(), TOTAL))]
         for part, part_server in _part_servers(server, parts):
+            # The census with this part's entries under the names that `Statistics` uses.
             part_census = Census(
                 rows={name.removeprefix(part): counts for name, counts in census.rows.items()},
                 cells={key: census.cells[part, key] for key in cell_keys},
@@ -150,6 +154,7 @@ class Table(Filtered):
             for part, code in self.group_codes.items():
                 if summary := summaries.get(part):
                     label = grouping.column.labels.get(code, code)
+                    # A suppressed column gets the reason that one of the groups has too few people or sites.
                     group_columns = _table_columns(summary, hidden_reason="groups")
                     groups.append(Group(code=code, label=label, rows=summary.rows, columns=group_columns))
             for name in columns:

@@ -32,6 +32,7 @@ def xgboost_json(version: Mapping[str, Tensor]) -> str:
         OperatorError: The version has neither trees nor curves, or has trees without the row counts that xgboost needs.
     """
     result = read_result(version)
+    # "cover" has the rounded number of people in each node of a tree, or in each bin of a curve.
     if not isinstance(result, RiskFit) or "cover" not in version:
         raise OperatorError("this result has no xgboost file: run murmur study fit with --trees or --curves")
 

@@ -66,7 +66,7 @@ class Blocks:
 
 @contextmanager
 def open_mapped(path: Path, study: Study, mapping: Mapping) -> Generator[Blocks]:
-    """Open a site's table through its mapping. The result's `places` has the study's names for the columns.
+    """Open a site's table through its mapping. The result's `positions` has the study's names for the columns.
 
     A REDCap export whose rows are joined, or that has a rule for empty forms, is read at once.
 
@@ -110,7 +110,7 @@ def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Gene
 @contextmanager
 def _open_large_text(path: Path, names: Sequence[str], stated_format: Format) -> Generator[Blocks]:
     """Open a text file for streaming. Its first `SAMPLE_BYTES` decide the encoding, the dialect and the header."""
-    check_lines(path)
+    check_lines(path)  # refuses a line that is too long
     with path.open("rb") as file:
         text, encoding = decode(_complete_lines(file.read(SAMPLE_BYTES)), stated_format.encoding)
         text, declared_separator = normalize_lines(text)
@@ -233,7 +233,7 @@ def _read_blocks(
         has_row_names: Whether each row begins with a name for which the header has no cell. It is dropped.
 
     Raises:
-        OperatorError: A row can't be read, has another width than the header, or repeats it.
+        OperatorError: A row can't be read, is shorter than the header, has values beyond it, or repeats it.
     """
     width = len(header)
     block = list[Row]()

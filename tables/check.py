@@ -83,6 +83,7 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
     except OperatorError:
         # Continue only if some, but not all, columns are missing.
         header = read_table(mapping.table, (), mapping.format).header_names
+        # `find` returns the positions of a name in the header, and tolerates differences in spelling such as case.
         present = [name for name in study.columns if find(header, mapping.name_in_table(name))]
         if not present or len(present) == len(study.columns):
             raise
@@ -135,6 +136,7 @@ def other_units(
         return []
 
     table_median = median(numbers)
+    # The study's unit is a candidate too. The name and label identify the substance, for converting mass to moles.
     candidates = [OtherUnit(column.unit, table_median, table_median)]
     for unit, conversion in alternative_units(column.unit, f"{name} {column.label}"):
         candidates.append(OtherUnit(unit, table_median, conversion(table_median)))
@@ -160,6 +162,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
         return ColumnCheck(name=name, level=Level.RED, message=message)
 
     guess_doubt = ""
+    # `guess` says what was guessed for the mapping. It is cleared when a person confirms the column.
     if source.guess:
         guess_doubt = f"not confirmed: {source.guess}"
         examples = "" if name == study.person else conversion_examples(cells, values)
@@ -208,7 +211,7 @@ def _count_changes(
     A conversion of the unit is one rule, which applies to all known values.
     """
     changes = Counter[str]()
-    replacements = Codes(source.values)
+    replacements = Codes(source.values)  # the mapping's value for a cell; ignores case, and takes 1.0 for 1
     for (cell, value), count in Counter(zip(cells, values, strict=True)).items():
         if value is None and cell.strip():
             changes[f"{clean(cell)} → missing"] += count
@@ -242,6 +245,7 @@ def _describe_conversion(conversion: Conversion, column: Column, source: Source)
 def _naming_doubt(name: str, column: Column, source: Source, table: Table) -> str:
     """Return the first way in which the table's own names and labels contradict the mapping, or ""."""
     # The mapping reads another column, although the table has one with the study's name.
+    # `from_` is the mapping's name for the column in the table, or its number if the table has no header.
     same_name = find(table.header_names, name)
     if (
         source.from_
@@ -257,6 +261,7 @@ def _naming_doubt(name: str, column: Column, source: Source, table: Table) -> st
     substances_differ = study_molar_mass and table_molar_mass and study_molar_mass != table_molar_mass
     if substances_differ and column.unit and source.times == 1:
         is_mass = "g/" in (source.unit or column.unit)
+        # `grams` is the molar mass that the conversion uses, if any.
         if is_mass and not to_study_unit(name, column, source).grams:
             return f"{source.from_!r} names another substance: correct from, set times = …, or confirm it"
 
@@ -349,6 +354,7 @@ def _unit_doubt(name: str, column: Column, source: Source, table: Table, values:
         message = f"the median is {site_median:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
         return _with_unit_hints(message, name, column, source, table)
 
+    # `times` is the mapping's own factor to the study's unit, and `from_` the column's name in the table.
     is_unit_stated = source.unit or source.times != 1 or name in table.units or unit_in_name(source.from_)
     if is_unit_stated:
         return ""

@@ -76,6 +76,7 @@ class Imported:
             self.left_out[name] = error.errors()[0]["msg"].removeprefix("Value error, ")
             return
 
+        # Of two categories, the one that is clearly the event, such as yes or 1; otherwise None.
         event = event_of(column) if column.type == "category" else None
         if event:  # the other category comes first, which makes it the reference level
             event_last = tuple(sorted(column.categories, key=lambda code: code == event))

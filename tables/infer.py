@@ -104,7 +104,7 @@ def value_notes(name: str, table: Table, column: Column) -> list[str]:
         notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
 
     if column.categories:
-        categories = category_codes(column)
+        categories = category_codes(column)  # finds a category by its code, its label or another known spelling
         for cell, count in Counter(map(clean, table.columns[name])).items():
             if cell and categories.get(cell) is None:
                 notes.append(

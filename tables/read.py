@@ -187,7 +187,7 @@ def _candidate_grids(path: Path, names: Sequence[str], stated_format: Format) ->
         grids = file_format.grids(path, stated_format.sheet)
         return [grid for grid in grids if not all(map(is_empty, grid.rows))], file_format.name
 
-    check_lines(path)
+    check_lines(path)  # refuses a line that is too long
     text, encoding = decode(path.read_bytes(), stated_format.encoding)
     if not text.strip():
         raise OperatorError(f"{path.name} is empty")
@@ -333,8 +333,8 @@ def _missing_columns_error(path: Path, grids: list[Grid], names: Sequence[str]) 
 def _make_table(path: Path, grid: Grid, header_index: int | None, names: Sequence[str]) -> Table:
     """Return the columns `names` of a grid as a table, or all columns if there are no names.
 
-    Titles, empty rows, totals and a row of units are left out, and the table's notes say so. If `header_index` is
-    None, the columns are called 1, 2, 3 and so on.
+    Rows above the header, empty rows, totals and a row of units are left out. The table's notes say so, except for
+    titles and trailing empty rows. If `header_index` is None, the columns are called 1, 2, 3 and so on.
 
     Raises:
         OperatorError: The grid is in doubt, too large or without rows, a row doesn't fit the header, or a name is
@@ -423,7 +423,8 @@ def _count_filled_cells(row: Row) -> int:
 def _align_rows(path: Path, header: Row, rows: list[NumberedRow], notes: list[str]) -> list[NumberedRow]:
     """Return the rows with exactly as many cells as the header.
 
-    If every row has one more cell, the first is a row name as R writes it. It is dropped, and `notes` gets a line.
+    If every row has one more cell, and some of the last cells are filled, the first is a row name as R writes it. It
+    is dropped, and `notes` gets a line. Otherwise empty cells beyond the header are dropped.
     Short rows are padded only if at least half of the rows are short, as when a program omits empty cells at the end.
 
     Raises:

@@ -210,6 +210,7 @@ def check_units(units: Dict[str, str], name: str, column: Column, source: Source
     `Weight (lb)`. The name is ignored if the site has set its own factor.
     """
     mapped_unit = source.unit or column.unit
+    # The name and label identify the substance, for conversions between mass and moles.
     description = f"{name} {column.label}"
 
     header_unit = unit_in_name(source.from_)

@@ -134,12 +134,12 @@ def propose(study: Study, mapping: Mapping) -> tuple[Mapping, Table, Suggestion]
 def suggest(
     columns: Lookup[str, Column], table: Table, used: Set[str] = frozenset(), *, joined: bool = False
 ) -> Suggestion:
-    """Suggest where a table has the study's columns, and how it writes them. No column of the table is used twice.
+    """Suggest where a table has the study's columns, and how it writes them.
 
     Args:
         columns: The study's columns to look for.
         table: The table with all of its columns, including those in `used`.
-        used: The table's columns that are already mapped.
+        used: The table's columns that are already mapped. One is suggested again only if it has the study's name.
         joined: Whether the rows of a REDCap export will be joined to one per record.
     """
     suggestion = Suggestion()
@@ -189,6 +189,7 @@ def _suggest_source(
     values, code_guess, code_doubt = _suggest_codes(column, cells, table.labels.get(header, {}))
     unit, unit_guess, unit_doubt = _suggest_unit(name, column, source, header, table)
     repeat_count = records.count_repeats(cells) if records else 0
+    # REDCap exports a checkbox as unchecked even if no one has filled in its form. These are such rows.
     empty_form_count = len(empty_form_rows(table, header))
 
     guesses = [guess for guess in (name_guess, code_guess, unit_guess) if guess]
@@ -260,7 +261,8 @@ def _match_similar_names(
     """Pair the study's columns with the table's columns that are not `taken`, the best score first.
 
     Returns each matched column's header, and the reason if it is a guess. Matched headers are added to `taken`.
-    If two headers fit one column equally well, or one header fits two columns, `doubts` gets a message instead.
+    If two headers fit one column equally well, or one header fits two columns, `doubts` gets a message instead. A
+    header that fits two columns is taken too.
     """
     matches = list[_Match]()
     free_headers = [header for header in table.columns if header not in taken]
@@ -443,6 +445,7 @@ def _suggest_codes(
         return {}, "", ""
 
     categories = category_codes(column)
+    # `Codes` is a lookup that ignores case and takes 1.0 for 1. `categories` also accepts labels and other spellings.
     missing = Codes({code: code for code in (*column.missing, *_likely_missing_codes(column, cells))})
     all_codes = {clean(cell) for cell in set(cells)} | set(file_labels)
     codes = [code for code in sorted(all_codes) if code and missing.get(code) is None]
@@ -515,6 +518,7 @@ def _suggest_unit(name: str, column: Column, source: Source, header: str, table:
             guess += f", converted with {conversion.grams:g} g/mol"
         return stated_unit, guess, ""
 
+    # The units in which the median would be plausible; none if the study's own unit fits.
     likely_units = [other.unit for other in other_units(name, column, source, table.columns[header], table.rows)]
     if len(likely_units) == 1:
         return likely_units[0], f"is this in {likely_units[0]}? The values suggest it", ""

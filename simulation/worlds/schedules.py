@@ -108,6 +108,7 @@ class _Synchronous:
         recipe = self._recipe
         cohort = recipe.cohort
         begins_s, online = self._wait_for_clients(cohort.min)
+        # `recipe.asked` is the number of clients to invite, with over-selection; 0 invites all that are online.
         selected = select(online, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
         straggler_units = self._draw_stragglers(n, attempt, selected)
         timings = [self._time_client(client, n, attempt, begins_s, straggler_units.get(client)) for client in selected]
@@ -170,7 +171,7 @@ class _Synchronous:
             version=n - 1,
             begins_s=begins_s,
             draw=random.Random(f"{self._recipe.seed}/world/{n}/{attempt}/{client}"),
-            masked=self._recipe.secure.on,
+            masked=self._recipe.secure.on,  # then a crash loses the keys, and the client drops out
             slow=straggler_units,
             until_s=deliver_by_s,
         )
@@ -286,6 +287,7 @@ class _Asynchronous:
         while True:
             self._fill_free_slots(version)
             free_slots = self._recipe.cohort.size - len(self._working)
+            # An arrival is the next time at which any client comes online. It only matters if a slot is free.
             arrival_s = self._devices.next_arrival(self._now_s) if free_slots else math.inf
 
             if self._busy_slots and self._busy_slots[0].free_s <= arrival_s:

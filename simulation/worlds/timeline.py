@@ -97,6 +97,7 @@ class Timeline:
                 outcome = "late"
             self.timings.append((plan.n, timing, outcome))
 
+        # Each client's downloaded and uploaded bytes. A transfer that is unfinished at the end counts in part.
         transfers = [timing.bytes_at(plan.ends_s) for timing in plan.timings]
         lost = sum(map(is_lost, plan.timings))
         self.attempts.append(
@@ -121,7 +122,9 @@ class Timeline:
         """Return the newest round in the format of the store: the cost of all its attempts, and each client's outcome.
 
         A client's entry is a list: its outcome in the last attempt, the bytes that it uploaded, and, for the first
-        `MAX_STORED_TIMINGS` clients, when each of its phases began and the last one ended.
+        `MAX_STORED_TIMINGS` clients, when each of its phases began and the last one ended. The outcome is "heard"
+        if its update counts. Otherwise it is "late", "partial" or "stale", or says how the client was lost: "left",
+        "hours" (its online hours ended) or "crashed".
         """
         plan = self.newest
         assert plan is not None, "a round is over"

@@ -115,6 +115,7 @@ class Census:
             OperatorError: The set has too few people, or using it would reveal a site's totals.
         """
         counts = self.rows[name]
+        # `widespread`: enough people for a sum, even without those of any two sites.
         if not counts.widespread:
             needed = FEWEST_SITES * ENOUGH_PEOPLE
             problem = f"fewer than {needed} people have {having}, counting at most {ENOUGH_PEOPLE} at each site"
@@ -281,6 +282,7 @@ class Analysis(Algorithm, ABC):
         data = site_round.data
         verdict = site_round.verdict
 
+        # `_declare_count` explains these keys.
         sums = Tensors(
             sets=data.count(data.rows.values()),
             changed=torch.tensor(site_round.changed_people),
@@ -302,11 +304,14 @@ class Analysis(Algorithm, ABC):
             OperatorError: The verdict has not settled after `MOST_COUNTS` rounds, or `begin` refuses the analysis.
         """
         previous = server.model.under(VERDICT)
+        # The state has each row set's level of padding, and the number of counting rounds so far ("counts").
         if not previous:  # replace the state: a run that an earlier release started has one
             no_padding = torch.zeros(len(total["fingerprints"]), dtype=torch.float64)
             server.state = {"levels": no_padding, "counts": 0}
 
+        # Each site has put a 1 at the index of its minimum cell size, so this is the largest one.
         limit = int(total["limits"].nonzero().max())
+        # The first row set is `EVERYONE`. `repeated` is the number of its rows that are not a person's first.
         everyone = Counts(total["sets"][0], limit)
         sets = Counts(total["sets"], limit, repeated=int(everyone.rows - everyone.people))
         used, near = differences.find_usable_and_near(total["differences"], sets)
@@ -380,6 +385,7 @@ class Analysis(Algorithm, ABC):
         if verdict and verdict["limit"] < table.min_people:
             raise OperatorError(f"the run's limit is below this site's of {table.min_people} people").without_data()
 
+        # None marks the first round, the only one in which the site counts the people whose rows have changed.
         renew = bool(verdict["renew"]) if verdict else None
         snapshot, columns, changed_people = table.rows(self.parsed_dictionary, self.study, self.release, renew=renew)
         all_rows = SiteData(columns, snapshot[PEOPLE], seed=crc32(client.encode()))
@@ -421,11 +427,13 @@ def _next_verdict(
     """
     previous = server.model.under(VERDICT)
     levels = server.state["levels"]
+    # For each row set, the sum of the sites' keyed hashes of its members: the same people give the same number.
     fingerprints = total["fingerprints"]
 
     # Changed rows enter only if they concern enough people. Padding waits until they have entered.
     changed_for_release, changed_at_all = total["changed"].tolist()
     renew = changed_for_release >= sets.limit
+    # "pads" is the number of sites that demand padding.
     may_pad = bool(total["pads"]) and not renew
     needs_padding = near & may_pad
     confirm = not renew and not needs_padding.any()

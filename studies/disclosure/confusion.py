@@ -33,6 +33,7 @@ def suppress_small_cells(scores: Scores, counts: Counts) -> Scores:
     def is_safe(estimate: Estimate, model: int) -> bool:
         return _is_safe(estimate, scores.kind, counts[model], hidden_MTCC[model])
 
+    # "against" has the second model's metrics. A matrix is only published for the first model, if it has just one.
     update: dict[str, Any] = {
         "metrics": [estimate for estimate in scores.metrics if is_safe(estimate, model=0)],
         "against": [estimate for estimate in scores.against if is_safe(estimate, model=1)],
@@ -41,6 +42,7 @@ def suppress_small_cells(scores: Scores, counts: Counts) -> Scores:
         ],
         "confusion": _published_matrix(counts[0, 0], hidden_MTCC[0, 0]) if table_count == 1 else [],
     }
+    # A lower bound on the sites that have each true class. `scores.outcomes` counts the people with each outcome.
     sites_by_outcome = counts.sites[0, 0].amax(1)
     if scores.outcomes and sites_by_outcome.min() < CELL_SITES:  # these figures would count one site's patients
         update |= {"outcomes": [], "calibration": [], "roc": []}
@@ -70,6 +72,7 @@ def _is_safe(estimate: Estimate, kind: str, counts: Counts, hidden_TCC: Tensor) 
         wrong_people = (wrong_TC * hidden_correct_TC).sum()
         return bool(hidden_correct_TC.sum() > 1 and wrong_people >= counts.limit)
 
+    # `estimate.of` is the metric's class. In the other kind, "binary", it is the output, each with a 2 x 2 matrix.
     if kind == "classes":
         return not hidden_correct_TC[0, estimate.of]
     output = estimate.of or 0

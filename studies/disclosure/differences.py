@@ -53,6 +53,7 @@ def compare(sets: Sequence[Array], earlier: Mapping[int, Array], fewest_for_tota
     """
     if len(earlier) > SLOTS:
         message = f"this site has answered for {SLOTS} different sets of people: publish the study under a new name"
+        # `without_data` marks the message as free of the site's data, so that the coordinator may see it.
         raise OperatorError(message).without_data()
 
     # A set takes the first free slot from its label on, so that sites agree even if one has missed a run.
@@ -96,6 +97,7 @@ def find_usable_and_near(differences: Tensor, sets: Counts) -> tuple[Tensor, Ten
     near = torch.zeros(slot_count, dtype=torch.bool)
     for index in range(1, set_count):
         slot = SLOTS + index
+        # `widespread`: enough people for a sum, even without those of any two sites.
         used[slot] = sets.widespread[index] & ~(reveals_totals[index] & used).any()
         settled = used & ~near  # padding will change the near sets, so they are not compared
         near[slot] = used[slot] & (differs_by_few[index] & settled).any()

@@ -156,6 +156,7 @@ def bind_arguments(call: Node) -> dict[str, Node]:
     parameters = [name.rstrip("?") for name in signature]
     required = {name for name in signature if not name.endswith("?")}
 
+    # `call.parts` are the arguments. The `key` of one is its name, as in `ref = "a"`, or else empty.
     arguments = {part.key: part for part in call.parts if part.key}
     positional = [part for part in call.parts if not part.key]
     unbound = [name for name in parameters if name not in arguments]
@@ -192,6 +193,7 @@ def _compile(node: Node, study: Study) -> Variable:
     Raises:
         OperatorError: The expression names an unknown column, or an operand does not suit its operation.
     """
+    # `node.kind` is "number", "text", "name", "list", "call" or an operator. `node.source` is the text as written.
     if node.kind == "call":
         arguments = bind_arguments(node)
         operation = node.value

@@ -61,6 +61,8 @@ def parse_formula(text: str, study: Study) -> Formula:
     Raises:
         OperatorError: The formula is invalid, names an unknown column, or uses a column in two roles.
     """
+    # `roles` splits the text. A plain sum only lists columns, whose names need no quotes, and has a node for each in
+    # `terms`. For any other formula, `terms` is the right side as one tree.
     parts = roles(text, study.columns)
     if parts.is_plain_sum:
         _check_distinct([node.value for node in (parts.outcome, *parts.terms)], text)
@@ -126,6 +128,7 @@ class _Expansion:
         Raises:
             OperatorError: The part is not a valid term, or has too many effects.
         """
+        # The patterns match a node's kind, such as "number" or an operator, and then its value.
         match node:
             case Node("number", "0" | "1") if is_summand:
                 self.constant = node.value == "1"

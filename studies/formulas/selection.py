@@ -60,6 +60,7 @@ class Filtered(Analysis):
             return
 
         counts = census.cells[EXCLUDED]
+        # Suppress the small cells, and further ones until the total reveals no small group.
         suppressed = counts.with_complements(counts.small())
         published = [None if hide else int(rows) for rows, hide in zip(counts.rows, suppressed, strict=True)]
         *excluded_rows, incomplete_rows = published

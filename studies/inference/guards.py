@@ -78,7 +78,9 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
             unused[variable.name] = empty
 
     outcomes = census.cells["events"]
+    # `require` raises if a cell is small: not empty, but with too few people or at only one site.
     outcomes.require("the outcome", "use a more common one")
+    # `timed` is a Cox regression, in which all rows may have an event.
     if not outcomes.people.all() and not design.family.timed:
         raise OperatorError("the outcome is the same in all rows, so there is no estimate: use another one")
 
@@ -122,9 +124,10 @@ def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
     """
     labels = [(cell.name, cell.category) for cell in crossed_cells(design, blank, blank.known())]
     for index, (name, _) in enumerate(labels):
+        # This raises if the cell has too few people, but not if it is empty. `ONE_SITE` allows all at one site.
         counts[index].require(f"an outcome in a category of {name}", _remedy(name), ONE_SITE)
 
-    if design.family.timed:
+    if design.family.timed:  # a Cox regression is not checked for empty cells
         return
     estimated = {term.column for term in design.terms if term.categorical}
     for index, (name, category) in enumerate(labels):
@@ -236,7 +239,11 @@ def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcome
 
 
 def _check_variable(design: Design, variable: Variable, counts: Counts) -> None:
-    """Raise OperatorError if a variable has a small category, or is a number that is nearly constant."""
+    """Raise OperatorError if a variable has a small category, or is a number that is nearly constant.
+
+    `counts` has a cell for each category. For a number, its one cell has the rows without their site's most common
+    value.
+    """
     name = variable.name
     if variable.derived and variable not in design.variables:  # a condition inside a number, or the bend of pmin or abs
         counts.require(f"one side of {name}", "move that limit, or filter out the rows beyond it")
@@ -254,7 +261,10 @@ def _check_variable(design: Design, variable: Variable, counts: Counts) -> None:
 
 
 def _check_term_cells(key: Hashable, counts: Counts) -> None:
-    """Raise OperatorError if the cells with this key belong to a term or a pair of terms, and one of them is small."""
+    """Raise OperatorError if the cells with this key belong to a term or a pair of terms, and one of them is small.
+
+    A cell is small if it is not empty, but has too few people or is at only one site. `ONE_SITE` allows the latter.
+    """
     match key:
         case ("categories", name):
             counts.require(f"a category of {name}", _remedy(str(name)))

@@ -89,6 +89,7 @@ def performance(total: Tensors, limit: int) -> Performance:
     rows, events, expected_events, squared_errors = total["totals"].tolist()
     if "cells" in total:
         histogram = total["cells"].numpy()
+        # The histogram has the rows (`EXAMPLES`), people and summed risks, each by outcome and cell of risk.
         auc, variance = curves.area(histogram[EXAMPLES])
         calibration = curves.calibration(histogram, limit)
         auc_error = _rounding_error(histogram)

@@ -138,14 +138,14 @@ def _fit_alone(family: Family, rows: Sample, terms: list[int], clusters: Tensor 
 
     Returns:
         The estimates and their variances, which are robust if `clusters` is given. None if the site has too few
-        people, or if a term has no finite estimate here.
+        people, a term has no finite estimate here, a linear fit is exact, or the fit does not converge.
     """
     parameter_count = len(terms) + 1
     if len(rows.people.unique()) < max(ENOUGH_PEOPLE, 3 * parameter_count):
         return None
 
     coefficients = rows.x.new_zeros(rows.x.shape[1])
-    newton = Newton({})
+    newton = Newton({})  # with an empty state
     for step in range(MOST_STEPS):
         evaluation = family.likelihood(rows, coefficients, True)  # True: it fits the site's intercept itself
         likelihood = evaluation.likelihood.of_terms(terms)

@@ -38,6 +38,8 @@ def query_grid(url: str, query: str) -> Grid:
 
     try:
         with engine.connect() as connection:
+            # The query goes to the driver without parameters, so % and : need no escaping. SQLAlchemy's escaped colon
+            # is accepted too.
             unparameterized = connection.execution_options(no_parameters=True)
             result = unparameterized.exec_driver_sql(query.replace("\\:", ":"))
             if not result.returns_rows:
@@ -51,4 +53,4 @@ def query_grid(url: str, query: str) -> Grid:
         raise OperatorError(f"{redacted_url}: {reason}") from None
     finally:
         engine.dispose()
-    return Grid(rows=rows, described=f"query of {redacted_url}", header=0)
+    return Grid(rows=rows, described=f"query of {redacted_url}", header=0)  # row 0 has the names

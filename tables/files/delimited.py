@@ -55,7 +55,7 @@ def top_rows(text: str, dialect: Dialect, max_rows: int = TOP) -> list[Row]:
 
 
 def read_grid(text: str, dialect: Dialect) -> Grid | None:
-    """Return all rows of a text in this dialect, or None if a quoted cell never ends.
+    """Return all rows of a text in this dialect, or None if a quoted cell never ends or the text can't be parsed.
 
     Text that is not strictly valid CSV is read leniently. If a missing quotation mark seems to have joined several
     rows into one cell, the grid's `doubt` says so.

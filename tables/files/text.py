@@ -37,7 +37,10 @@ def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
 
 
 def _detect_encoding(content: bytes) -> str:
-    """Return the encoding of a file's bytes: UTF-16, UTF-8 or Windows-1252. Raises OperatorError for anything else."""
+    """Guess the encoding of a file's bytes: UTF-16, UTF-8 or Windows-1252.
+
+    Raises OperatorError if they seem to be binary, in mixed encodings, or in another alphabet.
+    """
     if content.startswith((b"\xff\xfe", b"\xfe\xff")):
         return "utf-16"
     if content.startswith(b"\xef\xbb\xbf"):

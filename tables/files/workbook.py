@@ -55,7 +55,7 @@ def read_sheets(path: Path, sheet: str = "") -> list[Grid]:
 def cell_text(cell: Any) -> str:
     """Return a value of a sheet, a database or a Parquet file as text.
 
-    Numbers and dates are returned as `Written`, which tells later steps that their notation is not ambiguous.
+    Numbers and dates are returned as `Written`, a subclass of str that marks their notation as unambiguous.
     """
     match cell:
         case None:
