@@ -56,7 +56,7 @@ def checked_timezone(name: str) -> str:
 def _spans(entry: str) -> list[tuple[int, int]]:
     """Return the start in minutes since Monday 0:00 and the length in minutes, for each day of an entry.
 
-    A span may end on the next day.
+    A span may end on the next day. In a range of days that wraps around, starts lie beyond the week's end.
     """
     match = _ENTRY.fullmatch("".join(entry.lower().split()))
     if not match or not match[0]:

@@ -27,6 +27,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
         OperatorError: The file is not in safetensors format, or its weights do not fit the task's model.
     """
     with suppress(BadUpdate):  # other programs write other headers
+        # A model file is a safetensors file with Murmur's canonical header, which also marks the buffers.
         layout = read_layout(given)
         if task is None:
             lacks_buffer_marks = not layout.buffers and _batch_norm_buffers(spec.name for spec in layout.tensors)
@@ -53,6 +54,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     tensors = named_tensors(module)  # these share the model's memory
     first_names = tied_names(module)
     weights = {first_names.get(name, name): tensor for name, tensor in weights.items()}
+    # `travels` names the tensors that are sent. Frozen and local ones may be missing.
     if missing := [name for name in roles.travels if name not in weights]:
         raise OperatorError(f"{given.name} has no tensor {missing[0]!r}, which the task's model needs")
 

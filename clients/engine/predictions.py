@@ -41,6 +41,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
     task = session.task
     dataset = session.data(split)
     device = session.ranks.device
+    # `without_data` marks an error's message as free of the site's data, so that the coordinator may read it.
     if dataset is None or not sum(sizes(dataset)):
         raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()
 
@@ -57,6 +58,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
 
     with torch.no_grad(), session.evaluating():
         session.model.train(False)
+        # With `ragged`, each item is a list of (input, target): one pair, or one per example if their shapes differ.
         for batches in session.loaded.batches(dataset, batches_in_order(dataset, job.train.piece), ragged=True):
             watch.before_batch()
             outputs = session.model.outputs([inputs for inputs, _ in batches], precision) or ()
@@ -65,6 +67,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
                 kind, *values = (
                     task_predictions(output, target) if task_predictions else _infer_predictions(output, target, loss)
                 )
+                # For a language model, `logits` and `truth` below are each example's summed loss and token count.
                 if kind == "tokens":
                     values = _token_losses(*values)
                 logits, truth = map(_to_numpy, values)
@@ -73,6 +76,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
                 if task_predictions and _needs_logits(kind, logits, truth):
                     lowest = min(lowest, np.min(logits))
                     highest = max(highest, np.max(logits))
+            # Only count the batch for the progress; there is no loss to report.
             watch.after_batch(torch.zeros(()), count=0, examples=0)
 
     loss_takes_logits = loss and loss.function in _LOSSES_OF_LOGITS
@@ -81,6 +85,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             "the task's predictions() returns only values between 0 and 1, which look like probabilities: return "
             "logits, such as output.logit() after a sigmoid or output.log() after a softmax"
         ).without_data()
+    # The task's `groups` names the person of each example. Without it, each example counts as a person.
     return Predictions.joined(parts, groups(split) if groups else None)
 
 

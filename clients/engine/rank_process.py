@@ -61,7 +61,7 @@ def main(
             torch.set_num_threads(max(1, processors() // world))
         ranks = Ranks.join(rank, world, rendezvous)
         task = load_task(reference, options)
-        session = Session(ranks, enforce=True)
+        session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
         run_options: Mapping[str, Any] = {}  # the task's options from the recipe, in addition to the site's
 
         while True:
@@ -72,7 +72,7 @@ def main(
                 task = load_task(reference, options, run_options)
                 session = Session(ranks, enforce=True)
 
-            if job.kind == "create":
+            if job.kind == "create":  # writes a run's initial model
                 inbox.send({"done": _create(task, job, rank).to_json(), "job": job.id})
                 continue
 
@@ -142,7 +142,8 @@ def describe_failure(error: BaseException, world: int) -> dict[str, Any]:
 
     Returns:
         The content of a "failed" message. "public" is the part that the coordinator may see. "echo" is true if this
-        rank only lost its connection to another one, whose own error is the cause.
+        rank only lost its connection to another one, whose own error is the cause. One of Murmur's errors is instead
+        {"problem": its RFC 9457 document}, with "public" inside; from its "cause", the agent recognizes a missing file.
     """
     public = public_text(error)
     if isinstance(error, MurmurError) and not isinstance(error, PrivacyRefusal):

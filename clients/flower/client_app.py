@@ -111,6 +111,7 @@ class _Node:
             means = {name: mean for name, mean in means.items() if name == "train_loss"}
             state = self._session.module.state_dict()
             content["arrays"] = ArrayRecord({name: state[name] for name in arrays})
+        # WEIGHT is "num-examples", by which Flower's strategies weight the reply.
         content["metrics"] = MetricRecord({**means, WEIGHT: result.examples})
         return Message(content, reply_to=message)
 

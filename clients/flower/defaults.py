@@ -49,8 +49,8 @@ def _may_have_settings(entry: TaskEntry) -> bool:
 def _probe_in_subprocess(name: str, entry: TaskEntry, stopped: threading.Event) -> TrainDefaults:
     """Return an app's training settings, found by running this module as a process with a time limit.
 
-    The process writes a line of JSON for each stage, and the last line counts. So if the app's ServerApp crashes or
-    hangs, the settings of its pyproject.toml are still known.
+    The process writes two lines of JSON, without and with the ServerApp's settings, and the last line counts. So if the
+    ServerApp crashes or hangs, the settings of the app's pyproject.toml are still known.
     """
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
     with TemporaryDirectory(prefix="murmur-flower-") as folder:

@@ -87,11 +87,13 @@ def first_message(server: ServerApp, run_config: Mapping[str, Any]) -> FirstMess
     Raises:
         OperatorError: The ServerApp fails before that, or sends nothing.
     """
+    # Newer releases of flwr need a process identity to create a message. HUB, the server's node id, is also the run's
+    # id.
     set_task_identity()
     context = Context(HUB, HUB, {}, RecordDict(), {**run_config})
     try:
         with quiet():
-            is_legacy = getattr(server, "_main", True) is None
+            is_legacy = getattr(server, "_main", True) is None  # made with a server_fn or a strategy
             if is_legacy:
                 return _first_message_of_legacy_server(server, context)
             server(_FirstRoundGrid(), context)
@@ -115,6 +117,7 @@ def _read_message(message: Message, context: Context) -> FirstMessage:
 
     arrays = next(iter(content.array_records.values()), None)
     if any(name.startswith("fitins.") for name in content.array_records):  # a message for a legacy client
+        # `as_list` renames the arrays to "0", "1", and so on.
         arrays = as_list(content["fitins.parameters"])
     elif arrays is None and (stored_records := [*context.state.array_records.values()]):
         # Flower's secure aggregation begins with a message about keys, while the model is in the server's state.

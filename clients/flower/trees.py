@@ -56,6 +56,7 @@ def write_trees(reply: Message, job: Job, layout: Layout) -> None:
         raise OperatorError('the app must answer train with one array of bytes, from save_raw("json")')
     trees_json = arrays[0].numpy().tobytes()
 
+    # The algorithm's declaration fixes the update's layout: here, one tensor of integers.
     upload_layout = job.custom.upload(layout).update()
     capacity_bytes = 4 * upload_layout.integer_numel
     if len(trees_json) > capacity_bytes:

@@ -74,12 +74,14 @@ def mapping_form(path: Path) -> MappingForm:
     """
     saved = load_mapping(path)
     study = load_study(Path(saved.study))
+    # This reads the site's table. `mapping` is `saved`, perhaps with a sheet and a `rows` setting chosen for it.
     mapping, table, suggestion = propose(study, saved)
     names = [*table.columns]
 
     fields = list[ColumnField]()
     for name, column in study.columns.items():
         source = suggestion.columns.get(name) or mapping.source(name)
+        # `from_` is the column's name in the table, if it differs. `find` also accepts names that are spelled alike.
         positions = find(table.header_names, source.from_ or name)
         name_in_table = names[positions[0]] if positions else ""
         distinct_cells = dict.fromkeys(table.columns.get(name_in_table, ()))
@@ -112,6 +114,7 @@ def save_mapping(path: Path, form: FormData) -> None:
     if form.get("digest") != _digest(saved, study):
         raise Conflict(_("The mapping or the dictionary has changed since you opened the form. Open it again."))
 
+    # A column for which the form names no column of the table gets no entry.
     columns = {
         name: _submitted_source(form, index) for index, name in enumerate(study.columns) if form.get(f"{index}.from")
     }
@@ -129,6 +132,7 @@ def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
         return [str(text).strip() for text in form.getlist(f"{index}.{key}")]
 
     source: dict[str, Any] = {}
+    # "guess" is what Murmur guessed about the column. It causes a warning until a person confirms the entry.
     if texts("confirmed"):
         source["confirmed"] = True
     else:
@@ -138,6 +142,7 @@ def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
             if text:
                 source[key] = text
 
+    # "values" maps the table's codes to the study's values, and "missing" lists the codes that mean "not known".
     replacements = zip(texts("code"), texts("value"), strict=False)
     source["values"] = {code: value for code, value in replacements if code and value}
     missing_codes = ";".join(texts("missing")).split(";")

@@ -94,6 +94,7 @@ def describe(request: httpx.Request) -> Outgoing:
 
     A request that this release does not know has the kind `OTHER`, and is recorded with its path and its hash.
     """
+    # Drop any prefix that the coordinator's public URL puts before "/v1/".
     path = route(request.url.path)
     body = _body(request)
     length = len(body) if body is not None else int(request.headers.get("Content-Length", "0"))

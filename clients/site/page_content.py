@@ -129,6 +129,7 @@ class Boards:
         record = self.site.record
         consents = record.consents()
         runs = record.runs()
+        # `about` is the assignment itself, within the record's entry for it.
         newest_assignments = {run.last.about.run: run.last.about for run in runs}
         waiting = [
             (consent, newest_assignments[consent.run])
@@ -163,6 +164,7 @@ class Boards:
 
         budgets: list[Budget] = []
         for dataset in sorted(datasets):
+            # A charge is one training's cost in the ledger. It is void if nothing of that training was sent.
             valid_charges = [charge for charge in charges if charge.dataset == dataset and charge.state != "void"]
             budgets.append(
                 Budget(
@@ -199,8 +201,8 @@ class Boards:
         newest = entries[-1].about
         return {
             "now": now(),
-            "about": newest,
-            "asked": entries[::-1][:ROWS],
+            "about": newest,  # the newest assignment
+            "asked": entries[::-1][:ROWS],  # the assignments with their outcomes, newest first
             "since": entries[0].at,
             "facts": facts(newest),
             "delivered": any(entry.state == "delivered" for entry in entries),
@@ -293,6 +295,7 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
     """Return a run's settings for its page, as pairs of translated labels and values."""
     task_options = [f"{name} = {value}" for name, value in assignment.task_options.items()]
     rows = [(_("Task"), ", ".join([assignment.task, *task_options]))]
+    # A statistic sends nothing of a model, so the training settings are left out.
     is_statistic = assignment.custom and assignment.custom.is_statistic
     if not is_statistic:
         rows += _training_facts(assignment)
@@ -343,6 +346,7 @@ def _algorithm_facts(assignment: Assignment) -> list[tuple[str, str]]:
 
     # A study's dictionary is left out, because the site has already accepted it.
     options = [f"{name} = {value}" for name, value in custom.options.items() if name != "dictionary"]
+    # `custom.model` names the model's tensors whose change is sent, or is None for all. `sends` has the other tensors.
     tensors = [_("the change of the model")] if custom.model is None else [*custom.model]
     for tensor in custom.sends:
         shape = " × ".join(map(str, tensor.shape)) or "1"
@@ -355,7 +359,10 @@ def _algorithm_facts(assignment: Assignment) -> list[tuple[str, str]]:
 
 
 def said_of(message: SentMessage) -> str:
-    """Return what the coordinator could read in a message, in one translated line; empty for encrypted ones."""
+    """Summarize what the coordinator could read in a message, in one translated line.
+
+    It is empty if the recorded content (`said`) has none of the fields below, as for keys, shares and uploads.
+    """
     content = message.said or {}
     parts = list[str]()
     if message.kind == "failure":

@@ -134,13 +134,13 @@ class _Site:
         # "again" is the address to return to after a change of language.
         values.setdefault("again", address(request) if request.method == "GET" else "")
         page = self._env.get_template(template).render(
-            account=None,
+            account=None,  # the frame is shared with the dashboard, which has accounts
             now=page_content.now(),
             path=request.url.path,
             name=settings.name,
             known=self._is_signed_in(self._cookie.read(request)),
             has_studies=bool(settings.studies),
-            pictures=self._pictures(),
+            pictures=self._pictures(),  # of the tasks' data, from `murmur client check`
             **values,
         )
         return HTMLResponse(page, status)
@@ -263,14 +263,14 @@ class _Site:
             request,
             "site_policy.html",
             problem.status if problem else 200,
-            said=self._boards.policy(),
+            said=self._boards.policy(),  # the policy in effect, as sentences
             settings=self._site.settings,
             fields=policy_fields(saved),
             digest=policy_digest(saved),
             given=submitted,
             saved="saved" in request.query_params,
             problem=problem,
-            pending=not_in_effect,
+            pending=not_in_effect,  # these wait for a restart of the agent
         )
 
     def result(self, request: Request) -> Response:
@@ -280,7 +280,7 @@ class _Site:
         """
         run = request.path_params["run"]
         site = self._site
-        assignment = self._boards.run(run)["about"]
+        assignment = self._boards.run(run)["about"]  # the run's newest; raises NotFound for an unknown run
         if site.link is None:
             raise Unavailable(_("Coordinator not reachable"))
 
@@ -288,7 +288,7 @@ class _Site:
         with ExitStack() as stack:
             stack.callback(folder.cleanup)
             path = Path(folder.name) / "result.safetensors"
-            site.link.pull(run, path)
+            site.link.pull(run, path)  # downloads it from the coordinator
             if assignment.task in site.settings.studies and "file" not in request.query_params:
                 from murmur.web.pages.study_results import download, read_result_file, render_result
 
@@ -343,7 +343,7 @@ class _Site:
             "site_mapping.html",
             form=mapping_form(path),
             report=report(name, path, studies),
-            ready=studies.summaries()[name].ready,
+            ready=studies.summaries()[name].ready,  # whether the table fits the study
             saved="saved" in request.query_params,
         )
 

@@ -36,6 +36,7 @@ def check_assignment(
         NotAllowed: The task or the algorithm is not installed or not allowed here.
         PrivacyRefusal: The run protects the site's data less than the policy requires.
     """
+    # `without_data` marks an error's message as free of the site's data, so that the coordinator may read it.
     if assignment.task not in tasks:
         installed_tasks = ", ".join(sorted(tasks)) or "none"
         raise NotAllowed(Why.TASK_NOT_INSTALLED(task=assignment.task, here=installed_tasks)).without_data()
@@ -89,6 +90,7 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
     An algorithm that runs from a file must also be installed here, with the hash that the run states. `files` has the
     installed ones by name.
     """
+    # `custom` declares an algorithm that runs from a file, and `mu` is the strength of FedProx's proximal term.
     custom = assignment.custom
     if custom:
         name = custom.name

@@ -85,7 +85,8 @@ def policy_digest(policy: SitePolicy) -> str:
 def save_policy(site: AgentState, form: Mapping[str, str]) -> None:
     """Write the settings that a submitted form has changed to client.toml, and apply them to the running agent.
 
-    Settings that the form lacks, or that an environment variable sets, keep their values.
+    Settings that the form lacks, or that an environment variable sets, keep their values. Those in `AT_START` are
+    saved, but only take effect when the agent restarts.
 
     Raises:
         Conflict: The policy has changed since the form was shown.

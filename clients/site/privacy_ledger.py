@@ -112,6 +112,7 @@ class SiteLedger:
         """
         with self._lock:
             if policy.epsilon:
+                # "left" means that the update may have left the site, so its cost counts permanently.
                 earlier_events = [
                     charge.event
                     for charge in self.charges(dataset)

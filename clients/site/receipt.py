@@ -56,6 +56,7 @@ def make_receipt(settings: Settings, identity: Identity, record: Record, ledger:
         "month": month or None,
         "made_at": datetime.now(UTC).isoformat(timespec="seconds"),
         "kinds": {kind: description for kind, (_, description) in KINDS.items()},
+        # "asked" has the assignments, "counted" the hourly totals of routine messages, and "spent" the privacy costs.
         "asked": [{**asdict(entry), "about": entry.about.model_dump(mode="json")} for entry in entries],
         "requests": _requests_by_run(settings, entries),
         "consents": [asdict(consent) for consent in record.consents() if since <= consent.asked_at < until],

@@ -369,11 +369,13 @@ class Record:
         update, but is recorded as a model, and is never masked.
         """
         now = _now()
+        # `said` is what the coordinator can read in a message. A small update that is sent inline has some.
         announces_upload = outgoing.kind == UPDATE and outgoing.said is None
         sent_bytes = 0 if announces_upload else outgoing.body_bytes  # an upload's pieces add its bytes later
         with self._write() as sql:
             kind = outgoing.kind
             masked = None
+            # Only a message with numbers of this site's training is masked or readable; for others, `masked` is None.
             if outgoing.numbers:
                 row = sql.execute("SELECT about FROM asked WHERE assignment = ?", (outgoing.assignment,)).fetchone()
                 assignment = self._parse_assignment(row[0]) if row else None

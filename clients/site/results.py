@@ -74,6 +74,7 @@ def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnRes
                 link = None  # requests for the other runs would fail, too
 
         if evaluation:
+            # An evaluation measures only in round 1, which the record stores as version 0.
             scores = Scores.model_validate(figures_by_version[0])
             section = _evaluation_section(evaluation, scores, federation, warnings)
             results.append(OwnResults(run_id, evaluation.model, section))

@@ -38,6 +38,7 @@ def request_in_words(assignment: Assignment, directory: Path, record: Record) ->
     purpose = request.description or unknown
     if request.tags:
         purpose += f" ({', '.join(request.tags)})"
+    # Empty unless the run is a study. `_` translates the words.
     study_question = question_in_words(assignment.custom, _)
 
     rows = [

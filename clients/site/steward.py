@@ -99,6 +99,8 @@ class Steward:
                 except MurmurError as error:
                     log.warning("the data steward was not notified", extra={"run": consent.run, "why": error.detail})
                     errors.append(error)
+                    # BadRequest means that the webhook will never accept it, or that some of the recipients got the
+                    # email.
                     if not isinstance(error, BadRequest):
                         continue
                 marker.touch()

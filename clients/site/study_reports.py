@@ -119,6 +119,7 @@ def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
 
     `path` is the study's map.toml. If a file can't be read, the report has only that problem.
     """
+    # The agent's check of the table. It has a level (green, yellow or red) and a message for each column.
     table_check = studies.report(name)
     if table_check.problem:
         return StudyReport(name=name, mapping=str(path), problem=table_check.problem)

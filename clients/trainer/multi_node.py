@@ -83,6 +83,7 @@ class Nodes:
 
             link.setblocking(True)
             group = NodeRanks(Connection(link.detach()), {"reference": reference, "options": dict(options)})
+            # `hello` is rank 0's first message, with the numbers of ranks and nodes.
             if group.hello is None or not group.alive:
                 group.end()  # it connected and ended meanwhile
             elif group.nodes != self._nodes:

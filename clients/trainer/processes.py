@@ -96,7 +96,7 @@ class RankProcesses:
             self._connections.append(parent)
 
     def send(self, message: dict[str, Any]) -> None:
-        """Send to every rank, from any thread. Dead ranks are skipped, because `hear` reports them."""
+        """Send to every rank, from any thread. Dead ranks are skipped, because `receive` reports them."""
         encoded = json.dumps(message).encode()
         with self._send_lock:
             for link in self._connections:

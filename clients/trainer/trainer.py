@@ -125,7 +125,7 @@ class Trainer:
         self._busy = threading.Lock()  # held while ranks are started or a job runs
         self._job: Job | None = None
         self._seen_runs = {""}  # the ids of runs that have had a job; jobs without a run have the empty id
-        self._micro_batch = MicroBatchSize()
+        self._micro_batch = MicroBatchSize()  # remembers the size that fits into memory, for "auto"
         self._cancelled_at: float | None = None
         self._closed = False
 
@@ -155,7 +155,7 @@ class Trainer:
             self._cancelled_at = None
             self._job = job
             try:
-                check_plan(job, gpu_count())
+                check_plan(job, gpu_count())  # refuses a parallel plan that can't train this job here
                 if job.run not in self._seen_runs and self._nodes is None:
                     self._seen_runs.add(job.run)
                     self._end_ranks()  # the ranks have the task and its data as they were before this run

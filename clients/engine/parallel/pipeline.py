@@ -145,6 +145,7 @@ class Pipeline:
             with autocast(precision, self._mesh.ranks.device):
                 piece = batch[number]
                 target = move(piece.target, self._mesh.ranks.device)
+                # The first `counted` examples are real. A micro-batch of only padding runs whole, with a scale of 0.
                 is_partly_padding = 0 < piece.counted < piece.examples
                 if is_partly_padding:
                     output = rows(output, first=0, last=piece.counted)
@@ -246,6 +247,7 @@ class Pipeline:
 
         key = (train, len(inputs), precision, shapes[0])
         is_cached = key in self._cached_schedules
+        # Replicas are copies of the pipeline that get different examples, and so perhaps different shapes.
         if self._mesh.replicas > 1:
             # All replicas must take part in determining the shapes, so all build a schedule if one has to.
             is_cached = bool(self._mesh.ranks.minimum(float(is_cached)))
@@ -276,6 +278,7 @@ class Pipeline:
             return self._loss(output, int(number[0]))  # `train` replaces `_loss` at each step
 
         scheduled: Any = stages if two_stages else stages[0]
+        # torch must not divide the gradients by the number of micro-batches: `train` has already scaled each loss.
         return schedule_class(scheduled, micro_batches, loss_fn=current_loss if train else None, scale_grads=False)
 
 

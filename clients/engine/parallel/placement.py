@@ -96,6 +96,7 @@ class Placement:
         Raises:
             OperatorError: The model can't be divided according to the plan.
         """
+        # From now on, the process returns large freed blocks to the system, because they would fragment its memory.
         return_large_blocks()
         self.mesh = mesh
         self._plan = plan
@@ -106,6 +107,7 @@ class Placement:
         # Frozen tensors are not in a version's file, so their values must come from the task's real model.
         has_frozen = any(not parameter.requires_grad for parameter in model.parameters())
         source_model = build_model(task) if has_frozen else model
+        # The roles say which tensors are sent and which are frozen. The layout below lists only those that are sent.
         roles = roles_of(source_model)
         frozen_values = named_tensors(source_model)
         frozen_values = {name: frozen_values[name] for name in roles.frozen}
@@ -147,6 +149,7 @@ class Placement:
 
     def _check_supported(self, model: nn.Module, task: Task) -> None:
         """Raise OperatorError for a task or model that can't be divided along the mesh's axes."""
+        # `local` tensors are those that the task keeps at the site.
         if local_of(task):
             raise OperatorError(
                 "parallel.shard, tensor and pipeline don't support tasks with `local` tensors: use only parallel.data"
@@ -157,6 +160,7 @@ class Placement:
                 "GroupNorm or LayerNorm, or parallel.shard"
             )
         scalar = next((name for name, parameter in model.named_parameters() if not parameter.ndim), None)
+        # Replicas are the ranks along `data` and `shard`. With several, the model goes through `fully_shard`.
         if self.mesh.replicas > 1 and scalar is not None:
             raise OperatorError(
                 f"the parameter {scalar!r} is a single number, which cannot be sharded: give it shape (1,)"

@@ -156,7 +156,7 @@ class Vote:
     """
 
     def __init__(self, ranks: Ranks, condition: Callable[[], bool], done: int = 0) -> None:
-        """Decide by rank 0's `wished()`, starting after the `done` steps that earlier processes completed."""
+        """Decide by rank 0's `condition()`, starting after the `done` steps that earlier processes completed."""
         self.ranks = ranks
         self.condition = condition
         self._next_vote_step = done + 1
@@ -164,7 +164,10 @@ class Vote:
         self._last_vote_step = done
 
     def decided(self, step: int) -> bool:
-        """Return whether all ranks act before `step`. Every rank must call this with the same steps."""
+        """Return whether all ranks act before `step`. Every rank must call this with the same steps.
+
+        With several ranks, this is rank 0's `condition()` at the steps of a vote, and False between them.
+        """
         if self.ranks.world == 1:
             return self.condition()
         if step < self._next_vote_step:

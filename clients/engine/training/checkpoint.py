@@ -111,6 +111,7 @@ class Checkpoints:
         self.enabled = job.checkpoint is not None and job.checkpoint_s > 0 and job.kind == "train"
         self._folder = job.checkpoint or Path()
         self._every_s = job.checkpoint_s
+        # With local SGD or gossip, the ranks' weights differ between two averages.
         self._ranks_train_separately = job.parallel.local
         self._model_is_split = parts
 
@@ -292,6 +293,7 @@ class Checkpoints:
         if device.type == "cuda":
             tensors["random.cuda"] = torch.cuda.get_rng_state(device)
         tensors |= _model_tensors(module, with_parameters=self._holds_model)
+        # `rank_state` is what this rank's exchange of gradients or weights keeps between steps.
         tensors |= {f"kept.{name}": tensor for name, tensor in stepper.rank_state.items()}
 
         stream_position = self._stream.state() if self._stream is not None else None
@@ -425,6 +427,7 @@ def _restore_stepper(saved: Saved, stepper: Stepper) -> None:
         if entries:
             stepper.optimizer.state[parameter] = entries
 
+    # `rank_state` is what this rank's exchange of gradients or weights keeps between steps.
     for name, tensor in stepper.rank_state.items():
         tensor.copy_(saved.rank_tensors[f"kept.{name}"])
     stepper.scaler.load_state_dict(common_state["scaler"])

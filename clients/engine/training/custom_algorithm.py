@@ -53,9 +53,11 @@ def custom_algorithm(job: Job, task: Task, mesh: Mesh) -> Algorithm | None:
             raise OperatorError("the task has data and no model: only algorithms that need none can use it")
         return None
 
+    # `job.custom` is the run's declaration of the algorithm; `job.code` is its object, or the path of the site's file.
     algorithm = job.code if isinstance(job.code, Algorithm) else load(str(job.code), job.custom)
     algorithm_name = type(algorithm).__name__
     trains_itself = optional(task, "train") is not None and not isinstance(task, nn.Module)
+    # A task with `work`, such as a Flower app, runs whole jobs itself. An evaluation never calls a task's `train`.
     if optional(task, "work") is not None or (trains_itself and job.run_kind is not RunKind.EVALUATION):
         raise OperatorError(f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself")
     if mesh.splits_model or job.parallel.local:
@@ -104,12 +106,14 @@ class EngineSite:
 
         device = session.ranks.device
         self._version = read_version(job.model)
+        # `sent` has the tensors that the server added to the version, and `before` the weights at the round's start.
         self.sent = {name: tensors.to(device) for name, tensors in self._version.sent.items()}
         self.before = self.weights if has_model else self._version.model.to(device)
 
         # Restore what the site kept from its last round.
         self.state: dict[str, Any] = {}
         if job.own is not None:
+            # `job.own` is the file with the site's local state.
             stored_state = unpack(read_local_state(job.own, STATE))[0]
             self.state = {name: _to_device(device, value) for name, value in stored_state.items()}
         if has_model and job.own is not None:
@@ -230,6 +234,7 @@ class EngineSite:
         for piece in hook.batch:
             inputs, target = move((piece.inputs, piece.target), session.ranks.device)
             with torch.enable_grad():
+                # The loss is a micro-batch's sum, and `scale` makes it its share of the batch's mean.
                 loss = session.objective.loss(self.module(inputs), target) * piece.scale
                 gradients = torch.autograd.grad(loss, [*hook.chosen.values()], materialize_grads=True)
             for summed, gradient in zip(total.values(), gradients, strict=True):
@@ -278,6 +283,7 @@ class EngineSite:
         self._hook = _AlgorithmHook(self._parameters, gradients, chosen, self.algorithm_name)
         trained = train_model(session, job, dataset, schedule, watch=self._watch, local=self._hook, term=term)
         self._hook = None
+        # Average the floating-point buffers, such as BatchNorm's running means, over the ranks.
         session.mesh.average(session.model.statistics)
 
         self.steps += trained.steps
@@ -317,6 +323,7 @@ class EngineSite:
 
         # The algorithm must declare the same tensors here as it did when the run started.
         with user_code(self._algorithm, "sends"):
+            # The declaration's other fields are copied from the run's, so only these three can differ.
             identity = custom.model_dump(exclude={"options", "model", "sends"})
             declared_here = declaration_of(self._algorithm, self._version, **identity)
         if declared_here != custom:
@@ -327,9 +334,11 @@ class EngineSite:
 
         with user_code(self._algorithm, "work"):
             returned = self._algorithm.work(self)
+        # Check the result against the declaration, and convert it to the update's dtypes and units.
         update = to_update(custom, returned, self._version, self.algorithm_name)
 
         # The changes of the model's buffers join the update, except those that the declaration leaves out.
+        # `custom.model` names the model's tensors whose change is sent: None for all, and none for a statistic.
         buffers = self._version.buffers if self._has_model and not custom.is_statistic else Tensors()
         unsent = {name for name in buffers if custom.model is not None and name not in custom.model}
         if buffers:

@@ -127,7 +127,7 @@ def defines_custom_loop(task: Task) -> bool:
 def run_custom_loop(
     session: Session, job: Job, examples: int, metrics: Callable[[], Totals], report: Report, stop: StopCheck
 ) -> Result:
-    """Evaluate the version, run the task's own training loop if the job trains, and write the update on rank 0.
+    """Evaluate the version. If the job trains, also run the task's own loop, and write the update on rank 0.
 
     Args:
         session: The session, which has loaded the task and the round's version.
@@ -172,7 +172,7 @@ def run_custom_loop(
 
     if ranks.rank == 0:
         write_update(session.model.trained(job), job.model, job.update)
-        if session.model.local:
+        if session.model.local:  # the tensors that stay at the site
             write_local_state(job, LOCAL, session.model.local)
     seconds = monotonic() - started
     return Result(update=job.update, examples=examples, steps=reporter.step, metrics=totals, seconds=seconds)
@@ -187,7 +187,7 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     shapes_before = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
     required_grad = {name: parameter.requires_grad for name, parameter in session.module.named_parameters()}
     session.model.train()
-    job.own_after.unlink(missing_ok=True)  # from an earlier start of this job
+    job.own_after.unlink(missing_ok=True)  # the new local state that an earlier start of this job may have written
 
     task: Any = session.task  # `train` is optional, so Task does not declare it
     with torch.enable_grad():
@@ -267,6 +267,7 @@ def validate(session: Session, job: Job, watch: Watch, reporter: Reporter | None
     The engine computes them if the task has a loss, unless the task both trains and evaluates by itself. The task's
     `evaluate(context)` adds to these and overrides them, unless the model is split.
     """
+    # The recipe's "validation.loss" becomes "loss" here. The result has the prefix again.
     names = on_validation(job.metrics)
     totals = Totals()
     dataset = session.data("validation") if names else None
@@ -298,14 +299,14 @@ def _refuse_engine_settings(job: Job) -> None:
     unsupported = [
         f"train.{name}" for name in ENGINE_LOOP_SETTINGS if getattr(job.train, name) != getattr(Train(), name)
     ]
-    if job.mu:
+    if job.mu:  # FedProx's proximal term
         unsupported.append("strategy.mu")
     if job.algorithm != "plain":
         unsupported.append(f'strategy.name = "{job.algorithm}"')
     unsupported += [f"parallel.{name}" for name in ("shard", "tensor", "pipeline") if getattr(plan, name) > 1]
     if plan.reduce != "allreduce":
         unsupported.append(f'parallel.reduce = "{plan.reduce}"')
-    if job.dp.mode == "local":
+    if job.dp.mode == "local":  # DP-SGD
         unsupported.append('dp.mode = "local"')
 
     if unsupported:

@@ -45,18 +45,21 @@ def evaluation_round(
         # The second model, to compare against, is optional. The site's local parts belong to the first.
         hashes = (question.model, question.against)
         local_states = (job.own, None)
+        # `site.before` has the version's tensors; here, each is the bytes of one model's file.
         predictions = [
             _load_and_predict(site.before[name], sha256, task, replace(job, own=local_state), session, watch)
             for name, sha256, local_state in zip(MODELS, hashes, local_states, strict=True)
             if sha256
         ]
+        # "people" numbers the person of each example, so that intervals count people.
         site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
         site.state["predicted"] = torch.from_numpy(np.stack([of_model.predicted for of_model in predictions]))
         site.state["actual"] = torch.from_numpy(np.stack([of_model.actual for of_model in predictions]))
         scores = measure(*predictions).model_dump_json()
 
+    # The policy's limits on what the sums may reveal, and whether the site shares its own results.
     site.state |= job.disclosure
-    site.work(examples=0)
+    site.work(examples=0)  # runs the algorithm, which writes its sums as the update and stores the state
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started, scores=scores)
 
 
@@ -76,6 +79,7 @@ def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: 
         model_path.write_bytes(model_bytes)
         session.load(task, replace(job, model=model_path))
 
+    # Local parts are tensors that never leave the site. Training stored them in its local state, the file `job.own`.
     if session.model.local and not (job.own and read_local_state(job.own, LOCAL)):
         raise OperatorError(
             "the task has local parts, and this site has none for this model: evaluate the last version of a run at "

@@ -195,6 +195,7 @@ def local_algorithm(job: Job, named: Mapping[str, nn.Parameter], *, personal: bo
         raise OperatorError(f"the run's model {verb} control variates, and its algorithm is {job.algorithm!r}")
 
     if job.algorithm == "scaffold":
+        # With local SGD or gossip, each rank takes its own steps.
         if job.parallel.local:
             raise OperatorError(
                 f'parallel.reduce = "{job.parallel.reduce}" at this site lets the weights of processes diverge, '
@@ -219,6 +220,7 @@ def _read_site_controls(job: Job, version: Layout) -> dict[str, Tensor]:
     Raises:
         OperatorError: The stored ones are damaged, or do not match those of the version's layout.
     """
+    # `job.own` is the file with the site's local state, in which the names of control variates start with CONTROL.
     layout = own_layout(version)
     if job.own is None:
         return {

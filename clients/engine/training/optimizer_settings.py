@@ -61,6 +61,7 @@ def follow_schedule(optimizer: torch.optim.Optimizer, job: Job, step: int, steps
 
     steps_done = (job.round - 1) * steps + step
     total_steps = job.rounds * steps
+    # `train.warmup` is a share of the whole run.
     warmup_steps = round(train.warmup * total_steps)
 
     if steps_done < warmup_steps:

@@ -91,6 +91,7 @@ class Stepper:
         self.parameters = parameters
         self.clip_norm = train.clip_norm
         self.steps_taken = 0
+        # With `foreach=None`, torch chooses whether to step all tensors at once.
         self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
         self.optimizer.register_step_post_hook(self._count_step)
         self.local = local
@@ -139,6 +140,8 @@ class Stepper:
     def step(self) -> None:
         """Apply the accumulated gradients and clear them. If the model is split, all ranks call this together."""
         if self._parts:
+            # Move the gradients from the split model to `parameters`. If fp16 overflowed on one rank, make it so on
+            # all.
             self._parts.collect()
             if self.scaler.is_enabled():
                 self._parts.spread_overflow()

@@ -75,6 +75,7 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
         raise NoTrainingData().without_data()
     if train is None or not examples:
         raise OperatorError('the task\'s data("train") is empty: this client has nothing to train on')
+    # `expected` is the number of examples that the privacy ledger was charged for, or 0 without a charge.
     if job.expected not in {0, examples}:
         raise OperatorError(
             f"the task's data(\"train\") has {examples} examples, and this site's ledger was charged for "
@@ -132,14 +133,17 @@ def train_model(
     watch = watch or Watch(ranks, schedule.steps)
     checkpoints = checkpoints or Checkpoints(replace(job, checkpoint=None), ranks, parts=mesh.splits_model)
 
+    # `peers` exchanges gradients or weights between this site's ranks, as `parallel.reduce` says.
     peers = make_exchange(job, ranks, model.parameters)
     wrapped = session.prepare_training(dataset, job, wrap=peers.uses_ddp and private is None)
     wrapped.train()
     model.train()
     teacher = Teacher(session, job.train.distill) if job.train.distill.weight else None
 
+    # `model.shared` has the trained parameters that are sent, and `model.local` the tensors that stay at the site.
     local = local or local_algorithm(job, model.shared, personal=bool(model.local))
     stepper = Stepper(model.parameters, job.train, local, ranks.device, model.placement)
+    # Continue with fp16's loss scale from `job.own`, the file with the site's local state of its last round.
     stepper.restore_scale(read_local_state(job.own, SCALER) if job.own is not None else {})
     _configure_optimizer(stepper, session, job)
     stepper.rank_state |= peers.state
@@ -147,6 +151,7 @@ def train_model(
     take_step.term = term
 
     # Resume from a checkpoint if there is one. Rank 0's clock decides for all ranks when to save and when to stop.
+    # `model.held` is the module, or this rank's part of a split one.
     tally = checkpoints.begin(model.held, stepper, metrics or {}, dataset)
     schedule = replace(schedule, done=tally.step)
     checkpoint_vote = Vote(ranks, checkpoints.due, tally.step)
@@ -202,12 +207,12 @@ def train_model(
             reported_count = 0
 
         tally.step += 1
-        peers.weights(tally.step)
+        peers.weights(tally.step)  # exchanges weights, for local SGD and gossip
         tally.loss_sum += step_loss * mesh.reports_totals
         tally.loss_count += reported_count
         watch.after_batch(step_loss, rank_count, step.examples)
 
-    peers.finish(tally.step)
+    peers.finish(tally.step)  # leaves all ranks with the same weights
     return _finish_training(job, ranks, stepper, tally)
 
 
@@ -238,6 +243,7 @@ def _configure_optimizer(stepper: Stepper, session: Session, job: Job) -> None:
         OperatorError: The parallel plan or a custom algorithm rules out these settings.
     """
     train = job.train
+    # `grouped` means that `lr_factors` or `weight_decays` is set.
     if (train.grouped or train.keep_optimizer) and session.mesh.splits_model:
         raise OperatorError(
             "train.lr_factors, weight_decays and keep_optimizer need the whole model in each process: set "
@@ -296,6 +302,7 @@ class RankTrainingStep(TrainingStep):
         # Gradients are summed once per step, in its last backward pass.
         self.defers_exchange = session.ranks.world > 1 and peers.uses_ddp and private is None
         # The ranks among which a batch is divided.
+        # With local SGD or gossip, the weights diverge, and each rank's part is a batch by itself.
         self.batch_ranks = Ranks.alone(str(self.device)) if peers.weights_diverge else session.ranks
         self.needs_whole_batch = session.objective.needs_whole_batch
         # Whether each of several ranks computes the loss of all their examples.
@@ -311,7 +318,7 @@ class RankTrainingStep(TrainingStep):
 
     def backward(self, batch: Sequence[Piece]) -> list[Tensor]:
         """Compute a step's gradients, exchange them between the ranks, and return the losses that count."""
-        self.shaping.begin()
+        self.shaping.begin()  # with train.qat, the passes use rounded weights
         batch_is_divided = len(batch) > 1 or self.batch_ranks.world > 1
         if self.needs_whole_batch and batch_is_divided:
             losses = [self._backward_whole_batch(batch)]
@@ -321,9 +328,9 @@ class RankTrainingStep(TrainingStep):
             losses = self._backward_by_piece(batch)
 
         if self.private is not None:
-            self.private.finish()
-        self.shaping.end()
-        self.peers.gradients()
+            self.private.finish()  # sums the clipped gradients over the ranks, and adds noise
+        self.shaping.end()  # restores the exact weights, and zeroes the gradients of pruned ones
+        self.peers.gradients()  # does nothing if DDP has exchanged them in the backward pass
         return losses
 
     def _backward_in_pipeline(self, batch: Sequence[Piece]) -> list[Tensor]:
@@ -357,6 +364,8 @@ class RankTrainingStep(TrainingStep):
 
         forward_with_exchange = partial(self._output, self.wrapped)
         forward_without_exchange = partial(self._output, self.session_model.module)
+        # This computes the loss from the detached outputs of all pieces and ranks, and then passes the gradients of
+        # those outputs back through the model, piece by piece.
         return whole_batch.backward(
             batch,
             forward_with_exchange,
