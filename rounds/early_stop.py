@@ -42,4 +42,5 @@ def why_stop(
     else:
         reason = Why.NO_BETTER_ROUND
     best_version, best_value = best
+    # Calling a `Why` fills in its sentence. The name is the metric without a suffix ":min" or ":max".
     return reason(name=parse_metric(metric)[0], patience=patience, value=best_value, n=best_version)

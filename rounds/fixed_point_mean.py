@@ -30,15 +30,15 @@ def decode_mean(
         assignment: The assignment of any client in the sum.
         layout: The model's layout.
         facts: Filled after the last piece. "rounding" is the relative rounding error of the mean, and "clipped" the
-            largest share of clipped values in a tensor. That share is also stored under the tensor's name.
+            largest share of clipped values in a tensor. That share is also stored as "clipped.<tensor>".
 
     Raises:
         SumTooLarge: The sum may have wrapped around.
     """
     terms = assignment.secure
-    spans = float_spans(layout)
+    spans = float_spans(layout)  # each floating-point tensor's slice of the whole vector, by name
     assert terms is not None, "a plain round has no terms"
-    bounds = context_of(assignment, layout, terms).bounds
+    bounds = context_of(assignment, layout, terms).bounds  # the parameters of the fixed-point format
     statistic_spans = find_statistic_spans(layout).values() if terms.long_block else ()
     # A short block has only the total number of clipped values. Then values that reach the bound show the tensor.
     clipped_T = totals.clipped_T / totals.clients if terms.long_block else np.zeros(len(spans))

@@ -39,6 +39,8 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
         raise OperatorError(f"algorithm is a {type(algorithm).__name__}: give an object, as in FedDyn(alpha=0.1)")
 
     base = base or Strategy()
+    # An included algorithm is one that comes with Murmur. `base.custom` means an algorithm that is not built into the
+    # engine, and `works_at_sites` one that replaces what sites do, instead of only the server's step.
     included_as = _included_name(algorithm)
     if base.custom or works_at_sites(algorithm):
         # Reset the base's algorithm to FedAvg. `given` is the caller's own Flower strategy, which a dump omits.
@@ -55,8 +57,9 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
 
     name = included_as or type(algorithm).__name__.lower()
     algorithm_settings = {
-        "name": f"my-{name}" if name in BUILT_IN else name,
+        "name": f"my-{name}" if name in BUILT_IN else name,  # a built-in name would select the engine's version
         "options": options_of(algorithm),
+        # An included algorithm is identified by its revision, any other by a hash of its code and options.
         "sha256": identity(included_as) if included_as else fingerprint(algorithm),
     }
     strategy = Strategy.model_validate(base.model_dump() | algorithm_settings)
@@ -98,7 +101,7 @@ def algorithm_for_resume(strategy: Strategy, passed: Algorithm | None) -> Algori
             )
         return None
 
-    files = installed({})
+    files = installed({})  # only the algorithms that come with Murmur: their files by name
     began_with_included = strategy.name in files and digest(files[strategy.name]) == strategy.sha256
     if began_with_included:
         _, original = load_included_algorithm(strategy)

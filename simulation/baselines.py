@@ -68,8 +68,9 @@ def train_baselines(
         if missing := len(tasks) - len(clients):
             notes.append(f"Clients without {split} data are left out of the means: {missing}.")
 
+    # The pooled model uses only the clients that the recipe's cohort settings admit.
     pooled_tasks = [tasks[client] for client in recipe.cohort.among(training_clients)]
-    has_local_parts = any(map(local_of, tasks.values()))
+    has_local_parts = any(map(local_of, tasks.values()))  # tensors that never leave a site
     with TemporaryDirectory(prefix="murmur-") as folder:
         models = {
             client: train_alone(tasks[client], client, recipe, Path(folder, ALONE, client), init)
@@ -83,7 +84,7 @@ def train_baselines(
             owners = [client for client in training_clients if client == tester or not has_local_parts]
             owners_predictions = predictions(tasks[tester], recipe, [models[owner] for owner in owners])
             for owner, predicted in zip(owners, owners_predictions, strict=True):
-                estimates = by_name(measure(predicted).metrics)
+                estimates = by_name(measure(predicted).metrics)  # the metrics of these predictions
                 matrix[owner][tester] = {name: estimate.value for name, estimate in estimates.items()}
                 if owner == tester:
                     by_baseline[ALONE][tester] = predicted
@@ -114,7 +115,7 @@ def train_alone(
         own: The client's local parts of the model to start from; by default, the task's.
 
     Returns:
-        The files of the trained model.
+        The file of the trained model, and that of the client's local parts if it has any.
 
     Raises:
         OperatorError: If the client has no training data.
@@ -126,7 +127,7 @@ def train_alone(
     folder.mkdir(parents=True)
     local_parts = LocalState(folder / "clients")
     if own is not None:
-        local_parts.adopt(client, 0, shutil.copyfile(own, folder / "own"))
+        local_parts.adopt(client, 0, shutil.copyfile(own, folder / "own"))  # as its state after round 0
 
     simulation = Simulation(
         Federation({client: task}),
@@ -136,7 +137,7 @@ def train_alone(
         workers=0,
         ray="",
         keep_versions=False,
-        ideal=True,
+        ideal=True,  # has no effect, because the recipe has no masks
         init=init,
     )
     rounds = simulation.finished_rounds
@@ -193,7 +194,7 @@ def predictions(task: Task, recipe: Recipe, models: Sequence[Weights]) -> list[P
                 kind="evaluate",
                 model=model,
                 update=model.with_name("unused"),
-                own=own,
+                own=own,  # the client's local parts of the model, if any
                 client="",
                 train=recipe.train,
                 mu=0.0,

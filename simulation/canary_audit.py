@@ -97,6 +97,7 @@ def audit_run(
 
     rng = np.random.default_rng(seed)
     included_M = rng.random(canaries) < 0.5
+    # An experiment has the `clients` to simulate. Its `scores` are higher for canaries that seem to have taken part.
     if unit == "example":
         experiment: _CanaryExamples | _CanaryClients = _CanaryExamples(real_clients, included_M, rng, examples)
     else:
@@ -109,7 +110,7 @@ def audit_run(
             experiment.clients,
             recipe,
             rounds=rounds,
-            cohort=0,
+            cohort=0,  # all clients
             secure=secure,
             on_round=on_round,
             folder=folder,
@@ -180,7 +181,8 @@ class _CanaryClients:
         self._count = len(included_M)
         self._model = federation.task(federation.ids[0]).model
 
-        # With a gradient of this norm and one step per epoch, SGD gives a canary's update the norm `update_norm`.
+        # A canary has one example and takes `steps_over(1)` steps in a round. With gradients of this norm, SGD gives
+        # its update the norm `update_norm`.
         update_norm = recipe.dp.clip_norm if recipe.dp.mode != "off" else 1.0
         gradient_norm = update_norm / (recipe.train.lr * recipe.train.steps_over(1))
 

@@ -44,7 +44,7 @@ def resolve_recipe(
     values: dict[str, Any] = recipe.model_dump() if recipe else {**UNNAMED, "secure": {"on": False}}
     if not recipe or "metrics" not in recipe.model_fields_set:
         _add_task_metrics(values, recipe, federation)
-    task_defaults = recipe_defaults(federation.task(federation.ids[0]), recipe)
+    task_defaults = recipe_defaults(federation.task(federation.ids[0]), recipe)  # empty except for Flower apps
     train_with_defaults = values.get("train", {}) | task_defaults.get("train", {})
     values |= task_defaults | {"train": train_with_defaults}
 
@@ -66,6 +66,7 @@ def resolve_recipe(
 
     _fit_cohort(values, federation, cohort)
     if values.get("strategy", {}).get("name") == "scaffold":
+        # SCAFFOLD scales its control variates by the share of all clients that take part.
         values["strategy"] |= {"population": len(federation)}
     resolved = parse_recipe(values)
 
@@ -121,6 +122,7 @@ def _fit_cohort(values: dict[str, Any], federation: Federation, requested_size: 
             "0 to combine individual updates"
         )
 
+    # With masks, each sum needs `SMALLEST_SUM` (3) clients, and each group is a separate sum.
     min_size = SMALLEST_SUM * max(1, groups) if masked else 1
     if size > len(federation):
         raise OperatorError(f"{size} clients per round, but the federation has only {len(federation)}")

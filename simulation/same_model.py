@@ -47,6 +47,7 @@ class SameModel:
 
         # A task whose fields change while it creates its model may be keeping a part of that model.
         fields_before = dict(getattr(task, "__dict__", {}))
+        # The attributes are what a version does not replace: options, hooks, frozen parameters and unsaved buffers.
         shapes, model_attributes = _inspect_model(task)
         fields_after = getattr(task, "__dict__", {})
         task_changed = any(value is not fields_before.get(name) for name, value in fields_after.items())

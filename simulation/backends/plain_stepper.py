@@ -27,6 +27,7 @@ class PlainStepper:
 
     def __init__(self, session: Session, job: Job) -> None:
         """Set up the job's optimizer for the session's model, and choose the cheapest way to take its steps."""
+        # Before each step, `Proximal` adds FedProx's term to the gradients. `FedAvg` leaves them as they are.
         gradient_hook = Proximal(session.model.shared, job.mu) if job.mu else FedAvg(session.model.shared)
         self._stepper = Stepper(session.model.parameters, job.train, gradient_hook, session.ranks.device)
         self._parameters = (*session.model.parameters,)
@@ -78,7 +79,7 @@ class PlainStepper:
             return self._stepper.step()
 
         if not self._is_bare_sgd:
-            make_dense(self._parameters)
+            make_dense(self._parameters)  # converts sparse gradients
             self._stepper.local.before_step()  # adds the proximal term, if there is one
             if self._clip_norm:
                 nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)

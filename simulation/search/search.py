@@ -197,7 +197,7 @@ def search(
     requested_direction = "minimize" if lower_is_better(metric, directions) else "maximize"
 
     # A grid that fits into the number of trials is tried in random order. Otherwise, the sampler chooses the values.
-    points = grid(space)
+    points = grid(space)  # every combination, or none if the space has a range
     max_trials = trials or len(points) or DEFAULT_TRIALS
     if len(points) > max_trials:
         points = []
@@ -293,7 +293,7 @@ def _run_trial(
         if not math.isfinite(value):
             raise OperatorError(f"{metric} is not finite")
         state = states.COMPLETE
-        running_trial.set_attribute("version", recipe.rounds)
+        running_trial.set_attribute("version", recipe.rounds)  # the version that `value` belongs to
     except Pruned as pruned:
         reason = str(pruned)
     except (Unavailable, NotAuthenticated, NotAllowed):
@@ -310,7 +310,11 @@ def _run_trial(
 
 
 def _why_over_budget(study: optuna.Study, recipe: Recipe, backend: Backend, budget: float) -> str:
-    """Return a reason to stop if a whole run of this recipe could take any ledger over the budget, otherwise ""."""
+    """Return a reason to stop if a whole run of this recipe could take any ledger over the budget, otherwise "".
+
+    A ledger lists privacy events: one ledger for client-level privacy, or one per client for its examples. Only the
+    ledgers that this run would add to are checked. A budget of 0 means no limit.
+    """
     if not budget:
         return ""
 
@@ -354,7 +358,7 @@ def _summarize_trial(frozen: optuna.trial.FrozenTrial) -> Trial:
         version=attributes.get("version", last_reported),
         seconds=attributes.get("seconds", 0.0),
         reason=reason.removeprefix(_FAILED),
-        run=attributes.get("run", ""),
+        run=attributes.get("run", ""),  # its id on a coordinator, if the backend stored one
     )
 
 

@@ -123,7 +123,7 @@ def simulate_client_timing(
     dropouts: list[tuple[float, LostBy]] = [(downloaded_s + fatal_crash_s, "crashed")]
     if leaves:
         dropouts.append((begins_s + leaves_after_share * (down_s + train_with_restarts_s + up_s), "left"))
-    offline_s = device.online_until(begins_s)
+    offline_s = device.online_until(begins_s)  # infinity if it is always online
     if offline_s < uploaded_s:
         dropouts.append((offline_s, "hours"))
     lost_s, lost_by = min(dropouts)

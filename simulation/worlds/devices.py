@@ -113,6 +113,7 @@ def draw_devices(world: World, ids: Sequence[str], seed: int) -> Devices:
 
     devices: dict[str, Device] = {}
     for client in ids:
+        # The quantiles are those of training speed, download rate, upload rate, and the start of the online hours.
         rng = random.Random(f"{seed}/world/{client}")
         quantiles = [max(rng.random(), 2**-53) for _ in range(4)]  # above 0, where the inverse CDF is defined
         row: Mapping[str, str] = {}

@@ -120,6 +120,7 @@ def _draw_first_attempts(timeline: Timeline, clients: Sequence[str], top: int) -
     if not timeline.attempts:
         return []
     attempts = timeline.attempts[:MAX_ATTEMPTS]
+    # An attempt's times count from the start of the run, but a client's timing has the world's time.
     end_s = max(attempts[-1].ends_s, 1e-9)
     pixels_per_s = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / end_s
     bottom = top + ROW_HEIGHT * len(clients)
@@ -147,7 +148,7 @@ def _draw_first_attempts(timeline: Timeline, clients: Sequence[str], top: int) -
         f'<text class="dim" x="{LEFT_MARGIN - 8}" y="{y + BAR_HEIGHT}" text-anchor="end">{escape(client[:16])}</text>'
         for client, y in row_y.items()
     ]
-    for n, timing, outcome in timeline.timings:
+    for n, timing, outcome in timeline.timings:  # n is the round; the outcome "heard" means that it counted
         if timing.client in row_y and timing.begins_s - timeline.began_s < end_s:
             elements.append(_draw_bar(n, timing, outcome, row_y[timing.client], x_of))
     return elements

@@ -45,6 +45,7 @@ class ClientParameters:
         options = train.optimizer_options
         # There is nothing to optimize here if all layers use the low-rank form.
         self._optimizer = build(train.optimizer, parameters, train.lr, options, foreach=None) if start else None
+        # On a GPU, the steps may be recorded as a CUDA graph and replayed.
         if self._optimizer and train.optimizer in REPLAYED and replays(next(iter(parameters)).device):
             self._optimizer.param_groups[0]["capturable"] = True  # keeps the step counters on the device
 

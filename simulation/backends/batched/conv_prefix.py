@@ -67,7 +67,7 @@ class _Apply(torch.autograd.Function):
                 with torch.enable_grad():
                     graphs[k] = prefix.forward_client(_to_channels_last(rows_AB[k]), weights), weights
 
-        by_clients(active, run_clients)
+        by_clients(active, run_clients)  # in parallel threads, each with a range of the clients
         ctx.graphs = graphs
         ctx.stacked_weights = stacked_weights
         return torch.cat([output.detach() for output, _ in graphs])

@@ -54,12 +54,13 @@ class Lockstep:
         self._forward = forward
         self._loss = loss
         self.clients = clients
-        self._stacked = ClientParameters(start, clients, train, mu)
+        self._stacked = ClientParameters(start, clients, train, mu)  # each client's copy, and their optimizer
         self._schedule_key: tuple[list[int], list[float]] | None = None  # the sizes and weights of the cached schedule
         self._schedule: Any = None
 
         # A CUDA graph always uses the same memory, so its arguments and results are copied to and from these tensors.
         self._step_tensors: tuple[Tensor, ...] = ()  # the inputs, targets and shares of a step's rows
+        # A `GraphedWork` calls its function normally at first, and later replays it as a recorded CUDA graph.
         self._run_step = GraphedWork(self._one_step)
         self._sum_finished_clients = GraphedWork(self._add)
         first = next(iter(start.values()))
@@ -118,7 +119,7 @@ class Lockstep:
         """
         key = group.sizes, [*weights]
         if self._schedule_key != key:
-            sizes_SK = group.sizes_SK
+            sizes_SK = group.sizes_SK  # each client's batch size in each step; 0 after its last one
             weight_K = torch.tensor(weights, dtype=torch.float64)
             counted_rows_SK = sizes_SK * (weight_K > 0)
             is_counted_SKB = torch.arange(group.index_SKB.shape[2]) < counted_rows_SK.unsqueeze(2)

@@ -93,6 +93,7 @@ def by_layers(module: nn.Module, state: GroupState) -> nn.Module:
             return stand_in
         parent, _, name = path.rpartition(".")
         setattr(batched.get_submodule(parent), name, stand_in)
+    # On a CPU, the first convolutions are combined into one module that runs client by client.
     return batched if state.convolve_at_once else _with_prefix(module, batched, state)
 
 
@@ -117,6 +118,7 @@ def _with_prefix(module: nn.Module, batched: nn.Module, state: GroupState) -> nn
         elif type(layer) is nn.ReLU and convolution and previous_weight_names:  # directly after a convolution
             prefix.append((functional.relu_, ()))  # in place, because no other layer uses these values
         elif type(layer) in _MAX_POOLS and convolution and previous_layer is functional.relu_:
+            # `pooled` returns one function for convolution, ReLU and pooling, or None if it does not support them.
             if fused := pooled(convolution, layer):  # replaces the convolution and its ReLU
                 _, weight_names = prefix[-2]
                 prefix[-2:] = [(fused, weight_names)]

@@ -117,7 +117,7 @@ class BatchedModel:
 
     def fits(self, client: Member) -> int:
         """Return how many clients of this size fit in a group under the memory limits, at least 1."""
-        steps, width = Group.steps_and_width(len(client), self._recipe.train)
+        steps, width = Group.steps_and_width(len(client), self._recipe.train)  # `width` is its largest batch, B
         low_rank_names = self._low_rank_names(steps * width, len(client))
         stacked_bytes = sum(parameter.nbytes for parameter in self._parameters_to_stack(low_rank_names).values())
 
@@ -148,7 +148,8 @@ class BatchedModel:
     def lockstep(self, members: Sequence[Member], loss: Loss) -> Lockstep | None:
         """Return a `Lockstep` with places for these clients, and make the model's layers use its weights.
 
-        A cached one is reused if its steps have the same shape and it has at most a few places too many.
+        A `Lockstep` trains a fixed number of clients on a GPU by replaying one recorded step. A cached one is reused if
+        its steps have the same shape and it has at most a few places too many.
 
         Args:
             members: The clients, most examples first.
@@ -193,6 +194,7 @@ class BatchedModel:
         if not isinstance(self._batched_forward, nn.Module):
             return False  # with vmap, the number of products is unknown
 
+        # A layer applies its weights `layer_rows` times per example, such as once per token or pixel.
         products_per_example = sum(
             self._parameters[f"{name}.weight".lstrip(".")].numel() * layer_rows
             for name, layer_rows in self._state.rows_per_example.items()
@@ -227,7 +229,7 @@ class BatchedModel:
             self._first_layer.begin(group)
             self._low_rank_in_use.append(self._first_layer)
 
-        if self._has_dropout:  # each client gets the seed that its job has in sequential training
+        if self._has_dropout:  # each client gets the seed that its job has in sequential training, on rank 0
             seeds = (derive_seed("job", self._recipe.seed, group.round, client.name, 0) for client in group.members)
             self._state.generators = tuple(torch.Generator().manual_seed(seed) for seed in seeds)
         else:
@@ -351,7 +353,7 @@ class BatchedModel:
         expected_output = output.detach()
         if expected_output.shape != group_output.shape:
             raise Unsuited("its output has no row for each example")
-        if not isinstance(self._batched_forward, nn.Module):
+        if not isinstance(self._batched_forward, nn.Module):  # the method is vmap
             # vmap keeps the clients apart, but a model that mixes the examples of a batch would also mix in padding.
             single_output = self._forward_alone(client, inputs[:1]).detach()
             if not _outputs_agree(single_output, expected_output[:1]):
@@ -379,11 +381,12 @@ class BatchedModel:
             saved_floats[tensor.data_ptr()] = 0 if tensor.data_ptr() in parameter_addresses else tensor.nbytes // 4
             return tensor
 
+        # The same seed as in `begin`, for round 0, which the trial step uses, and rank 0.
         seed = derive_seed("job", self._recipe.seed, 0, client.name, 0)
         with (
             seeded(seed, self._device),
             saved_tensors_hooks(count_saved, lambda tensor: tensor),
-            attention_by_products(),
+            attention_by_products(),  # the implementation of attention that vmap uses
         ):
             output = self._module(inputs.clone())
         self._activations_per_example = sum(saved_floats.values()) / len(inputs)

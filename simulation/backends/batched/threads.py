@@ -27,7 +27,7 @@ def by_clients(clients: int, work: Callable[[range], None]) -> None:
     have ended.
     """
     torch_threads = torch.get_num_threads()
-    threads = _reserved_threads.get() or torch_threads
+    threads = _reserved_threads.get() or torch_threads  # inside `for_clients_only`, torch itself has only one
     part_count = min(threads, clients)
     if part_count < 2:  # torch may use several threads for a single part
         return work(range(clients))
