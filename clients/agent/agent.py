@@ -261,7 +261,6 @@ class Agent:
             if work.model:  # a small model comes with its assignment
                 self._site.models.keep(work.assignment, work.model)
             self._start_conversation(work.assignment)
-            self._start_conversation(work.assignment)
         return min(MAX_POLL_PAUSE_S, max(MIN_POLL_PAUSE_S, work.next_poll_s))
 
     def _current_info(self) -> AgentInfo:
