@@ -55,7 +55,6 @@ class PlainStepper:
     def taken(self) -> int:
         """The number of steps that the current client has taken."""
         return self._stepper.steps_taken + self._sgd_steps
-        return self._inner.taken + self._own
 
     def backward(self, loss: Tensor, scale: float) -> None:
         """Add the gradients of loss * scale to the step's gradients."""

@@ -73,7 +73,7 @@ class WholeModel:
         }
 
         self._wrapped: tuple[str, nn.Module] | None = None  # a value of parallel.reduce, and the DDP module for it
-        self._needs_company: bool | None = None  # the cached result of `needs_two_examples`
+        self._needs_two_examples: bool | None = None  # cached
         self.independent_for: Task | None = None
 
         # For noticing what training adds to the model.
@@ -163,10 +163,10 @@ class WholeModel:
 
     def needs_two_examples(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
         """Return whether a batch of one example is impossible, because BatchNorm would have no variance."""
-        if self._needs_company is None:
+        if self._needs_two_examples is None:
             norms = (layer for layer in self.module.modules() if isinstance(layer, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
-            self._needs_company = any(norms) and not self._can_train_one_example(task, dataset)
-        return self._needs_company
+            self._needs_two_examples = any(norms) and not self._can_train_one_example(task, dataset)
+        return self._needs_two_examples
 
     def _can_train_one_example(self, task: LoadedTask, dataset: Dataset[Any]) -> bool:
         """Return whether BatchNorm accepts a forward pass with only the first example in training mode."""

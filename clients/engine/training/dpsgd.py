@@ -81,9 +81,9 @@ def dpsgd(session: Session, job: Job, dataset: Dataset[Any]) -> Generator[DpSgd 
 class DpSgd:
     """A training's private gradients on one rank.
 
-    Call `add_micro_batch` after each micro-batch, and `finish` before the optimizer's step. The noise comes from a cryptographic
-    generator with a new key for each start of a job. It is drawn and added in float64 on rank 0, which sends the result
-    to the others.
+    Call `add_micro_batch` after each micro-batch, and `finish` before the optimizer's step. The noise comes from a
+    cryptographic generator with a new key for each start of a job. It is drawn and added in float64 on rank 0, which
+    sends the result to the others.
     """
 
     def __init__(self, session: Session, job: Job) -> None:

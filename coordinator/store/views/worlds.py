@@ -47,18 +47,18 @@ def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[da
         sent_bytes: The bytes that it sent.
         times: The start of each phase that it began, then the end of the last one; empty if they were not stored.
     """
-    delivered = fate == "heard"
+    counted = fate == "heard"
     late = fate == "late"
-    phase_starts = times if delivered else times[:-1]  # the end of a complete upload starts the phase "sent"
+    phase_starts = times if counted else times[:-1]  # the end of a complete upload starts the phase "sent"
     begun = zip(PHASES, phase_starts, strict=False)
     ended = times[-1] if times else None
     return AssignmentView(
         client=client,
-        state="counted" if delivered else "dropped",
+        state="counted" if counted else "dropped",
         **reason_fields(REASONS.get(fate, "")),
         bytes=sent_bytes,
         started_at=times[0] if times else None,
         phases=tuple(Phase(name=name, at=at) for name, at in begun),
         heard_at=ended,  # the last heartbeat
-        lost_at=None if delivered or late else ended,  # when the coordinator stopped waiting for it
+        lost_at=None if counted or late else ended,  # when the coordinator stopped waiting for it
     )
