@@ -137,6 +137,8 @@ def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
         source["confirmed"] = True
     else:
         source["guess"] = "".join(texts("guess"))
+    # "from" is the column's name in the table, and "times" a factor to the study's unit. "pick" and "empty_form" say
+    # how to read REDCap's repeated values and the checkboxes of its empty forms.
     for key in ("from", "unit", "times", "decimal", "date", "pick", "empty_form"):
         for text in texts(key):
             if text:

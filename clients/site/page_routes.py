@@ -106,8 +106,8 @@ class _Site:
     def _handler(self, render: Callable[[Request], Response], *, signed_in: bool = True) -> Handler:
         """Wrap a page's function as a handler that runs it in a thread, in the browser's language.
 
-        The handler first checks the session (unless `signed_in` is False) and the origin of a form. It shows errors as
-        pages, and disables browser caching.
+        The handler first checks the session (unless `signed_in` is False), and a form's origin and size. It shows
+        Murmur's errors as pages, and disables browser caching.
         """
 
         def check_and_render(request: Request) -> Response:
@@ -227,6 +227,7 @@ class _Site:
 
         results = own_results(record, self._site.link, request.query_params.get("run", ""))
         values = {"results": results, "html": section_html, "asks": needs_release, "released": record.is_released}
+        # Each comparison is between the federated model and one that the site trained alone.
         comparisons = [
             (site_section(comparison), comparison.created_at) for comparison in kept_comparisons(self._site.settings)
         ]

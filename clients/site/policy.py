@@ -48,6 +48,7 @@ def check_assignment(
         _check_algorithm(assignment, policy, installed(algorithms or {}))
 
     # The rules for evaluations only apply to an assignment that asks for nothing else, such as further metrics.
+    # `evaluation_question` returns None unless the run is an evaluation.
     evaluation = None if creates_model or assignment.metrics else evaluation_question(assignment.custom)
     _check_noise(assignment, policy, evaluation)
     _check_masking(assignment, me, policy, evaluation)

@@ -80,6 +80,7 @@ def own_results(record: Record, link: Link | None, run: str = "") -> list[OwnRes
             results.append(OwnResults(run_id, evaluation.model, section))
         else:
             table = _versions_table(figures_by_version, federation, limit=None if run else VERSIONS)
+            # The empty lists are the section's records and notes.
             section = Section(_("Run {run}", run=run_id), [table], [], [], warnings)
             results.append(OwnResults(run_id, "", section))
     return results

@@ -298,7 +298,7 @@ class Trainer:
     def _run_on(
         self, group: RankProcesses | NodeRanks, job: Job, on_progress: Callable[[JobProgress], None] | None
     ) -> list[dict[str, Any]]:
-        """Send a job to the ranks, and wait for each one's final message, which has "done" or "cancelled".
+        """Send a job to the ranks, and return their final messages, each of which has "done" or "cancelled".
 
         Raises:
             Cancelled: The trainer was closed, or the ranks did not stop in time after `cancel`.
@@ -307,6 +307,7 @@ class Trainer:
         group.send({"job": job.to_json()})
         replies = _JobReplies(job.id, on_progress)
         sent_cancel = False
+        # Forked ranks each report. Of a launcher's ranks, only rank 0 does, for all.
         while len(replies.final) < group.reporting_ranks:
             for rank, message in group.receive(timeout_s=0.25):
                 replies.handle(rank, message)

@@ -309,6 +309,7 @@ class Checkpoints:
             optimizer_tensors, scalars = _optimizer_state(stepper)
             tensors |= optimizer_tensors
             on_cpu = [name for name, tensor in optimizer_tensors.items() if tensor.device.type == "cpu"]
+            # "host" names the optimizer's tensors that must be restored to the CPU, even for parameters on a GPU.
             state |= {"optimizer": scalars, "host": on_cpu, "scaler": stepper.scaler.state_dict()}
 
         copies = {name: _to_storable(tensor.detach().to("cpu", copy=True)) for name, tensor in tensors.items()}

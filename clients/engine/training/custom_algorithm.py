@@ -113,7 +113,7 @@ class EngineSite:
         # Restore what the site kept from its last round.
         self.state: dict[str, Any] = {}
         if job.own is not None:
-            # `job.own` is the file with the site's local state.
+            # `job.own` is the file with the site's local state. `unpack` also returns extra values, unused here.
             stored_state = unpack(read_local_state(job.own, STATE))[0]
             self.state = {name: _to_device(device, value) for name, value in stored_state.items()}
         if has_model and job.own is not None:
@@ -190,7 +190,7 @@ class EngineSite:
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has nothing to compute from')
 
         if (backing := as_tensors(dataset)) is not None:
-            columns, rows = backing
+            columns, rows = backing  # a TensorDataset's tensors, and the rows of a Subset of it or None for all
             return tuple(column if rows is None else column[rows] for column in columns)
 
         # Any other data set is loaded as a single batch.
@@ -323,7 +323,7 @@ class EngineSite:
 
         # The algorithm must declare the same tensors here as it did when the run started.
         with user_code(self._algorithm, "sends"):
-            # The declaration's other fields are copied from the run's, so only these three can differ.
+            # Only "options", "model" and "sends" are computed again. The other fields are copied from the run's.
             identity = custom.model_dump(exclude={"options", "model", "sends"})
             declared_here = declaration_of(self._algorithm, self._version, **identity)
         if declared_here != custom:

@@ -213,6 +213,7 @@ def _has_loss(task: Task) -> bool:
 def _make_context(session: Session, job: Job, split: str, reporter: Reporter) -> TrainContext:
     """Return the argument for the task's `train` or `evaluate`. Only training gets a checkpoint folder."""
     ranks = session.ranks
+    # `seed_index` is the same only on ranks that have the same layers and examples.
     return TrainContext(
         model=session.module,
         data=session.data(split),

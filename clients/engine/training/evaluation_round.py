@@ -55,6 +55,7 @@ def evaluation_round(
         site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
         site.state["predicted"] = torch.from_numpy(np.stack([of_model.predicted for of_model in predictions]))
         site.state["actual"] = torch.from_numpy(np.stack([of_model.actual for of_model in predictions]))
+        # The site's own scores: the first model's metrics, compared with the second model if there is one.
         scores = measure(*predictions).model_dump_json()
 
     # The policy's limits on what the sums may reveal, and whether the site shares its own results.

@@ -174,11 +174,12 @@ def train_model(
             micro_batches = [next(loader) for _ in step.pieces]
         watch.before_batch()
 
-        # A count is the denominator of the loss. Of the ranks that compute on the same examples, only one reports it.
+        # A count is the denominator of the loss. Of the ranks that compute on the same examples, only one reports it:
+        # the one on which `mesh.reports_totals` is true.
         rank_count = loss_denominator(session, micro_batches, step)
         reported_count = rank_count if mesh.reports_totals else 0
-        # The exact mean of a batch needs its count before the first backward pass. Ranks that train separately use the
-        # mean of their own part.
+        # The exact mean of a batch needs its count before the first backward pass. Ranks that train separately
+        # (`weights_diverge`) use the mean of their own part.
         batch_count = step.examples
         if task_defines_count and private is None:
             batch_count = reported_count * ranks.world if peers.weights_diverge else ranks.sum([reported_count])[0]
