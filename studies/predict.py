@@ -231,6 +231,7 @@ def _convert_cells(
     If exactly one decimal mark explains this block's values, the returned source has it. So all later blocks are read
     with the same mark, even if they would be ambiguous by themselves.
     """
+    # `block.numbers` are the rows' numbers in the file, for error messages.
     values = convert(name, column, cells, block.numbers, source)
     if source.decimal or column.categories or not any("," in cell or "." in cell for cell in cells):
         return values, source

@@ -73,6 +73,7 @@ class Scans(Algorithm):
         needed = 4 * limit  # so that each quarter has the minimum cell size
         too_few_sites = (mean["spread"] < FEWEST_SITES * ENOUGH_PEOPLE).any()
         if too_few_sites or (people_F < needed).any():
+            # "Masks" are the scans' segmentations, under which intensities are measured.
             raise OperatorError(
                 f"quartiles need {FEWEST_SITES} sites with masks of {ENOUGH_PEOPLE} people in their training data, and "
                 f"{needed} people in all: add cases, or write the plan yourself (docs/images.md)"

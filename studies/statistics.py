@@ -238,6 +238,7 @@ class Statistics(Analysis):
         outcomes = [data.columns[outcome] == code for code in range(outcome_count)]
 
         lines: list[list[Array]] = []
+        # Each rest has the rows that are in only one of two sets. Padding can remove people from either set.
         rest_of_column = table_rows ^ data.rows[f"known {name}"]
         for category in categories:
             by_outcome = [table_rows & category & has_outcome for has_outcome in outcomes]
@@ -309,7 +310,9 @@ class Statistics(Analysis):
             moments=server.model["moments"],
             mean=mean,
             deviation=variance.sqrt(),
-            quartiles=server.model["window"][:, 1],  # the window's end is 0 for a column without quartiles
+            # Only a flag for whether the quartiles are published: the window's end is 0 if they are not.
+            # `summarize_columns` computes their values from `neighbours`.
+            quartiles=server.model["window"][:, 1],
             neighbours=neighbours,
         )
         return Summary(

@@ -230,8 +230,9 @@ def _round_to_limit(counts: Array, limit: int) -> Array:
 def _curve_points(grid: list[float], counts_3T: Array, rows: int, limit: int) -> list[Point]:
     """Return a group's curve, which ends before fewer than twice `limit` people are at risk.
 
-    Nothing in it depends on unrounded counts. People who are censored between two times count as half at risk. The
-    interval spans those of the two extreme curves that the counts allow, so it includes their rounding.
+    It uses no unrounded count except the group's size. People who are censored between two times count as half at
+    risk. A point's `bounds` are the lowest and highest curve that the rounded counts allow. Its confidence interval
+    spans the intervals of these two curves, so it includes the rounding.
 
     Args:
         grid: The times.

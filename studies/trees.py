@@ -63,7 +63,7 @@ class Trees(RiskModel):
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
         """Return a site's (T, L, C, BINS, 3) sums of gradients, Hessians and people for the level to split."""
         first_tree, level = self._first_tree_and_level(step)
-        # After the earlier rounds' trees.
+        # The derivatives are taken at the predictions of the finished trees, which are those before `first_tree`.
         derivatives_N3 = rows.derivatives(predict_log_odds(model, rows.bins, first_tree))
         sums = torch.zeros(self.shapes(model, step)["sums"], dtype=torch.float64)
         for tree, tree_sums in enumerate(sums, first_tree):

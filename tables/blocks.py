@@ -157,6 +157,7 @@ def _read_redcap_export(path: Path, study: Study, mapping: Mapping, table_names:
     values(selected, study, mapping)  # refuses a wrong value here, where the row that it was picked from is known
 
     if selected.picked:  # rows were joined
+        # A table's `rows` are row numbers in the file. A joined record has the number of its first row.
         id_name = file_names[0]
         id_by_row = dict(zip(whole.rows, whole.columns[id_name], strict=True))
         columns = {id_name: [id_by_row[row] for row in selected.rows]}

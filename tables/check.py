@@ -154,6 +154,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
     try:
         values = column_values(table, name, column, source)
         if name == study.time:
+            # The last argument has each cell's row number in the file. `picked` has these for joined REDCap rows.
             _check_times(name, values, table.picked.get(name, table.rows))
     except OperatorError as error:
         message = error.detail

@@ -34,8 +34,8 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
         The keys of a `Column`, or a text that says why the column can't be used.
     """
     cells = table.columns[name]
-    labels = table.labels.get(name, {})
-    title = table.titles.get(name, "")
+    labels = table.labels.get(name, {})  # the file's label for each code
+    title = table.titles.get(name, "")  # its label for the whole column
     markers = {*MISSING, *_LENIENT_SOURCE.missing}
     known_cells = [cell for cell in map(clean, cells) if cell.casefold() not in markers]
     if not known_cells:

@@ -510,6 +510,7 @@ def _suggest_unit(name: str, column: Column, source: Source, header: str, table:
         or _unit_in_suffix(source.from_, column.unit, description)
     )
     if stated_unit:
+        # The last two arguments name the substance in the study and in the table, for converting mass to moles.
         conversion = find_conversion(stated_unit, column.unit, description, source.from_)
         if conversion and conversion.is_identity:
             return "", "", ""

@@ -305,7 +305,7 @@ class Analysis(Algorithm, ABC):
         """
         previous = server.model.under(VERDICT)
         # The state has each row set's level of padding, and the number of counting rounds so far ("counts").
-        if not previous:  # replace the state: a run that an earlier release started has one
+        if not previous:  # replace the state: a run that an older Murmur started has one
             no_padding = torch.zeros(len(total["fingerprints"]), dtype=torch.float64)
             server.state = {"levels": no_padding, "counts": 0}
 

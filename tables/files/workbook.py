@@ -102,7 +102,7 @@ def _sheet_grid(sheet: Any, marks: Marks) -> Grid:
             f"{len(hidden_rows)} hidden rows are included, the first is row {hidden_rows[0]}: delete them to leave "
             "them out"
         )
-    summaries = frozenset(row + 1 for row in marks.summaries)
+    summaries = frozenset(row + 1 for row in marks.summaries)  # rows with a formula such as a total
     return Grid(rows=rows, described=f"sheet {sheet.name!r}", name=sheet.name, notes=notes, summaries=summaries)
 
 
