@@ -140,6 +140,7 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
         '<text class="said" x="12" y="20" font-weight="bold" fill="#14282a">{heading}</text>'
     )
     parts = [opening.format(title=fit.formula, heading=fit.formula if headed else "", w=width, h=height)]
+    # `fit.effect` names the kind of effect, such as "odds ratio".
     parts += _draw_axis(effect_axis, top, bottom, label=f"{fit.effect}, 95 % confidence interval")
     for index, estimate in enumerate(estimates):
         parts.append(_draw_row(estimate, top + shape.row_height * index, effect_axis))

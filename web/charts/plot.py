@@ -24,7 +24,8 @@ def plot(
 ) -> Markup:
     """Draw a line chart, and attach its numbers so that plot.js can add a crosshair, zoom and keyboard access.
 
-    The arguments are those of `svg.line`. A chart without any point to draw is returned without numbers.
+    `label` is for screen readers. `x_label` stands before the first number of the x axis, and `x_unit` after each.
+    `log` makes the y axis logarithmic. A chart without any point to draw is returned without attached numbers.
     """
     picture = svg.line(series, label=label, x_range=x_range, x_label=x_label, x_unit=x_unit, height=height, log=log)
     lines = [_line_data(line, log) for line in series]

@@ -182,6 +182,7 @@ class Registry:
             "undo": _undo_targets(moves),
             "most": MOVES_SHOWN,
             "runs": runs,
+            # The best version of all the model's runs, by the metric of the newest run, which is the first.
             "best": self._console.best_version(runs.runs[0]) if runs.runs else None,
         }
         return self._html(request, "model.html", **values)

@@ -399,6 +399,7 @@ class Pages:
             (study.name, status) for study in self.console.studies() for status in site_statuses([client], study)
         ]
         client_studies = client.info.get("studies", ())
+        # `why` says what keeps the site out of the study's runs, or is empty. `words` translates it.
         tables = [(name, status, status.why(words=_)) for name, status in statuses if name in client_studies]
         return self._html(
             request,

@@ -82,6 +82,7 @@ class SignInPage:
     ) -> Response:
         """Sign in with name and password, or with a one-time link; ends the browser's previous session."""
         if link:
+            # `redeem` uses up the link and returns a new session's token. `caller` gives the network address.
             token = self._console.redeem(link, caller(request))
             if token is None:
                 return self._render_bad_link(request)

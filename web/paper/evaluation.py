@@ -129,7 +129,8 @@ def scores_parts(scores: Scores, heading: str, against: str = "") -> Iterator[Ta
         yield _confusion_table(scores.confusion)
 
     if scores.roc:
-        if scores.metric("auc", 0):  # each class has its own AUC, and so its own curve
+        # If class 0 has its own AUC, there is a curve for each class. Otherwise there is one for each model.
+        if scores.metric("auc", 0):
             legend = [_("Class {n}", n=n) for n in range(len(scores.roc))]
         elif scores.against:
             legend = [_("This model"), against]

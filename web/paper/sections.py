@@ -199,7 +199,7 @@ def _missing_count(column: ColumnSummary, rows: int) -> str:
 
 
 def _summary_records(summary: Summary) -> Iterator[Record]:
-    """Yield a record for each number and for each category of a column: first for all rows, then for each group.
+    """Yield a record for each numeric column and each category of the others: for all rows, then for each group.
 
     All records have the same keys. A value is None if it is suppressed or does not apply.
     """
@@ -231,8 +231,8 @@ def _summary_records(summary: Summary) -> Iterator[Record]:
 def _survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
     """Yield the plot, and a table with a column for each curve: its events, its median, and its values at some times.
 
-    These are the times that were asked for, or else the plot's ticks. The last column has the largest possible distance
-    of any curve from the exact estimate, because sites only share rounded counts on a grid of times.
+    These are the times that were asked for, or else the plot's ticks after time 0. The last column has the largest
+    possible distance of any curve from the exact estimate, because sites only share rounded counts on a grid of times.
     """
     caption = _("Kaplan-Meier curves for {event}, with 95 % confidence bands", event=result.target)
     yield Figure("curves", caption, survival_plot(result))
@@ -349,7 +349,9 @@ def _by_importance(result: RiskFit) -> list[tuple[str, float]]:
 
 
 def _prediction_parts(performances: Mapping[str, Performance | None]) -> Iterator[Table | Figure]:
-    """Yield a table of how well a model predicts, and the calibration plot of the last row with three or more groups.
+    """Yield a table of how well a model predicts, and one calibration plot.
+
+    The plot is for the last row whose calibration has at least three risk groups. Without such a row, there is none.
 
     Args:
         performances: The performance by the label of its row. Those that were not measured are None and get no row.

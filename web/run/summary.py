@@ -238,6 +238,7 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
 
     # A round that takes longer than usual does not delay the estimated end.
     current_round_s = min((now - last_end).total_seconds(), pace_s)
+    # `run.rounds` is the planned number of rounds, and `run.round` the number of completed ones.
     return max(0.0, pace_s * (run.rounds - run.round) - current_round_s)
 
 
@@ -265,7 +266,7 @@ def progress_strip(detail: RunDetail) -> Markup:
         if current_round in cell_rounds:
             tone = "now"
             status = _("paused") if run.state == "paused" else _("in progress")
-        elif last <= run.round:
+        elif last <= run.round:  # the number of completed rounds
             tone = "ok"
             status = _("done")
         elif any(n in failed_rounds for n in cell_rounds):

@@ -205,7 +205,7 @@ def _outcome_marks(assignment: AssignmentView, clock: _Clock) -> list[Mark]:
             Mark(kind="sent", at=sent_s, title=_("Update received after {span}", span=labels.format_duration(sent_s)))
         )
 
-    # `late` means that the update arrived after the deadline, and `lost` that the client failed or was dropped.
+    # `late`: the round closed with enough updates before this one came. `lost`: the client failed or was dropped.
     if assignment.late:
         marks.append(Mark(kind="late", at=clock.now_s, title=_("The round had closed")))
     elif assignment.lost:

@@ -132,6 +132,7 @@ def describe_event(view: EventView, planned: Mapping[str, int] | None = None) ->
     if sentence:
         return sentence, tone
 
+    # "reason_data" only repeats the reason as a code with values.
     facts = ", ".join(f"{name} {_short_text(value)}" for name, value in data.items() if name != "reason_data")
     return (f"{view.kind}: {facts}" if facts else view.kind), tone
 
@@ -232,7 +233,7 @@ def _event_variant(view: EventView, *, final: bool) -> str:
             return "first"
         if "unmoved" in data:
             return "unmoved"
-        # "clipped" is the share of values that were clipped. `clipped_tensors` names the tensors, if it can.
+        # "clipped" is the largest share of one tensor's values that were clipped. Above `CLIPPED`, it is a warning.
         if data.get("clipped", 0.0) > CLIPPED:
             return "tensor_clipped" if clipped_tensors(data) else "clipped"
         if "capped" in data:
