@@ -110,6 +110,7 @@ class Agent:
             ca=settings.ca_file if settings.ca_file.exists() else None,
             proxy=settings.proxy,
         )
+        # This writes each request to the site's record, and blocks most requests while the site is stopped.
         self._link.before_sending = self._site.before_sending
         algorithm_files = installed(settings.algorithms)
         # Polls tell the coordinator which algorithms are installed here, and which version of each.

@@ -93,8 +93,10 @@ class Transfers(Channel):
     def upload(self, assignment: Assignment, path: Path, *, on_bytes: OnBytes | None = None) -> str:
         """Upload an update, continuing from what the coordinator already has, and return its SHA-256.
 
-        It waits while the coordinator is unavailable or its disk is full, and fails only if the coordinator answers but
-        accepts nothing. `on_bytes` is called regularly with the number of bytes so far; its exceptions end the upload.
+        It waits while the coordinator is unavailable or its disk is full. It fails if the coordinator or a proxy
+        refuses the upload, if the coordinator answers but accepts nothing, or if the agent is stopping.
+
+        `on_bytes` is called regularly with the number of bytes so far; its exceptions end the upload.
         """
         with path.open("rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()

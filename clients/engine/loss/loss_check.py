@@ -29,10 +29,15 @@ RowSelector = Callable[[Tensor], tuple[Any, Any]]  # selects rows of output and 
 
 
 def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh) -> None:
-    """Try the task's loss on a few examples of each data set. All ranks call it.
+    """Try the task's loss on a few examples, to find mistakes and to see if batches can be divided. All ranks call it.
 
-    If the objective is `undecided`, as for a criterion with the task's own `count`, this sets its
-    `needs_whole_batch`. Warnings about possible errors are logged and stored in the objective's `advice`.
+    `dataset` may combine several data sets (`Sets`). Then a few examples of each are tried separately.
+
+    A task may define `count(target)`, the loss's denominator, such as the number of tokens. If it has both that and a
+    `criterion` (a batch's mean), the objective is `undecided`: only a trial shows whether mean * count adds up over
+    the parts of a batch. If it does not, this sets the objective's `needs_whole_batch`.
+
+    Warnings about possible errors are logged and stored in the objective's `advice`.
 
     Raises:
         OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
@@ -69,7 +74,10 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
 
 
 def _row_selector(output: Any, target: Any, size: int) -> RowSelector | None:
-    """Return a function that selects rows of output and target, or None unless they have one row per example."""
+    """Return a function that selects the same rows of output and target.
+
+    Return None unless all tensors of the target, and at least one of the output, have `size` rows: one per example.
+    """
 
     def has_row_per_example(tensor: Tensor) -> bool:
         return tensor.ndim > 0 and len(tensor) == size

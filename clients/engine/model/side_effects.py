@@ -88,8 +88,8 @@ def renormalizes(module: nn.Module) -> bool:
 def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]:
     """Undo what the block does to buffers, trainable parameters, extra state and attributes of the model's modules.
 
-    Tensors are copied, the smallest first, up to SMALL elements in all. Beyond that, only the parameters that are known
-    to change are restored. Frozen parameters are left to `UnsentTensors`.
+    Tensors are copied, the smallest first, up to SMALL elements in all. Beyond that, buffers are still restored, but
+    of the parameters only those of embeddings with max_norm. Frozen parameters are left to `UnsentTensors`.
 
     Args:
         evaluation: Also don't copy the largest buffers of a large model, and check the tensors without a copy.
@@ -152,8 +152,8 @@ def _save_tensors(
 ) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[Tensor, int]]]:
     """Copy the buffers and trainable parameters among these values, the smallest first, up to SMALL elements in all.
 
-    Beyond that limit, an evaluation gets checksums instead of copies. Anything else still gets copies of buffers, and
-    nothing for parameters. The limit does not apply to the tensors in `always_copied_ids`.
+    Beyond that limit, an evaluation gets checksums instead of copies. Otherwise, buffers are still copied, and
+    parameters are skipped. The limit does not apply to the tensors in `always_copied_ids`.
 
     Returns:
         The pairs (tensor, copy), and the pairs (tensor, checksum).

@@ -55,13 +55,13 @@ class WholeModel:
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
                 checkpoint_activations(block)
-        self._graphs = Graphs(self.module)
+        self._graphs = Graphs(self.module)  # its forms from torch.compile; none yet
         self._initial_roles = roles_of(self.module, local_of(task))
         self.roles = self._initial_roles
 
         # Initial local tensors and buffers that are not sent, which every job starts with.
-        travels = set(self.roles.travels)
-        local = set(self.roles.local)
+        travels = set(self.roles.travels)  # the names of the tensors that are sent
+        local = set(self.roles.local)  # of those that stay at the site between rounds
         self._initial_tensors = {
             name: buffer.clone() for name, buffer in self.module.named_buffers() if name not in travels
         }
