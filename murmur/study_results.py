@@ -68,7 +68,10 @@ class SavedModel(SavedResult, Model):
     """A regression or a risk model."""
 
     def predict(self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None) -> tuple[int, int]:
-        """Write a table's rows with a prediction of `target`, and the names of their missing values.
+        """Copy a table's rows to a CSV file, with two more columns: the prediction, and the names of missing values.
+
+        The prediction is the risk of the modelled event, such as "died = Yes", or else the outcome's expected value.
+        A regression gives none for a row that lacks one of its inputs.
 
         Args:
             table: The table with new rows. It stays on this machine.
@@ -79,7 +82,8 @@ class SavedModel(SavedResult, Model):
             The number of rows, and of those without a prediction.
 
         Raises:
-            OperatorError: The table doesn't fit the dictionary, or this is a Cox regression.
+            OperatorError: The table doesn't fit the dictionary, `out` is the table or names another format, or the
+                model can't predict, as with a Cox regression or site effects.
         """
         from murmur.studies.predict import load_model, write_predictions
         from murmur.tables.study import Mapping, load_mapping

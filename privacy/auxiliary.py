@@ -147,7 +147,7 @@ class Block:
         """
         block = np.zeros(self.size, np.int64)
         block[:_HEAD] = (
-            1,
+            1,  # adds up to the number of clients
             _check_range(weight, self._word_limit, "the weight"),
             _check_range(clipped, self._word_limit, "the count of clipped values"),
         )

@@ -273,6 +273,8 @@ class AlgorithmServer:
         write_version(out_version, new_version, previous)
         write_state(out_state, replace(state, values=server.state), self.class_name)
 
+        # A plan's `custom` declares what sites send; it is None if they train as usual. `trains` is about the whole
+        # run: it is False if the task has no model, or the run only evaluates.
         if ask is None:
             return RoundPlan(kind="end", custom=self._declaration(new_version), trains=self.trains)
         if not isinstance(ask, Ask):  # pyright: ignore[reportUnnecessaryIsInstance]: users write it

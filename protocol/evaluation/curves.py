@@ -94,6 +94,7 @@ def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     A group ends at the next tenth of the examples, or later: it grows until both it and the rest have `limit` people
     with each outcome.
     """
+    # The axes are the layer (EXAMPLES, PEOPLE, RISK_SUM), the outcome (1 is the event), and the cell, by rising risk.
     cell_count = cells.shape[2]
     running = np.pad(cells.cumsum(2), ((0, 0), (0, 0), (1, 0)))  # entry i sums the cells before cell i
     running_examples = running[EXAMPLES].sum(0)

@@ -215,7 +215,7 @@ def summarize(blank: Predictions, frame: Frame, cells: Array, total: Array, limi
     Args:
         blank: Predictions of the right kind and width, without examples.
         frame: The scales and placements with which the sites computed their moments.
-        cells: The sum of `histograms`.
+        cells: The sum of `histograms`: one histogram for each model and curve.
         total: The sum of `moments`.
         limit: Metrics, and steps of curves, of fewer people than this are left out.
     """

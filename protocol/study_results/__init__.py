@@ -78,7 +78,7 @@ def _decode_json(tensor: Any) -> Any:
 
 
 def _fields_of_earlier_releases(fields: Mapping[str, Any], dictionary: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that earlier releases did not store in a result, with the values that they used.
+    """Return the fields that earlier releases of Murmur did not store in a result, with the values that they used.
 
     Their event was always the outcome's second category, and a column's reference level was its first.
 

@@ -175,7 +175,7 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     # "final" marks the final evaluation of a run that was extended later.
     data = event.data
     round_n = event.data.get("round", 0)
-    if event.kind == "phase" and "withheld" in data:
+    if event.kind == "phase" and "withheld" in data:  # a similar cohort has measured this first model in another run
         yield "[yellow]version 0[/]: its metrics are withheld, because with its earlier ones they would reveal a site's"
     elif event.kind == "phase" and not live:
         if round_n > rounds or "final" in data:

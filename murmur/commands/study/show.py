@@ -16,7 +16,7 @@ def show_result(result: StudyResult, *, as_json: bool = False) -> None:
     if as_json:
         return print_json(result.to_dict())
 
-    if isinstance(result, SurvivalResult) or result.kind == "table":
+    if isinstance(result, SurvivalResult) or result.kind == "table":  # "table": statistics with groups or a filter
         _print_report_tables(result)
     elif isinstance(result, StatisticsResult):
         _print_statistics(result)
