@@ -26,8 +26,9 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
 
     Args:
         algorithm: The caller's algorithm.
-        base: The strategy so far. Its algorithm is replaced; its weighting and server optimizer are kept. FedProx,
-            SCAFFOLD and FedNova stay in effect if `algorithm` leaves the sites' training to the recipe.
+        base: The strategy so far. Its algorithm is replaced; its server optimizer is kept, and so is its weighting
+            unless `algorithm` needs equal weights. FedProx, SCAFFOLD and FedNova stay in effect if `algorithm` leaves
+            the sites' training to the recipe.
 
     Returns:
         The strategy, and the algorithm to run, or None if its fast version replaces it.

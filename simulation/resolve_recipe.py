@@ -44,7 +44,8 @@ def resolve_recipe(
     values: dict[str, Any] = recipe.model_dump() if recipe else {**UNNAMED, "secure": {"on": False}}
     if not recipe or "metrics" not in recipe.model_fields_set:
         _add_task_metrics(values, recipe, federation)
-    task_defaults = recipe_defaults(federation.task(federation.ids[0]), recipe)  # empty except for Flower apps
+    # Only Flower apps have defaults. They don't override what the recipe sets explicitly.
+    task_defaults = recipe_defaults(federation.task(federation.ids[0]), recipe)
     train_with_defaults = values.get("train", {}) | task_defaults.get("train", {})
     values |= task_defaults | {"train": train_with_defaults}
 

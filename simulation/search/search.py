@@ -179,8 +179,8 @@ def search(
         folder: Where the search is stored. A search that it already holds is resumed.
         metric: For example "accuracy", "loss", "auc:max" or "ece:min". Without a suffix, the recipe or the name decides
             the direction.
-        trials: 0 means one for each point of a grid, otherwise 20. A space of at most `trials` combinations is tried
-            completely.
+        trials: The number of trials. 0 means one for each combination of choices, or 20 if the space has a range. A
+            space of at most `trials` combinations is tried completely, each of them once.
         seed: The seed of the order of a grid, and of the sampler.
         pruner: The rule that ends unpromising trials early.
         budget: The epsilon that all trials together may spend; 0 for no limit. A trial that could exceed it is not

@@ -150,7 +150,7 @@ def _simulate_crashes(world: World, train_s: float, draw: random.Random, masked:
 
     Returns:
         How long after the start of training the client drops out (infinity if it does not), and how long the training
-        takes with restarts and repeated work.
+        takes with restarts and repeated work (infinity if it gives up; `train_s` in a masked round).
     """
     if not world.crashes_per_h:
         return math.inf, train_s
