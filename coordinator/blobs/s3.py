@@ -268,7 +268,8 @@ class S3Blobs:
     def _delete_unless_renewed(self, sha256: str, cutoff: float) -> bool:
         """Delete a blob if it is still older than `cutoff`, and return whether it was deleted.
 
-        Meanwhile, a mark in the bucket makes other processes that store the same blob wait.
+        Meanwhile, a mark in the bucket makes other processes that store the same blob wait. Marks expire, so if the
+        check takes longer than `DELETE_WITHIN_S`, the blob is left to the next collection.
         """
         self.failpoint("before sweep")
         mark = f"sweeping/{sha256}/{uuid.uuid4().hex}"

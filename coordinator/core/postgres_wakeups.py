@@ -37,7 +37,7 @@ class Bus:
     """Two threads: one sends this process's notices, one listens to the others'. `me` identifies this process."""
 
     def __init__(self, db: Database, hub: Hub, cloned: ClonedAgents, *, me: str) -> None:
-        """Subscribe to the hub's notices, and start both threads."""
+        """Subscribe to the hub's notices, and start the threads that send and listen. `me` is this process's id."""
         self._db = db
         self._hub = hub
         self._cloned = cloned

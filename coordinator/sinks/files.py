@@ -53,6 +53,7 @@ class _Lines:
         self._path = path
         self._head = head.encode()
         self._pending: dict[bytes, None] = {}  # an ordered set
+        # Events can be sent again after a restart. Lines that the file already has are then skipped.
         self._existing_hashes = set[int]()
         self._batch_has_repeats = False
 

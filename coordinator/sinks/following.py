@@ -290,7 +290,8 @@ class Follower:
     def _export(self, state: _SinkState, now: float) -> None:
         """Send a sink its postponed and its new events. If any fails, schedule a retry with exponential backoff.
 
-        The first failure is reported, then one about every hour, and finally the recovery.
+        Postponed events are those that kept failing, and that later ones no longer wait for. The first failure is
+        reported, then one about every hour, and finally the recovery.
         """
         try:
             postponed_error = self._send_postponed(state, now)
@@ -344,7 +345,9 @@ class Follower:
     def _send_postponed(self, state: _SinkState, now: float) -> Exception | None:
         """Retry the postponed events in order, and return the first error, if any. An outage is raised instead.
 
-        The retries usually stop at the first failure. At the start and about once an hour, all events are tried.
+        An event is postponed if it keeps failing, so that later ones need not wait for it. An outage is an error with
+        which any event would fail. The retries usually stop at the first failure. At the start and about once an hour,
+        all events are tried.
         """
         try_all = state.failures % FAILURES_PER_REPORT == 0
         first_error = None

@@ -117,6 +117,7 @@ class Notifier:
             lines.extend(filter(None, (metrics, run.description)))
         lines.append(f"{dashboard}/runs/{first.run}" if first.run else f"{dashboard}/clients")
 
+        # Subscribed events always have a topic, so "failed" is only a fallback.
         topic = _topic(first) or "failed"
         run_or_clients = first.run or ", ".join(event.data["client"] for event in events)
         _sentence, tone = describe_event(first)

@@ -98,7 +98,7 @@ class Deletion:
         """Unlink a batch of server states from versions that were superseded at least `age_s` ago.
 
         A server state is the blob in a version's column `optimizer`. Runs continue only from their newest version.
-        The first one's state stays, because a new run may have the same.
+        The state of version 0 stays, because a new run may have the same.
 
         Returns:
             The blobs of these states that no version references any more, and that the caller may delete.
@@ -157,7 +157,7 @@ class Deletion:
             row = transaction.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()
             if row is None or row.deleted_at is not None:
                 raise NotFound(Why.NO_RUN(run=run_id))
-            if row.state == "running":
+            if row.state == "running":  # a paused run has this state, too
                 raise Conflict("the run has not ended: stop it first")
             if name := _alias_pointing_to(transaction, run_id):
                 raise Conflict(f"the alias {name} points to a version of this run: move or remove it first")

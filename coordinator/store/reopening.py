@@ -69,6 +69,7 @@ class Reopening:
             earlier_attempts = update(attempt).where(attempt.c.run == run_id, attempt.c.round == last_round.n)
             transaction.execute(earlier_attempts.values(excused=True))
 
+            # Rewrite the event of the earlier end, so that readers of the event log do not stop there.
             _mark_end_as_passed(transaction, run_id, last_version)
             transaction.append("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)

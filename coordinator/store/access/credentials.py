@@ -114,6 +114,7 @@ class Credentials:
             holder = name or OPERATOR
             acts_as = lesser_role(account_role, role)
             if kind == "api":
+                # An event of the kind "audit" goes to the event log, which is separate from the audit log.
                 transaction.append("audit", action="API token made", account=holder)
                 details = {"account": holder, "role": acts_as, "until": f"{utc(expires_at):%Y-%m-%d}", "name": label}
                 append_audit_entry(transaction, "token made", token_hash[:ID_DIGITS], by=by or holder, **details)
@@ -229,6 +230,7 @@ class Credentials:
                 return False
 
             delete_credentials(transaction, credential.c.token_hash == link_hash)
+            # This goes to the event log. `open_session` writes the audit log.
             transaction.append("audit", action="logged in by link", account=link.account or OPERATOR)
             open_session(transaction, link.account, session_hash, lifetime_s, how="one-time link")
             return True
