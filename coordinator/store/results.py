@@ -102,7 +102,8 @@ def _changed_results(
         name = row["name"]
         lower = lower_is_better(name, directions_of(recipe))
         values = _result_after(changed.get(name) or stored.get(name), row, lower=lower)
-        # If other sites measured this version, choose again: among the versions of the group that measured the most.
+        # `values["sites"]` is the group whose versions compete for the best; None if all versions do. If other sites
+        # measured this version, choose again: among the versions of the group that measured the most.
         if values["sites"] and values["sites"] != row["sites"]:
             values |= _best_at_usual_sites(transaction, row, recipe["cohort"]["size"], lower=lower)
         changed[name] = values

@@ -92,6 +92,7 @@ def _compare_code(
     """
     pinned_code = recipe.task_sha256  # may be a prefix; empty if the recipe pins none
     run_code = pinned_code or recorded_code
+    # The hash that the agent reported. It is NULL if there is none, so the query skips such a site.
     site_code = client.c.info[("code", recipe.task)].as_string()
     query = select(client.c.id, site_code).where(*candidates, site_code != run_code)
     codes = {name: code for name, code in connection.execute(query)}

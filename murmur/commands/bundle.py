@@ -134,7 +134,7 @@ def _make_wheels(kind: str, packages: Sequence[str], modules: Mapping[str, Path]
     Args:
         kind: "client" or "coordinator", which selects Murmur's extras.
         packages: Further installed packages.
-        modules: The modules that the tasks import, each with a file that imports it.
+        modules: The modules that the tasks import but do not include, each with a file that imports it.
         folder: The folder to create for the wheels.
 
     Raises:

@@ -168,7 +168,8 @@ def _read_table_column(file: Path, name: str, header: bool | None, sheet: str) -
     be an example, and a wrong guess would silently lose it.
 
     Raises:
-        OperatorError: The table can't be read, its header is ambiguous, or the column is missing or has an empty cell.
+        OperatorError: The table can't be read, its header is ambiguous, the column is missing, or a column of numbers
+            lacks a value.
     """
     import numpy as np
 
@@ -185,7 +186,7 @@ def _read_table_column(file: Path, name: str, header: bool | None, sheet: str) -
             raise
         # The column may be missing because the table has no names at all.
         table = read_table(file)
-        if table.header:
+        if table.header:  # the number of the row with the names, if there is one
             raise
 
     first_row = table.header_names if table.header else [cells[0] for cells in table.columns.values()]

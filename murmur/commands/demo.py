@@ -76,7 +76,7 @@ class Demo:
     def run(self, *, with_study: bool, stay: bool, as_json: bool) -> None:
         """Start the federation, train the model, and compare it with training alone and on the pooled data.
 
-        It returns when the demo has ended, or on Ctrl-C. All its processes end with it.
+        All its processes end with it, also after an error or Ctrl-C.
 
         Args:
             with_study: Compute statistics and a regression before the training.
@@ -116,6 +116,7 @@ class Demo:
             newest_version = client.versions(run_id)[0]
             client.pull(newest_version.sha256, model_file)
 
+            # The predictions are by model and hospital. The metrics are those of each hospital's own model at each one.
             predictions, cross_site_metrics, notes = pending_baselines.get()
             predictions[FEDERATED] = worker.apply(_predict, (example, recipe, model_file))
             baselines = Baselines.of(predictions, cross_site_metrics, notes)

@@ -45,6 +45,7 @@ def describe(
 
         # The run's newest version is not a model: its tensors are the statistics.
         summary = download(client, client.version(run_id).sha256)
+        # A row per measure: the spacing and the size along each axis, then each channel's low and high intensity.
         quartiles = [_round_to_two_digits(row) for row in summary["quartiles"].tolist()]
         rows = _quartile_rows(quartiles, recipe.task_options["channels"])
         print_table(f"The scans of {int(summary['people'])} people", ("", "25 %", "median", "75 %"), rows)

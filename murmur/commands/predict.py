@@ -58,7 +58,7 @@ def predict(
     if unpredicted_count:
         summary += f", {unpredicted_count} of them without a prediction: see the column missing"
     out.print(summary, soft_wrap=True)
-    risk_of = "the risk of " if model.event else ""
+    risk_of = "the risk of " if model.event else ""  # `event`: the modelled category; None for a numeric outcome
     out.print(f"The model predicts {risk_of}{plain(model.target)}.", soft_wrap=True)
     if map_:
         show_how_to_confirm(map_, load_mapping(map_))

@@ -44,6 +44,7 @@ def rounds_between(
     is_newest_attempt = and_(
         attempt.c.run == round_.c.run, attempt.c.round == round_.c.n, attempt.c.n == round_.c.attempt
     )
+    # "world" is a simulated round's record of simulated time and traffic; NULL if it has none.
     attempts = (
         select(attempt, round_.c.kind, round_.c.simulation["world"].label("world"), version.c.contributors)
         .join(round_, is_newest_attempt)

@@ -111,6 +111,7 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     metric = newest.metric
     lower = lower_is_better(metric, newest.recipe.directions)
 
+    # A result's `sites` are those that measured its best version. They are None if unknown, and then always compete.
     newest_sites = set(newest.best[metric].sites) if metric else set[str]()
     groups = results.with_only_columns(result.c.sites).where(result.c.name == metric, result.c.sites.is_not(None))
     site_groups = connection.scalars(groups.order_by(run.c.created_at.desc()))

@@ -43,7 +43,8 @@ def _assignment_view(client: str, fate: str, sent_bytes: int, times: Sequence[da
 
     Args:
         client: Its name.
-        fate: "heard" if its update counts, and otherwise why it does not. An update may arrive and still not count.
+        fate: "heard" if its update counts, and otherwise why it does not, as a key of `REASONS`. An update may arrive
+            and still not count.
         sent_bytes: The bytes that it sent.
         times: The start of each phase that it began, then the end of the last one; empty if they were not stored.
     """

@@ -140,7 +140,7 @@ def study_from_variables(directory: Path) -> None:
     mapping = load_mapping(map_file)
     if mapping.table != table:
         updated_mapping = mapping.model_copy(update={"table": table})
-        map_file.write_text(mapping_text(updated_mapping, {}), encoding="utf-8")
+        map_file.write_text(mapping_text(updated_mapping, {}), encoding="utf-8")  # {}: no comments on columns
 
 
 def task_entry(reference: str, options: dict[str, Any]) -> TaskEntry:

@@ -50,7 +50,7 @@ def add_study(directory: Path, name: str, table: str) -> Path:
     folder.mkdir(exist_ok=True)
     _write_dictionary(folder, study)
     mapping = Mapping(study=DICTIONARY_FILE, table=_absolute_table(table))
-    (folder / MAP_FILE).write_text(mapping_text(mapping, {}), encoding="utf-8")
+    (folder / MAP_FILE).write_text(mapping_text(mapping, {}), encoding="utf-8")  # {}: no comments on columns
 
     with (directory / FILE).open("a", encoding="utf-8") as file:
         file.write(f'\n[tasks.{toml.key(name)}]\nstudy = "{name}/{MAP_FILE}"\n')

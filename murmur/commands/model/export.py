@@ -205,7 +205,7 @@ def compress(
     )
     from murmur.clients.engine.state import write_tensors
 
-    tensors, buffers = read_tensors(original)
+    tensors, buffers = read_tensors(original)  # `buffers` has the names of the tensors that are not parameters
     if prune:
         tensors = prune_weights(tensors, buffers, prune)
     if int8:
@@ -216,7 +216,8 @@ def compress(
         compressed = tensors
     file_bytes = write_tensors(compressed, to, buffers).file_bytes
 
-    # Count the zeros in the written file, because rounding adds some.
+    # Count the zeros in the written file, because rounding adds some. `read_tensors` converts int8 back to float32.
+    # Weights are the floating-point parameters with at least two dimensions.
     reloaded, _ = read_tensors(to)
     weight_tensors = [reloaded[name] for name in weight_names(reloaded, buffers)]
     zero_count = sum(int((tensor == 0).sum()) for tensor in weight_tensors)

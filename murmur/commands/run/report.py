@@ -76,6 +76,7 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
         out.print(f"waiting for {plain(line)}", soft_wrap=True)
 
     if newest is None:
+        # `headline` says why the run is in its state, and `current.why` what its open round is waiting for.
         reason = headline(run) or translate_reason(detail.current.why if detail.current else "")
         message = f"no first model: {reason}" if reason else "a site is creating the first model"
         return out.print(plain(message), soft_wrap=True)
@@ -222,7 +223,8 @@ def show_comparison(
     target, run_costs = target_and_costs or (None, [])  # `target` is the worst of the runs' best values
     metric_name = parse_metric(metric)[0] if metric else ""
     different_settings = differing_settings(runs)
-    absent_clients = left_out(runs, metric_name)  # by run: those that measured the metric, but not for its result
+    # By run: the clients that measured the metric in any of the runs, but not for this one's best or final version.
+    absent_clients = left_out(runs, metric_name)
 
     if as_json:
         entries = [_cost_to_json(cost, absent_clients) for cost in run_costs]
