@@ -29,8 +29,8 @@ def _print_attempts(attempts: Sequence[AttemptSummary]) -> None:
 
     "after" is the time since the run began. "asked" counts the clients whose work ended in the attempt, "heard" those
     whose updates count, "lost" those that went offline or crashed, and "late" those that were not waited for or missed
-    the deadline. "partial" counts updates from only part of the work, and "stale" is the updates' mean staleness.
-    "down" and "up" are the bytes to and from the clients.
+    the deadline; in a failed attempt, also those that delivered in time. "partial" counts updates from only part of
+    the work, and "stale" is the updates' mean staleness. "down" and "up" are the bytes to and from the clients.
     """
     has_stale = any(attempt.staleness for attempt in attempts)
     has_partial = any(attempt.partial for attempt in attempts)

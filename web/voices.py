@@ -20,7 +20,7 @@ MAX_VOICES = 48
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Voice:
-    """One client in `confluence`; `state` is waiting, sent, read or lost."""
+    """One client in `confluence`; `state` is waiting, sent or lost."""
 
     name: str
     state: str

@@ -64,8 +64,8 @@ def enrol(
         processes: The number of processes that train together.
         policy: The site's policy; None for the default one.
         proxy: The URL of a proxy, or empty.
-        new_key: The client exists, but an admin has revoked its key. Only the key is replaced, after the coordinator
-            has accepted the new one.
+        new_key: The client exists, but an admin has revoked its key. The key is replaced after the coordinator has
+            accepted the new one. The client's settings stay, but a pinned invitation first overwrites `ca.pem`.
         transport: A replacement for the network, for tests.
 
     Returns:

@@ -54,7 +54,7 @@ class AssignmentView(Explained):
 
     @property
     def late(self) -> bool:
-        """Whether its update arrived after the deadline, which is no failure."""
+        """Whether the round closed with enough updates before this one came, which is no failure."""
         return self.state == "dropped" and self.why.code is Why.LATE
 
     @property
