@@ -227,7 +227,7 @@ def _netloc(host: str, port: int) -> str:
 
 
 class _Server(uvicorn.Server):
-    """A uvicorn server that reports when it has started, and ends long polls when it is told to stop."""
+    """A uvicorn server that reports when it has started, and ends long polls when it stops."""
 
     def __init__(self, config: uvicorn.Config, parts: Parts, started: Callable[[], None]) -> None:
         super().__init__(config)

@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 from typing import Any, Self
 
 Value = str | int | float
-REDACTED = "…"  # what agents of earlier releases send in place of a value
+REDACTED = "…"  # what agents of earlier releases send instead of a value
 
 
 @unique

@@ -157,7 +157,7 @@ def show_check(mapping: Path, *, as_json: bool) -> bool:
                 "columns": {column.name: [column.level, column.message] for column in columns},
                 "changes": {column.name: column.changes for column in columns if column.changes},
                 "notes": site_table.notes,
-                # columns whose warning is about the site's patients, so that the coordinator is not told
+                # columns whose warning is about the site's patients, and is not reported to the coordinator
                 "private": [column.name for column in columns if column.private],
             }
         )
