@@ -16,8 +16,8 @@ from murmur.protocol.evaluation.predictions import Predictions
 
 from ..job import Job
 from ..task import Task, member, optional
-from .data.batches import move
 from .data.sources import batches_in_order, sizes
+from .devices import move
 from .loss.criterion import KnownLoss, criterion_of, recognize_torch_loss
 from .progress_watch import Watch
 from .session import Session

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from murmur.aggregation.optimizers import build
 from murmur.protocol.recipe import Recipe
 
-from ..data.batches import move
+from ..devices import move
 from ..session import Session
 from ..training.optimizer_step import autocast, resolve_precision
 

@@ -14,8 +14,8 @@ from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import move
 from ..data.sources import spread_rows
+from ..devices import move
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..parallel.mesh import Mesh

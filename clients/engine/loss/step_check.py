@@ -15,8 +15,8 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ...job import Job
-from ..data.batches import clone_tensors, move
 from ..data.sources import Stream, spread_rows
+from ..devices import move
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..model.side_effects import UnsentTensors
@@ -26,6 +26,7 @@ from ..parallel.mesh import Mesh
 from ..parallel.ranks import Ranks
 from ..randomness import seeded
 from ..training.training_step import Piece
+from ..trees import clone_tensors
 from . import whole_batch
 
 log = logging.getLogger(__name__)

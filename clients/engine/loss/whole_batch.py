@@ -20,11 +20,12 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import clone_tensors, move
+from ..devices import move
 from ..parallel.gather import gather
 from ..parallel.ranks import Ranks
 from ..randomness import derive_seed, seeded
 from ..training.training_step import Piece
+from ..trees import clone_tensors
 
 Pair = tuple[Any, Any]  # output and target
 

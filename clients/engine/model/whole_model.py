@@ -19,8 +19,8 @@ from murmur.protocol.tensors import read_layout
 
 from ...job import Job
 from ...task import Task
-from ..data.batches import clone_tensors, move
 from ..data.sources import first_rows
+from ..devices import move
 from ..loaded_task import LoadedTask
 from ..parallel.gradient_exchange import ddp_hook
 from ..parallel.ranks import Ranks
@@ -28,6 +28,7 @@ from ..parallel.splitting import blocks, checkpoint_activations
 from ..randomness import seeded
 from ..state import build_model, named_tensors, read_model, roles_of
 from ..training.optimizer_step import Precision, autocast, resolve_precision
+from ..trees import clone_tensors
 from .compiled import Graphs
 from .interface import require_parameters
 from .local_state import read_local

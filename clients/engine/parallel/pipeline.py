@@ -23,7 +23,7 @@ from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's 
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import move
+from ..devices import move
 from ..randomness import seeded
 from ..training.optimizer_step import Precision, autocast
 from ..training.training_step import Piece

@@ -25,8 +25,8 @@ from murmur.protocol.run_kinds import RunKind
 
 from ...job import Job, Result
 from ...task import Task, optional, task_imports
-from ..data.batches import move
 from ..data.sources import as_tensors, sizes
+from ..devices import move
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, read_local_state, write_local_state
 from ..parallel.mesh import Mesh

@@ -26,7 +26,7 @@ from torch.utils.data import Dataset
 from murmur.protocol.errors import OperatorError
 
 from ...job import Job
-from ..data.batches import move
+from ..devices import move
 from ..model.tensor_roles import modules_with_frozen_buffers
 from ..model.whole_model import WholeModel
 from ..randomness import SecureRandom, derive_seed, seeded

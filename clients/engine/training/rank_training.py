@@ -19,7 +19,7 @@ from murmur.protocol.metrics import Totals
 
 from ...job import Job
 from ..compression import Shaping
-from ..data.batches import PoissonSchedule, RankStep, Schedule, clone_tensors
+from ..data.batches import PoissonSchedule, RankStep, Schedule
 from ..data.sources import Sets, sizes
 from ..evaluation import loss_denominator
 from ..loss import whole_batch
@@ -31,6 +31,7 @@ from ..parallel.ranks import Ranks, Vote
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
+from ..trees import clone_tensors
 from .checkpoint import Checkpoints, Tally
 from .dpsgd import DpSgd
 from .gradient_hooks import FedAvg, LocalOutcome, local_algorithm

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from murmur.protocol.errors import OperatorError
 
-from ..data.batches import move
+from ..devices import move
 
 # How torch warns of a reentrant checkpoint without gradients.
 _NO_GRADIENT_WARNING = "None of the inputs have requires_grad=True"

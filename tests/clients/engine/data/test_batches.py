@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
 
-from murmur.clients.engine.data.batches import Schedule, load, move
+from murmur.clients.engine.data.batches import Schedule, load
 from murmur.clients.engine.data.sampling import epoch_order
+from murmur.clients.engine.devices import move
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.protocol.errors import OperatorError
 
