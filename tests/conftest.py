@@ -111,6 +111,13 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("release")
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the tests for the other kind of GPU: a real one or the stand-in."""
+    other_kind = "real_gpu" if "STAND_IN_GPUS" in os.environ else "stand_in_gpu"
+    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(other_kind)])
+    items[:] = [item for item in items if not item.get_closest_marker(other_kind)]
+
+
 def pytest_configure() -> None:
     """Prepare what the tests' processes inherit.
 
