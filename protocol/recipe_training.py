@@ -126,6 +126,10 @@ class Train(Section):
             return self.batch_size
         return self.micro_batch or self.batch_size
 
+    def examples_per_pass(self, replicas: int) -> int:
+        """Return the most examples that one of `replicas` copies of the model gets in a forward pass."""
+        return min(self.piece, -(-self.batch_size // replicas))  # rounded up
+
     def batches_of(self, examples: int) -> int:
         """Return the number of batches per epoch for this many examples."""
         return -(-examples // self.batch_size)  # rounded up

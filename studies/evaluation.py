@@ -152,7 +152,7 @@ class Evaluation(Algorithm):
 
     def work(self, site: Site) -> Tensors:
         """Return a site's sums for the current phase, with zeros for those to which it adds nothing."""
-        model = site.before.to("cpu")
+        model = site.before
         participant = self._participant(site)
         sums = Tensors({name: torch.zeros(sent.shape, dtype=torch.float64) for name, sent in self.sends(model).items()})
         match phase_of(model):
@@ -182,7 +182,7 @@ class Evaluation(Algorithm):
         if "kind" not in state:
             raise OperatorError("this site has no predictions for the run: start it with murmur model evaluate")
 
-        predicted, actual, people = (state[name].cpu().numpy() for name in ("predicted", "actual", "people"))
+        predicted, actual, people = (state[name].numpy() for name in ("predicted", "actual", "people"))
         by_model = zip(predicted, actual, strict=True)
         return _Participant(
             name=site.client,

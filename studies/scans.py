@@ -45,7 +45,7 @@ class Scans(Algorithm):
     def work(self, site: Site) -> Tensors:
         """Return a site's histogram of each figure, and what the server needs to check that there are enough people."""
         # The task's data has one row of figures for each person. A figure that is not known is NaN.
-        values_NF = site.tensors()[0].double().cpu()
+        values_NF = site.tensors()[0].double()
         declared = self.sends(Tensors())
         if values_NF.shape[1:] != declared["spread"].shape:
             raise OperatorError("murmur images describe needs the task volumes at this site").without_data()

@@ -94,7 +94,10 @@ class Site(Protocol):
         ...
 
     def tensors(self, split: str = "train") -> tuple[Tensor, ...]:
-        """Return the task's data as tensors with one row per example: usually inputs and targets."""
+        """Return the task's data as tensors with one row per example: usually inputs and targets.
+
+        They are on the model's device, or on the CPU if the task has no model or the algorithm sends nothing of it.
+        """
         ...
 
     def train(

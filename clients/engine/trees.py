@@ -1,7 +1,8 @@
 """Walks through the nested containers of a batch or a model's output.
 
-Containers are mappings, lists, tuples, named tuples, dataclasses and `SimpleNamespace`. Everything else is a leaf.
-torch's own `_pytree` would treat dataclasses and most mappings, such as a tokenizer's output, as leaves.
+Containers are mappings, lists, tuples, named tuples, dataclasses, `SimpleNamespace`, and classes that are registered
+with torch's `_pytree`. Everything else is a leaf. `_pytree` alone would treat dataclasses and most mappings, such as a
+tokenizer's output, as leaves.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
+from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 
 
 def map_members(value: Any, change: Callable[[Any], Any], *, leaf: Callable[[Any], Any]) -> Any:
@@ -28,6 +30,8 @@ def map_members(value: Any, change: Callable[[Any], Any], *, leaf: Callable[[Any
     if is_dataclass(value) and not isinstance(value, type):
         names = [field.name for field in fields(value) if hasattr(value, field.name)]
         return _copy_with_attributes(value, names, change)
+    if not _pytree.tree_is_leaf(value):
+        return _pytree.tree_map(change, value, is_leaf=lambda member: member is not value)
     return leaf(value)
 
 
@@ -64,6 +68,11 @@ def with_leaves(value: Any, leaves: Iterable[Any]) -> Any:
     """Return the structure of `value` with other leaves, given in the order of `leaves_of`."""
     remaining = iter(leaves)
     return map_leaves(value, lambda _: next(remaining))
+
+
+def select_rows(value: Any, rows: slice) -> Any:
+    """Return a batch with only these rows of each tensor."""
+    return change_tensors(value, lambda tensor: tensor[rows])
 
 
 def clone_tensors(value: Any) -> Any:

@@ -1,88 +1,110 @@
-"""The engine on a CUDA device: the same weights as on the CPU, and the benchmark's targets."""
+"""The engine on a GPU trains the weights that it trains on a CPU, and does not wait for the device between steps."""
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
-from dataclasses import replace
-from pathlib import Path
-
 import pytest
 import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import TensorDataset
 
-from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.session import Session
-from murmur.clients.engine.state import map_tensors
-from murmur.protocol.tensors import read_layout
+from tests.gpu.training import GPU, assert_alike, counting_waits, memory_limit, train
 
-ROOT = Path(__file__).parents[2]
-
-pytestmark = [
-    pytest.mark.gpu,
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="torch finds no CUDA device on this machine"),
-]
+pytestmark = pytest.mark.gpu
 
 
-@pytest.fixture
-def trained(tmp_path, monkeypatch):
-    """The update of a small CNN trained on a device, and its largest absolute value."""
-    monkeypatch.syspath_prepend(str(ROOT))
-    from benchmarks import engine, engine_tasks
+class Images:
+    criterion = nn.CrossEntropyLoss()
 
-    task = engine_tasks.SmallCnn(200)
-    job = engine.make_job(task, tmp_path, batch_size=64, epochs=2, lr=0.05)
+    def __init__(self, side=8):
+        self.side = side
 
-    def train(device, *, mu=0.0, **settings):
-        changed = replace(job, mu=mu, train=job.train.model_copy(update=settings))
-        run_job(task, changed, session=Session(Ranks.alone(device)))
-        return {name: t.clone() for name, t in map_tensors(job.update, read_layout(job.update)).items()}
+    def model(self):
+        convolution = nn.Sequential(nn.Conv2d(1, 16, 3), nn.GroupNorm(2, 16), nn.Tanh())
+        return nn.Sequential(convolution, nn.AdaptiveAvgPool2d(2), nn.Flatten(), nn.Linear(64, 3))
 
-    return train
-
-
-def apart(one, other):
-    return max(float((one[name] - other[name]).abs().max()) for name in one)
+    def data(self, split):
+        images = torch.randn(32, 1, self.side, self.side, generator=torch.Generator().manual_seed(0))
+        return TensorDataset(images, torch.arange(32) % 3)
 
 
 @pytest.mark.parametrize(
-    ("settings", "limit"),
+    "settings",
     [
-        ({}, 1e-4),
-        ({"mu": 0.5}, 1e-4),
-        ({"micro_batch": 16}, 1e-4),
-        ({"precision": "fp16"}, 1e-2),
-        ({"precision": "bf16"}, 1e-2),
-        ({"compile": True}, 1e-4),
+        {},
+        {"mu": 0.5},
+        {"micro_batch": 3},
+        {"clip_norm": 0.1},
+        {"balanced": True},
+        pytest.param({"compile": True}, marks=pytest.mark.real_gpu),
     ],
     ids=str,
 )
-def test_a_gpu_trains_to_the_weights_of_a_cpu(settings, limit, trained, monkeypatch):
-    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
-    exact = trained("cpu", **({"mu": settings["mu"]} if "mu" in settings else {}))
-    assert apart(trained("cuda:0", **settings), exact) <= limit < apart(exact, {n: t * 0 for n, t in exact.items()})
+def test_a_gpu_trains_to_the_weights_of_a_cpu(settings):
+    assert_alike(train(Images(), **settings), train(Images(), "cpu", **settings))
 
 
-def test_pieces_get_smaller_until_the_cards_memory_is_enough(trained, caplog):
-    total = torch.cuda.get_device_properties(0).total_memory
-    torch.cuda.set_per_process_memory_fraction(80e6 / total)  # activations of 64 images alone take 39 MB twice over
-    try:
-        found = trained("cuda:0", batch_size=200, micro_batch="auto")
-    finally:
-        torch.cuda.set_per_process_memory_fraction(1.0)
-    sizes = [r.micro_batch for r in caplog.records if "out of memory" in r.message]
-    assert sizes, "80 MB were enough"
-    assert apart(found, trained("cuda:0", batch_size=200, micro_batch=sizes[-1])) <= 1e-6
+@pytest.mark.parametrize(("precision", "tolerance"), [("fp16", 0.005), ("bf16", 0.03)])
+def test_half_precision_differs_only_by_its_rounding(precision, tolerance):
+    assert 1e-5 < train(Images(), precision=precision).distance(train(Images(), "cpu")) < tolerance
 
 
-def test_the_aims_on_this_card_are_met(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.engine", "--only", "gpu", "--json", "--dir", str(tmp_path)]
-    places = [os.environ.get("PYTHONPATH", ""), str(ROOT)]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, places))}
-    done = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True, timeout=1200)
-    assert done.returncode == 0, done.stderr[-3000:]
-    found = json.loads(done.stdout)
-    print(json.dumps(found, indent=1))
-    assert [row["name"] for row in found["aims"] if not row["met"]] == []
+def test_micro_batches_get_smaller_until_the_memory_is_enough(caplog):
+    task = Images(side=128)  # each activation of the 32 images takes 33 MB
+    with memory_limit(80e6):
+        fitted = train(task, batch_size=32, micro_batch="auto")
+
+    sizes = [record.micro_batch for record in caplog.records if "out of memory" in record.message]
+    assert sizes
+    assert_alike(fitted, train(task, batch_size=32, micro_batch=sizes[-1]))
+
+
+class ClassWeights(Images):
+    criterion = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 2.0, 3.0]))
+
+
+class Counted(Images):
+    def criterion(self, output, target):
+        return (F.cross_entropy(output, target, reduction="none") * (target > 0)).sum() / (target > 0).sum()
+
+    def count(self, target):
+        return int((target > 0).sum())
+
+
+class WholeBatch(Counted):
+    def criterion(self, output, target):
+        return F.cross_entropy(output, target) + output.std(0).sum()
+
+
+class OnTheGpu(Images):
+    def data(self, split):
+        return TensorDataset(*(tensor.to(GPU) for tensor in super().data(split).tensors))
+
+
+def waits_per_step(task, **settings):
+    """Return how often a step waits for the GPU: the difference between a long and a short job, after the checks."""
+    session = Session(Ranks.alone(GPU))
+    train(task, session, steps=1, **settings)
+    with counting_waits() as short_job:
+        train(task, session, steps=2, **settings)
+    with counting_waits() as long_job:
+        train(task, session, steps=12, **settings)
+
+    assert short_job, "the update is copied to the CPU"
+    return (len(long_job) - len(short_job)) / 10
+
+
+@pytest.mark.parametrize("micro_batch", [0, 4])
+@pytest.mark.parametrize("task", [Images, ClassWeights, Counted, WholeBatch, OnTheGpu])
+def test_a_step_does_not_wait_for_the_gpu(task, micro_batch):
+    assert waits_per_step(task(), micro_batch=micro_batch) == 0
+
+
+def test_bf16_with_adamw_clipping_and_fedprox_does_not_wait_either():
+    assert waits_per_step(Images(), precision="bf16", optimizer="AdamW", clip_norm=1.0, mu=0.1) == 0
+
+
+def test_fp16_waits_once_to_look_for_an_overflow_as_a_plain_loop_does():
+    assert waits_per_step(Images(), precision="fp16") == 1

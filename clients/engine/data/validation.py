@@ -6,12 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task
+from ..devices import CPU, move
+from ..trees import leaves_of
 from .sources import read, sizes, spread_rows
 
 COMPARED_EXAMPLES = 16  # examples of two splits of the same size
@@ -49,8 +50,8 @@ def _look_identical(first: Dataset[Any], second: Dataset[Any]) -> bool:
         return False
 
     rows: list[int] = [int(row) for part in spread_rows(first, COMPARED_EXAMPLES) for row in part]
-    first_values = _pytree.tree_leaves([first[row] for row in rows])
-    second_values = _pytree.tree_leaves([second[row] for row in rows])
+    first_values = leaves_of(move([first[row] for row in rows], CPU))
+    second_values = leaves_of(move([second[row] for row in rows], CPU))
     if first is second:
         return True
     return len(first_values) == len(second_values) and all(map(np.array_equal, first_values, second_values))

@@ -18,6 +18,7 @@ from torch.nn import functional as F
 from murmur.protocol.errors import OperatorError
 
 from ...task import member, optional
+from ..devices import CPU, move
 
 Criterion = Callable[[Any, Any], Any]
 View = tuple[str, tuple[Any, ...], dict[str, Any]]  # a tensor method and its arguments
@@ -92,7 +93,8 @@ class KnownLoss:
         self._target_views = target
         self.reduction = options.pop("reduction")
         self.options = {name: value for name, value in options.items() if name not in ("size_average", "reduce")}
-        self._weights: Tensor | None = None
+        self._options_by_device: dict[torch.device, dict[str, Any]] = {}
+        self._weights: Tensor | None = None  # for `count`
 
     @property
     def is_cross_entropy(self) -> bool:
@@ -110,11 +112,9 @@ class KnownLoss:
     def total(self, output: Any, target: Any) -> Tensor:
         """Return the sum of the loss over the batch."""
         output, target = self.arguments(output, target)
-        options = {
-            name: value.to(output.device) if isinstance(value, Tensor) else value
-            for name, value in self.options.items()
-        }
-        return self.function(output, target, **options, reduction="sum")
+        if output.device not in self._options_by_device:  # a copy in each step would wait for the device
+            self._options_by_device[output.device] = move(self.options, output.device)
+        return self.function(output, target, **self._options_by_device[output.device], reduction="sum")
 
     def count(self, target: Any) -> float:
         """Return the denominator of torch's mean: elements, labels that are not ignored, or their class weights."""
@@ -124,15 +124,15 @@ class KnownLoss:
         if target.is_floating_point():  # probabilities for each class, (N, C, …)
             return target.numel() / target.shape[min(1, target.ndim - 1)]
 
-        target = target.long()  # torch also takes bytes
+        target = move(target, CPU).long()  # torch also takes bytes
         is_counted = target != self.options["ignore_index"]
         if self.options["weight"] is None:
             return int(is_counted.sum())
 
-        if self._weights is None or self._weights.device != target.device:
-            weight = self.options["weight"].detach().double()
+        if self._weights is None:
+            weight = self.options["weight"].detach().to(CPU, torch.float64)
             # An extra weight of zero at the end stands for ignored labels.
-            self._weights = torch.cat([weight, weight.new_zeros(1)]).to(target.device)
+            self._weights = torch.cat([weight, weight.new_zeros(1)])
         weight_indices = target.where(is_counted, -1)
         return float(self._weights[weight_indices].sum())
 
@@ -151,7 +151,7 @@ def _apply_views(value: Any, views: tuple[View, ...]) -> Any:
 
 def _are_equal(first: Any, second: Any) -> bool:
     if isinstance(first, Tensor) and isinstance(second, Tensor):
-        return torch.equal(first, second)
+        return torch.equal(first.cpu(), second.cpu())
     if isinstance(first, Tensor) or isinstance(second, Tensor):
         return False
     return first is second or first == second

@@ -1,34 +1,45 @@
-"""Checks whether a task's loss is a sum over the batch, and whether it can be computed from parts of the batch."""
+"""Checks whether a task's loss is a sum over the batch, and whether it can be computed from parts of the batch.
+
+The probes call the loss with repeated, mismatched and altered rows, always on the CPU. On a GPU they would need more
+memory than a training step, and a value out of range would leave the device unusable instead of raising an exception.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
+from torch.nn import functional as F
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 
 from ..data.sources import spread_rows
-from ..devices import move
+from ..devices import OnCpu, move, widened_on_cpu
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..parallel.mesh import Mesh
+from ..training.optimizer_step import Precision, autocast
+from ..trees import change_tensors, leaves_of, tensors_of, with_leaves
 from .criterion import recognize_torch_loss
 from .objective import Objective
+from .whole_batch import Pair
 
 log = logging.getLogger(__name__)
 
 PROBE_EXAMPLES = 8  # number of examples for the test
-RowSelector = Callable[[Tensor], tuple[Any, Any]]  # selects rows of output and target, possibly repeated
+PROBE_BYTES = 64 << 20  # of outputs and targets; beyond that, two examples are enough
+RowSelector = Callable[[Tensor], Pair]  # selects rows of output and target, possibly repeated
 
 
-def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh) -> None:
+def check_loss(
+    model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh, *, at_once: int, precision: Precision
+) -> None:
     """Try the task's loss on a few examples, to find mistakes and to see if batches can be divided. All ranks call it.
 
     `dataset` may combine several data sets (`Sets`). Then a few examples of each are tried separately.
@@ -39,6 +50,10 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
 
     Warnings about possible errors are logged and stored in the objective's `advice`.
 
+    Args:
+        at_once: The most examples in a forward pass.
+        precision: The precision of the forward passes.
+
     Raises:
         OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
     """
@@ -46,21 +61,21 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
     adds_up = True
     model.train(False)
     for rows in spread_rows(dataset, PROBE_EXAMPLES):
-        with torch.no_grad():
-            inputs, target = next(task.batches(dataset, iter([rows])))
-            # A pipeline needs one micro-batch per stage, so the input is repeated.
-            outputs = model.outputs([inputs] * mesh.size("pipeline"), "fp32")
-            if outputs is None:  # they are on another rank
-                continue
+        pair, size = _sample_outputs(model, task, dataset, rows.split(at_once), mesh, precision)
+        if pair is None:  # the outputs are on another rank
+            continue
 
-            target = move(target, mesh.ranks.device)
-            select_rows = _row_selector(outputs[0], target, len(rows))
-            _refuse_broadcast(objective, outputs[0], target)
+        output, target = pair
+        select_rows = _row_selector(output, target, size)
+        with torch.no_grad(), OnCpu() if mesh.ranks.device.type != "cpu" else nullcontext():
+            _refuse_broadcast(objective, output, target)
             # The task has a `loss`, which must be a sum, instead of a `criterion`, which is a mean.
             if objective.criterion is None:
-                _refuse_mean(objective, select_rows, len(rows))
-                _warn_about_count(objective, target, len(rows))
-            adds_up = adds_up and _adds_up(objective, select_rows, len(rows))
+                _refuse_mean(objective, select_rows, size)
+                _warn_about_count(objective, target, size)
+            if precision != "fp32":
+                _warn_about_probabilities(objective, precision)
+            adds_up = adds_up and _adds_up(objective, select_rows, size)
 
     if objective.undecided:
         objective.needs_whole_batch = mesh.ranks.minimum(float(adds_up)) == 0  # on any rank, it does not add up
@@ -73,27 +88,96 @@ def check_loss(model: Model, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh
         log.warning(objective.advice)
 
 
+@torch.no_grad()
+def _sample_outputs(
+    model: Model,
+    task: LoadedTask,
+    dataset: Dataset[Any],
+    pieces: Sequence[Tensor],
+    mesh: Mesh,
+    precision: Precision,
+) -> tuple[Pair | None, int]:
+    """Run the model on these pieces, and return the output and target of as many as can be joined, on the CPU.
+
+    Returns:
+        The pair, which is None on a rank without the model's last layers, and the number of its examples.
+    """
+    device = mesh.ranks.device
+    sample: Pair | None = None
+    size = 0
+    for rows, (inputs, target) in zip(pieces, task.batches(dataset, iter(pieces)), strict=True):
+        # A pipeline needs one micro-batch per stage, so the input is repeated. All ranks must run all pieces.
+        outputs = model.outputs([inputs] * mesh.size("pipeline"), precision)
+        if outputs is None:
+            continue
+
+        if sample is None:
+            with autocast(precision, device):
+                _try_as_in_training(task.objective, outputs[0], move(target, device))
+            sample = widened_on_cpu((outputs[0], target))
+            size = len(rows)
+        elif size < 2 or sum(tensor.nbytes for tensor in tensors_of(sample)) < PROBE_BYTES:
+            joined = _append_rows(sample, size, widened_on_cpu((outputs[0], target)), len(rows))
+            if joined is not None:
+                sample = joined
+                size += len(rows)
+        del outputs  # before the next piece needs their memory
+    return sample, size
+
+
+def _try_as_in_training(objective: Objective, output: Any, target: Any) -> None:
+    """Call the loss once on the model's device, where it may create constants that it keeps.
+
+    Raises:
+        OperatorError: The loss is not a scalar.
+    """
+    try:
+        objective.loss(output, target)
+    except OperatorError:
+        raise
+    except Exception as error:  # training reports it if it matters
+        log.debug("the loss failed in evaluation mode", extra={"why": str(error)})
+
+
+def _append_rows(sample: Pair, size: int, piece: Pair, piece_size: int) -> Pair | None:
+    """Return the sample with a piece's examples added, or None if their structures or shapes differ.
+
+    Values that do not belong to examples, such as a model's own loss, remain those of the sample.
+    """
+    leaves = leaves_of(sample)
+    piece_leaves = leaves_of(piece)
+    if len(leaves) != len(piece_leaves):
+        return None
+
+    for index, (leaf, piece_leaf) in enumerate(zip(leaves, piece_leaves, strict=True)):
+        if _has_rows(leaf, size) and _has_rows(piece_leaf, piece_size):
+            if leaf.shape[1:] != piece_leaf.shape[1:]:
+                return None
+            leaves[index] = torch.cat([leaf, piece_leaf])
+        elif isinstance(leaf, Tensor) and leaf.shape != getattr(piece_leaf, "shape", None):
+            return None
+    return with_leaves(sample, leaves)
+
+
+def _has_rows(leaf: Any, size: int) -> bool:
+    """Return whether it is a tensor with one row for each of `size` examples."""
+    return isinstance(leaf, Tensor) and leaf.ndim > 0 and len(leaf) == size
+
+
 def _row_selector(output: Any, target: Any, size: int) -> RowSelector | None:
     """Return a function that selects the same rows of output and target.
 
     Return None unless all tensors of the target, and at least one of the output, have `size` rows: one per example.
     """
-
-    def has_row_per_example(tensor: Tensor) -> bool:
-        return tensor.ndim > 0 and len(tensor) == size
-
-    targets = [leaf for leaf in _pytree.tree_leaves(target) if isinstance(leaf, Tensor)]
-    outputs = [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
-    if not targets or not all(map(has_row_per_example, targets)):
+    targets = tensors_of(target)
+    if not targets or not all(_has_rows(tensor, size) for tensor in targets):
         return None
-    if not any(map(has_row_per_example, outputs)):
+    if not any(_has_rows(tensor, size) for tensor in tensors_of(output)):
         return None
 
-    def select_rows(rows: Tensor) -> tuple[Any, Any]:
+    def select_rows(rows: Tensor) -> Pair:
         # Some tensors do not belong to examples, such as weights in a model's output.
-        return _pytree.tree_map_only(
-            Tensor, lambda tensor: tensor[rows] if has_row_per_example(tensor) else tensor, (output, target)
-        )
+        return change_tensors((output, target), lambda tensor: tensor[rows] if _has_rows(tensor, size) else tensor)
 
     return select_rows
 
@@ -104,8 +188,6 @@ def _probe_loss(objective: Objective, select_rows: RowSelector, rows: Tensor) ->
         objective.on_probe()
     try:
         return float(objective.loss(*select_rows(rows)))
-    except OperatorError:
-        raise
     except Exception:  # it does not support a part of a batch
         return math.nan
 
@@ -153,7 +235,7 @@ def _distinct_rows(output: Tensor, target: Tensor, size: int) -> tuple[Tensor, T
     A new model's outputs are similar, and all rows may have one class. Values in [0, 1] stay in that range.
     """
     by_target = target.reshape(len(target), -1)[:, 0].argsort()
-    rows = by_target[torch.linspace(0, len(by_target) - 1, size, device=by_target.device).long()]
+    rows = by_target[torch.linspace(0, len(by_target) - 1, size).long()]
     output = output[rows]
     target = target[rows].clone()
 
@@ -161,7 +243,7 @@ def _distinct_rows(output: Tensor, target: Tensor, size: int) -> tuple[Tensor, T
         target[1::2] = 1 - target[1::2]
 
     if output.is_floating_point():
-        ramp = torch.linspace(0.2, 1, size, device=output.device, dtype=output.dtype)
+        ramp = torch.linspace(0.2, 1, size, dtype=output.dtype)
         ramp = ramp.view(-1, *[1] * (output.ndim - 1))
         output = output * ramp if _within_unit(output) else output + ramp
     return output, target
@@ -214,6 +296,16 @@ def _warn_about_count(objective: Objective, target: Any, size: int) -> None:
         objective.advice = (
             f"the loss sums over {count:g} values for {size} examples, which makes steps as many times longer: use the "
             "mean as `criterion` instead of `loss`, or add count(target)"
+        )
+
+
+def _warn_about_probabilities(objective: Objective, precision: Precision) -> None:
+    """Warn about nn.BCELoss in half precision, where a confident sigmoid rounds to 1 and loses its gradient."""
+    torch_loss = objective.torch_loss()
+    if torch_loss is not None and torch_loss.function is F.binary_cross_entropy and not objective.advice:
+        objective.advice = (
+            f"{precision} rounds probabilities near 1 to 1, so nn.BCELoss can't correct confident mistakes: remove the "
+            'sigmoid and use nn.BCEWithLogitsLoss, or set train.precision = "fp32"'
         )
 
 

@@ -9,11 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils import _pytree
 
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task, member, optional
+from ..devices import CPU, ModuleOnDevice, move
+from ..trees import tensors_of
 from .criterion import KnownLoss, criterion_of, recognize_torch_loss
 
 
@@ -43,6 +44,7 @@ class Objective:
         self.needs_whole_batch = self.criterion is not None and self.known_loss is None and not self.undecided
         self.advice = ""
         self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
+        self._criterion_by_device: dict[torch.device, ModuleOnDevice] = {}
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
@@ -58,14 +60,19 @@ class Objective:
             return self._mean_times_count
         return partial(F.cross_entropy, reduction="sum") if self.known_loss.is_cross_entropy else self.known_loss.total
 
-    def loss(self, output: Any, target: Any) -> Tensor:
+    def loss(self, output: Any, target: Any, denominator: float | None = None) -> Tensor:
         """Return the sum over the batch, a scalar. Errors from two common mistakes get a note with the remedy.
+
+        Args:
+            denominator: The result of `count` for this target, if the caller has it. That saves a wait for the device.
 
         Raises:
             OperatorError: The task returns anything but a scalar tensor.
         """
+        calls_criterion = self.criterion is not None and self.known_loss is None
+        total = partial(self._mean_times_count, count=denominator) if calls_criterion else self.total
         try:
-            loss: Any = self.total(output, target)
+            loss: Any = total(output, target)
         except (AttributeError, TypeError) as error:
             if isinstance(output, list) and not torch.is_grad_enabled():
                 error.add_note(
@@ -87,17 +94,30 @@ class Objective:
             )
         return loss
 
-    def _mean_times_count(self, output: Any, target: Any) -> Tensor:
-        """Return the sum over the batch for a criterion that only gives the mean."""
-        assert self.criterion is not None
-        count = self.count(target, examples_of(target))
-        tensors = [leaf for leaf in _pytree.tree_leaves(output) if isinstance(leaf, Tensor)]
-        if not count:  # the mean over zero examples would be 0 / 0, and so would its gradient
-            return torch.stack([tensor.sum() * 0 for tensor in tensors if tensor.is_floating_point()]).sum()
+    def mean(self, output: Any, target: Any) -> Any:
+        """Call the task's criterion. A module gets its buffers, such as class weights, on the device of the output."""
+        criterion = self.criterion
+        assert criterion is not None
+        tensors = tensors_of((output, target))
+        if isinstance(criterion, nn.Module) and tensors:
+            device = tensors[0].device
+            if device not in self._criterion_by_device:
+                self._criterion_by_device[device] = ModuleOnDevice(criterion, device)
+            criterion = self._criterion_by_device[device]
+        return criterion(output, target)
 
-        if isinstance(self.criterion, nn.Module) and tensors:
-            self.criterion.to(tensors[0].device)  # class weights are on the device where they were created
-        mean: Any = self.criterion(output, target)
+    def changed_copies(self) -> list[str]:
+        """Return the names of the criterion's buffers whose copies on another device `mean` has changed."""
+        return [name for criterion in self._criterion_by_device.values() for name in criterion.changed()]
+
+    def _mean_times_count(self, output: Any, target: Any, count: float | None = None) -> Tensor:
+        """Return the sum over the batch for a criterion that only gives the mean."""
+        if count is None:
+            count = self.count(target, examples_of(target))
+        if not count:  # the mean over zero examples would be 0 / 0, and so would its gradient
+            return torch.stack([tensor.sum() * 0 for tensor in tensors_of(output) if tensor.is_floating_point()]).sum()
+
+        mean = self.mean(output, target)
         if not isinstance(mean, Tensor) or mean.ndim:
             raise OperatorError(
                 f"the task's criterion gave {_describe_value(mean)}; it must be the mean of the batch, a scalar"
@@ -105,9 +125,12 @@ class Objective:
         return mean * count
 
     def count(self, target: Any, examples: int) -> float:
-        """Return the denominator for these targets: the task's count, torch's, or the number of rows or examples."""
+        """Return the denominator for these targets: the task's count, torch's, or the number of rows or examples.
+
+        It is counted on the CPU, so targets that are on a GPU make this wait for it.
+        """
         if self._count is not None:
-            return float(self._count(target))
+            return float(self._count(move(target, CPU)))
         if self.known_loss is not None:
             return self.known_loss.count(target)
         return examples if self.criterion is None else examples_of(target)  # an example may have several rows
@@ -129,11 +152,11 @@ class Objective:
 
     def same_options(self, other: Objective) -> bool:
         """Return whether class weights and other options are the same; True unless both use losses of torch."""
-        mine = self._torch_loss()
-        theirs = other._torch_loss()
+        mine = self.torch_loss()
+        theirs = other.torch_loss()
         return mine is None or theirs is None or mine.same_options(theirs)
 
-    def _torch_loss(self) -> KnownLoss | None:
+    def torch_loss(self) -> KnownLoss | None:
         """Return the torch loss that the task's `criterion` or `loss` calls, if it is known."""
         if self.known_loss is not None:
             return self.known_loss
@@ -142,9 +165,9 @@ class Objective:
 
 def examples_of(target: Any) -> int:
     """Return the number of examples in a batch, derived from its target; 1 if that is impossible."""
-    for leaf in _pytree.tree_leaves(target):
-        if isinstance(leaf, Tensor) and leaf.ndim:
-            return len(leaf) or 1
+    for tensor in tensors_of(target):
+        if tensor.ndim:
+            return len(tensor) or 1
     return 1
 
 

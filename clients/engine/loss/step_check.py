@@ -3,36 +3,38 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 
 from ...job import Job
 from ..data.sources import Stream, spread_rows
-from ..devices import move
+from ..devices import CPU, move
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
 from ..model.side_effects import UnsentTensors
 from ..model.tensor_roles import TensorRoles
 from ..model.whole_model import WholeModel
 from ..parallel.mesh import Mesh
-from ..parallel.ranks import Ranks
+from ..parallel.ranks import Ranks, out_of_memory
 from ..randomness import seeded
 from ..training.training_step import Piece
-from ..trees import clone_tensors
+from ..trees import clone_tensors, tensors_of
 from . import whole_batch
+from .objective import Objective
+from .trial_memory import activations_on_cpu
 
 log = logging.getLogger(__name__)
 
 EXAMPLES = 4  # at most; their gradients must fit into memory together
 TOLERANCE = 0.01  # relative difference that rounding, also in TF32, does not reach
+REPEAT_TOLERANCE = 1e-4  # between two runs of one step: on a GPU, the order of additions may change
 INDIVISIBLE = (
     "a batch gives other gradients in parts than as a whole, so micro-batches and processes would change the model. "
     "The output for an example depends on the others or on padding, or the batch is not its first dimension: change "
@@ -40,7 +42,9 @@ INDIVISIBLE = (
 )
 
 
-def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks: Ranks, piece: int) -> None:
+def check_step(
+    model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks: Ranks, *, at_once: int, divided: bool
+) -> None:
     """Compare the engine's loss and gradients for a few examples with those of a plain script that calls the criterion.
 
     If torch's own sum gives another step, the task's objective is made to call the criterion itself. The model is in
@@ -48,10 +52,12 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
     a script could not take the step.
 
     Args:
-        piece: The number of examples in a part, if micro-batches or ranks divide batches; else 0.
+        at_once: The number of examples for which a pass in fp32 has memory. Comparing a batch with its parts needs two.
+        divided: Whether micro-batches or ranks divide the batches.
 
     Raises:
         OperatorError: A divided batch gives another step, or training changes the criterion's own state.
+        RuntimeError: The memory is too small for the comparison.
     """
     objective = task.objective
     module = model.module
@@ -60,15 +66,15 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
         return
 
     criterion = objective.criterion
-    rows = spread_rows(dataset, min(EXAMPLES, max(2, piece or 2)))[0]
+    examples = min(EXAMPLES, max(2, at_once)) if divided else min(2, at_once)
+    rows = spread_rows(dataset, examples)[0]
 
     def batches(parts: int) -> list[Any]:
         return [move(batch, device) for batch in task.batches(dataset, iter(rows.chunk(parts)))]
 
     def script_step() -> Tensor:
         [(inputs, target)] = batches(1)
-        criterion_on_device = criterion.to(device) if isinstance(criterion, nn.Module) else criterion
-        loss = criterion_on_device(module(inputs), target)
+        loss = _script_loss(objective, module(inputs), target)
         loss.backward()
         return loss
 
@@ -102,9 +108,11 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
     try:
         expected = _step_fingerprint(model, script_step, device, seed=0)
     except Exception as error:  # training reports it if it matters
+        if out_of_memory(error):
+            raise
         log.debug("the step is not compared with a script's", extra={"why": str(error)})
         return
-    if changed := criterion_state.changed():
+    if changed := criterion_state.changed() or objective.changed_copies():
         raise OperatorError(
             f"training changes {changed[0]!r} of the task's criterion, which would be lost: keep it in the model, and "
             "return it with the output"
@@ -120,18 +128,29 @@ def check_step(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], ranks
 
     # Compare it with a divided batch. BatchNorm without running statistics uses the batch's, also in evaluation.
     norms = (layer for layer in module.modules() if isinstance(layer, nn.modules.batchnorm._BatchNorm))  # pyright: ignore[reportPrivateUsage]: all its kinds
-    if not piece or len(rows) < 2 or any(norm.running_mean is None for norm in norms):
+    if not divided or len(rows) < 2 or any(norm.running_mean is None for norm in norms):
         return
     with_other_seed = _step_fingerprint(model, script_step, device, seed=1)
-    if not torch.allclose(expected, with_other_seed, rtol=1e-4):
+    if not _repeats(expected, with_other_seed):
         return  # the step is random
 
     try:
         in_parts = _step_fingerprint(model, lambda: engine_step(2), device, seed=0)
     except (RuntimeError, ValueError) as error:
+        if out_of_memory(error):
+            raise
         raise OperatorError(INDIVISIBLE) from error
     if _steps_differ(expected, in_parts):
         raise OperatorError(INDIVISIBLE)
+
+
+def _script_loss(objective: Objective, output: Any, target: Any) -> Tensor:
+    """Call the criterion. A function whose class weights are on the CPU, which only the engine moves, runs there."""
+    is_function = not isinstance(objective.criterion, nn.Module)
+    options = tensors_of(objective.known_loss.options) if objective.known_loss is not None else []
+    if is_function and options:
+        output, target = move((output, target), options[0].device)
+    return objective.mean(output, target)
 
 
 def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], device: torch.device) -> None:
@@ -167,11 +186,13 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
                     if tensor.requires_grad:
                         tensor.add_(torch.rand_like(tensor), alpha=0.01)
 
-            before = {name: tensor.clone() for name, tensor in model.changing.items() if name in compared_names}
+            before = {
+                name: tensor.to(CPU, copy=True) for name, tensor in model.changing.items() if name in compared_names
+            }
             with seeded(seed, device):
                 for inputs, _ in task.batches(dataset, iter(rows.chunk(parts))):
                     model.module(move(inputs, device))
-            after = model.changing
+            after = {name: tensor.to(CPU) for name, tensor in model.changing.items() if name in before}
             # Multiplying by 1.0 converts to floating point.
             return {name: after[name] * 1.0 - old * 1.0 for name, old in before.items() if not old.equal(after[name])}
 
@@ -187,11 +208,13 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
         with_other_seed = changes(parts=1, seed=1)
         in_parts = changes(parts=2, seed=0)
     except Exception as error:  # training reports it if it matters
+        if out_of_memory(error):
+            raise
         log.debug("the state is not compared with a script's", extra={"why": str(error)})
         return
 
     for name, change in expected.items():
-        is_deterministic = change.equal(with_other_seed.get(name, 0 * change))
+        is_deterministic = _repeats(change, with_other_seed.get(name, 0 * change))
         if is_deterministic and _are_far_apart(change, in_parts.get(name, 0 * change)):
             raise OperatorError(
                 f"the model changes {name!r} in each forward pass, so micro-batches would give it another value than "
@@ -200,33 +223,33 @@ def check_state(model: WholeModel, task: LoadedTask, dataset: Dataset[Any], devi
             )
 
 
-def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Dataset[Any], mesh: Mesh, job: Job) -> None:
-    """Raise OperatorError if a split model has other outputs than the whole one, or training would lose a change.
-
-    All ranks call it. Outputs that depend on the seed are not compared.
+def whole_outputs(whole: WholeModel, inputs: Any, device: torch.device, job: Job) -> list[Tensor | None]:
+    """Return a whole model's output tensors for `check_split`, with None for those that depend on the seed.
 
     Args:
         whole: A complete copy of the model with the job's weights, which it has again afterwards.
+
+    Raises:
+        OperatorError: Training would change or create a tensor that is not sent.
     """
-    if isinstance(dataset, Stream):
-        return
-    inputs, _ = next(task.batches(dataset, iter(spread_rows(dataset, EXAMPLES)[:1])))
-
-    def output_tensors(model: Model, seed: int) -> list[Tensor]:
-        stages = mesh.size("pipeline") if model is split else 1
-        with seeded(seed, mesh.ranks.device), torch.no_grad():
-            outputs = model.outputs(clone_tensors([inputs] * stages), "fp32") or [None]
-        return [leaf.float() for leaf in _pytree.tree_leaves(outputs[0]) if isinstance(leaf, Tensor)]
-
-    split.train(False)
-    whole.train(False)
     with whole.restoring():
-        outputs = zip(
-            output_tensors(whole, seed=0), output_tensors(whole, seed=1), output_tensors(split, seed=0), strict=False
-        )
+        expected = _output_tensors(whole, [inputs], device, seed=0)
+        with_other_seed = _output_tensors(whole, [inputs], device, seed=1)
+
+    whole.only_computes(inputs)  # runs forward passes in both modes
+    whole.trained(job)  # raises if they have changed or created a tensor that is not sent
+    whole.load(job)
+    return [
+        output if _repeats(output, other) else None for output, other in zip(expected, with_other_seed, strict=False)
+    ]
+
+
+def check_split(split: Model, inputs: Any, expected: list[Tensor | None], mesh: Mesh) -> None:
+    """Raise OperatorError if a split model has other outputs than `whole_outputs` gave. All ranks call it."""
+    actual = _output_tensors(split, [inputs] * mesh.size("pipeline"), mesh.ranks.device, seed=0)
     differs = any(
-        expected.equal(with_other_seed) and expected.shape == actual.shape and _are_far_apart(expected, actual)
-        for expected, with_other_seed, actual in outputs
+        of_whole is not None and of_whole.shape == of_split.shape and _are_far_apart(of_whole, of_split)
+        for of_whole, of_split in zip(expected, actual, strict=False)
     )
     same_on_all_ranks = mesh.ranks.minimum(float(not differs))
     if not same_on_all_ranks:
@@ -235,9 +258,13 @@ def check_split(split: Model, whole: WholeModel, task: LoadedTask, dataset: Data
             "tensor_plan(model) do all that forward() does, or use parallel.shard"
         )
 
-    whole.only_computes(inputs)  # runs forward passes in both modes
-    whole.trained(job)  # raises if they have changed or created a tensor that is not sent
-    whole.load(job)
+
+def _output_tensors(model: Model, micro_batches: list[Any], device: torch.device, seed: int) -> list[Tensor]:
+    """Return the tensors of the first micro-batch's output in evaluation mode, on the CPU."""
+    model.train(False)
+    with seeded(seed, device), torch.no_grad():
+        outputs = model.outputs(clone_tensors(micro_batches), "fp32") or [None]
+    return [tensor.to(CPU).float() for tensor in tensors_of(outputs[0])]
 
 
 def _is_custom(module: nn.Module) -> bool:
@@ -256,8 +283,8 @@ def _step_fingerprint(model: WholeModel, step: Callable[[], Tensor], device: tor
     """
     with model.restoring():
         model.module.zero_grad()
-        with seeded(seed, device), torch.enable_grad():
-            numbers = [step().detach().double().view(1)]
+        with seeded(seed, device), torch.enable_grad(), activations_on_cpu(model.module), _rnn_backward(model.module):
+            numbers = [step().detach().to(device, torch.float64).view(1)]
 
         for parameter in model.parameters:
             gradient = torch.zeros(1, device=device) if parameter.grad is None else parameter.grad.to_dense()
@@ -272,9 +299,28 @@ def _step_fingerprint(model: WholeModel, step: Callable[[], Tensor], device: tor
         return torch.cat(numbers).cpu()
 
 
+@contextmanager
+def _rnn_backward(module: nn.Module) -> Generator[None]:
+    """Switch cuDNN off for a model with recurrent layers, because it has no backward pass for them in evaluation."""
+    was_enabled = torch.backends.cudnn.enabled
+    if any(isinstance(layer, nn.RNNBase) for layer in module.modules()):
+        torch.backends.cudnn.enabled = False
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.enabled = was_enabled
+
+
 def _steps_differ(expected: Tensor, actual: Tensor) -> bool:
     """Return whether two fingerprints of steps differ in their loss, the first number, or in their gradients."""
     return _are_far_apart(expected[:1], actual[:1]) or _are_far_apart(expected[1:], actual[1:])
+
+
+def _repeats(first: Tensor, with_other_seed: Tensor) -> bool:
+    """Return whether a result does not depend on the seed."""
+    if first.shape != with_other_seed.shape:
+        return False
+    return bool((first - with_other_seed).norm() <= REPEAT_TOLERANCE * first.norm())
 
 
 def _are_far_apart(expected: Tensor, actual: Tensor) -> bool:

@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 
 from murmur.protocol.errors import OperatorError
 
@@ -25,7 +24,7 @@ from ..parallel.gather import gather
 from ..parallel.ranks import Ranks
 from ..randomness import derive_seed, seeded
 from ..training.training_step import Piece
-from ..trees import clone_tensors
+from ..trees import change_tensors, clone_tensors, leaves_of, tensors_of, with_leaves
 
 Pair = tuple[Any, Any]  # output and target
 
@@ -81,7 +80,7 @@ def backward(
     with exchange(True):
         if not has_several_pieces:
             outputs = [forward(number=0, module=model)]
-        detached = [_pytree.tree_map_only(Tensor, _detach_as_leaf, value) for value in outputs]
+        detached = [change_tensors(value, _detach_as_leaf) for value in outputs]
         # A piece without counted examples is only padding, and stays out of the loss.
         rank_pairs = [
             (detached[number], move(piece.target, device)) for number, piece in enumerate(batch) if piece.counted
@@ -108,8 +107,8 @@ def _detach_as_leaf(tensor: Tensor) -> Tensor:
 
 def _backward_piece(output: Any, detached_output: Any) -> None:
     """Run the backward pass of one piece, from the gradients that the loss left in the detached copy of its output."""
-    pairs = zip(_pytree.tree_leaves(output), _pytree.tree_leaves(detached_output), strict=True)
-    differentiable = [(tensor, leaf) for tensor, leaf in pairs if isinstance(tensor, Tensor) and tensor.requires_grad]
+    pairs = zip(tensors_of(output), tensors_of(detached_output), strict=True)
+    differentiable = [(tensor, leaf) for tensor, leaf in pairs if tensor.requires_grad]
     gradients = [leaf.grad if leaf.grad is not None else torch.zeros_like(leaf) for _, leaf in differentiable]
     torch.autograd.backward([tensor for tensor, _ in differentiable], gradients)
 
@@ -122,37 +121,36 @@ def gather_batch(rank_pairs: Sequence[Pair], ranks: Ranks) -> Pair | None:
     if ranks.world == 1:
         return join_pairs(rank_pairs)
 
-    leaves, structure = _pytree.tree_flatten(join_pairs(rank_pairs)) if rank_pairs else ([], None)
+    rank_pair = join_pairs(rank_pairs) if rank_pairs else None
+    leaves = leaves_of(rank_pair) if rank_pair is not None else []
     leaves_by_rank = gather(leaves, ranks)
-    if structure is None:
+    if rank_pair is None:
         return None
 
     leaves_by_rank[ranks.rank] = leaves  # only these get gradients
-    parts = [_pytree.tree_unflatten(rank_leaves, structure) for rank_leaves in leaves_by_rank if rank_leaves]
+    parts = [with_leaves(rank_pair, rank_leaves) for rank_leaves in leaves_by_rank if rank_leaves]
     # Rank r has every n-th example from r on.
     positions = [torch.arange(_row_count(target)) * len(parts) + rank for rank, (_, target) in enumerate(parts)]
     return join_pairs(parts, torch.cat(positions).argsort())
 
 
 def _row_count(value: Any) -> int:
-    return next((len(leaf) for leaf in _pytree.tree_leaves(value) if isinstance(leaf, Tensor) and leaf.ndim), 1)
+    return next((len(tensor) for tensor in tensors_of(value) if tensor.ndim), 1)
 
 
 def join_pairs(parts: Sequence[Pair], order: Tensor | None = None) -> Pair:
     """Combine outputs and targets of several pieces to one batch.
 
     Args:
-        parts: Pairs of the same structure, which may have nested dicts and tuples.
+        parts: Pairs of the same structure, which may have nested containers.
         order: A permutation, applied to the rows of each joined tensor that has as many.
 
     Raises:
         OperatorError: The pieces can't be joined.
     """
-    flattened = [_pytree.tree_flatten(part) for part in parts]
-    leaves_by_part = [leaves for leaves, _ in flattened]
+    leaves_by_part = [leaves_of(part) for part in parts]
     joined_leaves = [_join_leaves(leaves, order) for leaves in zip(*leaves_by_part, strict=True)]
-    _, structure = flattened[0]
-    return _pytree.tree_unflatten(joined_leaves, structure)
+    return with_leaves(parts[0], joined_leaves)
 
 
 def _join_leaves(leaves: tuple[Any, ...], order: Tensor | None) -> Any:
@@ -186,4 +184,4 @@ def _join_leaves(leaves: tuple[Any, ...], order: Tensor | None) -> Any:
         ) from None
     if order is None or len(order) != len(rows):
         return rows
-    return rows[order.to(rows.device)]
+    return rows[move(order, rows.device)]

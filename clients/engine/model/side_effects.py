@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from murmur.protocol.errors import OperatorError
 
+from ..devices import CPU
 from .tensor_roles import TensorRoles, extra_state, set_extra_state
 
 SMALL = 20_000_000  # parameters up to which checks may keep a second copy of a model
@@ -114,7 +115,8 @@ def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]
     finally:
         for container, contents in saved_contents:
             _refill(container, contents)
-        for tensor, copy in copies:
+        for tensor, saved_values, device in copies:
+            copy = saved_values.to(device)
             if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
                 tensor.data = copy
             elif not tensor.equal(copy):
@@ -129,6 +131,14 @@ def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]
                 f"evaluation changed {name!r}, so test data would affect training, and the model is too large to "
                 "restore: change it only if `self.training`"
             )
+
+
+class _Copy(NamedTuple):
+    """A tensor, with the values that it had and the device where it was."""
+
+    tensor: Tensor
+    values: Tensor
+    device: torch.device
 
 
 def _contents(container: Any) -> list[Any]:
@@ -149,14 +159,14 @@ def _refill(container: Any, contents: list[Any]) -> None:
 
 def _save_tensors(
     values: Iterable[Any], always_copied_ids: set[int], *, evaluation: bool
-) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[Tensor, int]]]:
+) -> tuple[list[_Copy], list[tuple[Tensor, int]]]:
     """Copy the buffers and trainable parameters among these values, the smallest first, up to SMALL elements in all.
 
     Beyond that limit, an evaluation gets checksums instead of copies. Otherwise, buffers are still copied, and
     parameters are skipped. The limit does not apply to the tensors in `always_copied_ids`.
 
     Returns:
-        The pairs (tensor, copy), and the pairs (tensor, checksum).
+        The copies, and the pairs (tensor, checksum).
     """
     tensors_by_id = {
         id(value): value
@@ -164,7 +174,7 @@ def _save_tensors(
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_meta
     }
     elements = 0
-    copies = list[tuple[Tensor, Tensor]]()
+    copies = list[_Copy]()
     checksums = list[tuple[Tensor, int]]()
     for tensor in sorted(tensors_by_id.values(), key=Tensor.numel):
         is_parameter = isinstance(tensor, nn.Parameter)
@@ -173,7 +183,9 @@ def _save_tensors(
 
         elements += tensor.numel()
         if elements <= SMALL or id(tensor) in always_copied_ids or not (is_parameter or evaluation):
-            copies.append((tensor, tensor.detach().clone()))
+            # A trial of a training step needs the device's memory for gradients. An evaluation has none.
+            place = tensor.device if evaluation else CPU
+            copies.append(_Copy(tensor, tensor.detach().to(place, copy=True), tensor.device))
         elif evaluation:
             checksums.append((tensor, _checksum(tensor)))
     return copies, checksums

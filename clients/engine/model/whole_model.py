@@ -37,6 +37,8 @@ from .tensor_roles import TensorRoles, extra_state, local_of, modules_with_froze
 
 log = logging.getLogger(__name__)
 
+TRIAL_EXAMPLES = 4  # at most, in the step that looks for unused parameters
+
 
 class WholeModel:
     """The complete module on this rank's device. `Model` documents the members that it shares with a split model.
@@ -189,7 +191,7 @@ class WholeModel:
         if wrap and self._ranks.world > 1:
             if self._wrapped is None or self._wrapped[0] != reduce:
                 self._wrapped = None  # released before the new one, which would need memory for the same gradients
-                self._wrapped = reduce, self._wrap(task, dataset, reduce)
+                self._wrapped = reduce, self._wrap(task, dataset, job)
             _, module = self._wrapped
 
         if job.dp.mode != "local":
@@ -198,17 +200,18 @@ class WholeModel:
             log.warning("the model trains as it is", extra={"why": "DP-SGD needs gradients by example"})
         return module
 
-    def _wrap(self, task: LoadedTask, dataset: Dataset[Any], reduce: str) -> nn.Module:
-        """Wrap the model in DDP, which exchanges gradients as `reduce`, the value of parallel.reduce, says.
+    def _wrap(self, task: LoadedTask, dataset: Dataset[Any], job: Job) -> nn.Module:
+        """Wrap the model in DDP, which exchanges gradients as the job's parallel.reduce says.
 
         A trial step shows whether some parameters get no gradient. DDP only searches for unused parameters if so,
         because that costs time.
         """
         unused = 0
         device = self._ranks.device
-        for inputs, target in task.batches(dataset, iter(first_rows(dataset, count=4)), seed=0):
+        examples = min(TRIAL_EXAMPLES, self._examples_per_pass(task, dataset, job))
+        for batch in task.batches(dataset, iter(first_rows(dataset, examples)), seed=0):
             with self._rehearsal():
-                task.objective.loss(self.module(move(inputs, device)), move(target, device)).backward()
+                self._both_passes(self.module, task, batch, job)
                 unused += sum(parameter.grad is None for parameter in self.parameters)
 
         # Every rank keeps its own statistics, which are averaged at the end. The option was renamed in torch 2.13.
@@ -224,22 +227,31 @@ class WholeModel:
         )
 
         # Only "bf16" and "fp16" have a hook, which averages the gradients in that precision.
-        if (exchange_bucket := ddp_hook(reduce)) is not None:
+        if (exchange_bucket := ddp_hook(job.parallel.reduce)) is not None:
             wrapped.register_comm_hook(None, lambda _, bucket: exchange_bucket(bucket))
         return wrapped
 
     def _rehearse(self, module: nn.Module, task: LoadedTask, dataset: Dataset[Any], job: Job) -> None:
         """Run one forward and backward pass of the usual size, without exchange or side effects."""
-        device = self._ranks.device
-        examples_per_rank = -(-job.train.batch_size // self._ranks.world)
-        size = min(examples_per_rank, job.train.piece, len(dataset))  # pyright: ignore[reportArgumentType]: data() has checked it
-        inputs, target = next(task.batches(dataset, iter([torch.arange(size)]), seed=0))
+        size = min(self._examples_per_pass(task, dataset, job), len(dataset))  # pyright: ignore[reportArgumentType]: data() has checked it
+        batch = next(task.batches(dataset, iter([torch.arange(size)]), seed=0))
 
         no_exchange = module.no_sync() if isinstance(module, DistributedDataParallel) else nullcontext()
         with self._rehearsal(), no_exchange:
-            with autocast(resolve_precision(job.train.precision, device), device):
-                loss = task.objective.loss(module(move(inputs, device)), move(target, device))
-            loss.backward()
+            self._both_passes(module, task, batch, job)
+
+    def _examples_per_pass(self, task: LoadedTask, dataset: Dataset[Any], job: Job) -> int:
+        """Return the most examples that training gives this rank at a time."""
+        fewest = 2 if self.needs_two_examples(task, dataset) else 1
+        return max(fewest, job.train.examples_per_pass(self._ranks.world))
+
+    def _both_passes(self, module: nn.Module, task: LoadedTask, batch: tuple[Any, Any], job: Job) -> None:
+        """Run a micro-batch forward and backward, in the job's precision."""
+        device = self._ranks.device
+        inputs, target = move(batch, device)
+        with autocast(resolve_precision(job.train.precision, device), device):
+            loss = task.objective.loss(module(inputs), target)
+        loss.backward()
 
     def only_computes(self, inputs: Any) -> bool:
         """Return whether forward passes in both modes change nothing in the model, and return a tensor with rows.

@@ -19,13 +19,13 @@ from .ranks import Ranks
 LENGTH_BYTES = 8  # size of the field that holds the header's length
 
 
-def gather(values: Sequence[Any], ranks: Ranks, *, on_first: bool = False) -> list[list[Any]]:
+def gather(values: Sequence[Any], ranks: Ranks, *, only_on: int | None = None) -> list[list[Any]]:
     """Return the values of every rank, in the order of the ranks. All ranks must call this together.
 
     Args:
         values: This rank's plain Python values and tensors. Tensors from an exchange have no gradients.
         ranks: The ranks that take part.
-        on_first: Only rank 0 gets the values, and the others get an empty list. Tensors must then be on the CPU.
+        only_on: Only this rank gets the values, on the CPU, and the others get an empty list.
 
     Raises:
         OperatorError: A value is neither plain nor a tensor.
@@ -33,7 +33,7 @@ def gather(values: Sequence[Any], ranks: Ranks, *, on_first: bool = False) -> li
     if ranks.world == 1:
         return [[*values]]
 
-    device = torch.device("cpu") if on_first else ranks.device
+    device = ranks.device if only_on is None else torch.device("cpu")
     message = _to_bytes(values, device)
 
     # Collectives need tensors of equal size, so every message is padded to the longest.
@@ -42,9 +42,9 @@ def gather(values: Sequence[Any], ranks: Ranks, *, on_first: bool = False) -> li
     largest_size = max(int(size) for size in sizes)
     padded = torch.cat([message, message.new_zeros(largest_size - len(message))])
 
-    if on_first:
-        received = [torch.empty_like(padded) for _ in sizes] if ranks.rank == 0 else None
-        dist.gather(padded, received, dst=0)
+    if only_on is not None:
+        received = [torch.empty_like(padded) for _ in sizes] if ranks.rank == only_on else None
+        dist.gather(padded, received, dst=only_on)
     else:
         received = [torch.empty_like(padded) for _ in sizes]
         dist.all_gather(received, padded)

@@ -19,17 +19,16 @@ from torch.distributed.pipelining import (
     ScheduleInterleaved1F1B,
     ScheduleInterleavedZeroBubble,
 )
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 
 from murmur.protocol.errors import OperatorError
 
 from ..devices import move
 from ..randomness import seeded
 from ..training.optimizer_step import Precision, autocast
-from ..training.training_step import Piece
+from ..training.training_step import Loss, Piece
+from ..trees import select_rows, tensors_of
 from .mesh import Mesh
 from .rebalancing import Stopwatch, find_better_cuts, layer_costs
-from .splitting import rows
 
 SCHEDULES: dict[str, Any] = {
     "gpipe": ScheduleGPipe,
@@ -126,7 +125,7 @@ class Pipeline:
         batch: Sequence[Piece],
         precision: Precision,
         *,
-        loss: Callable[[Any, Any], Tensor],
+        loss: Loss,
         scaled: Callable[[Tensor, float], Tensor],
     ) -> Tensor:
         """Run a step's micro-batches forward and backward, and return the sum of their losses on every stage's rank.
@@ -134,7 +133,7 @@ class Pipeline:
         Args:
             batch: The step's micro-batches.
             precision: The precision of the forward passes and the loss.
-            loss: Computes a micro-batch's loss from output and target.
+            loss: Computes a micro-batch's loss from output, target and denominator.
             scaled: Computes the value to differentiate from a loss and its micro-batch's scale.
         """
         inputs = [piece.inputs for piece in batch]
@@ -148,9 +147,9 @@ class Pipeline:
                 # The first `counted` examples are real. A micro-batch of only padding runs whole, with a scale of 0.
                 is_partly_padding = 0 < piece.counted < piece.examples
                 if is_partly_padding:
-                    output = rows(output, first=0, last=piece.counted)
-                    target = rows(target, first=0, last=piece.counted)
-                piece_loss = loss(output, target)
+                    output = select_rows(output, slice(piece.counted))
+                    target = select_rows(target, slice(piece.counted))
+                piece_loss = loss(output, target, piece.denominator)
             losses[number] = piece_loss.detach() if piece.counted else torch.zeros_like(piece_loss)
             return scaled(piece_loss, piece.scale)
 
@@ -282,7 +281,6 @@ class Pipeline:
         return schedule_class(scheduled, micro_batches, loss_fn=current_loss if train else None, scale_grads=False)
 
 
-def _shapes(micro_batch: Any) -> Any:
-    """Return a hashable description of a micro-batch: its structure, and the shape and dtype of each tensor."""
-    leaves, structure = _pytree.tree_flatten(micro_batch)
-    return str(structure), tuple((leaf.shape, leaf.dtype) if isinstance(leaf, Tensor) else None for leaf in leaves)
+def _shapes(micro_batch: Any) -> tuple[tuple[torch.Size, torch.dtype], ...]:
+    """Return the shape and dtype of each tensor of a micro-batch."""
+    return tuple((tensor.shape, tensor.dtype) for tensor in tensors_of(micro_batch))

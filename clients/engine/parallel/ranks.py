@@ -16,7 +16,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 
 from ...trainer.launchers import LaunchedRank
-from ..float32 import exact_convolutions
+from ..cuda_rules import compute_as_on_cpu
 
 Store = dist.Store  # pyright: ignore[reportPrivateImportUsage]: documented
 AGREE_EVERY_S = 0.25  # how soon a stop takes effect; each check costs one small collective
@@ -43,9 +43,9 @@ class Ranks:
     @staticmethod
     def alone(device: str | None = None) -> Ranks:
         """Return a single process without torch.distributed, by default on a GPU if there is one."""
-        exact_convolutions()
-        device_name = device or ("cuda:0" if torch.cuda.is_available() else "cpu")
-        return Ranks(rank=0, world=1, device=torch.device(device_name))
+        chosen = torch.device(device or ("cuda:0" if torch.cuda.is_available() else "cpu"))
+        compute_as_on_cpu(chosen)
+        return Ranks(rank=0, world=1, device=chosen)
 
     @staticmethod
     def join(rank: int, world: int, rendezvous: Path) -> Ranks:
@@ -132,11 +132,11 @@ class Ranks:
 
 def _select_device(number: int) -> torch.device:
     """Select and return the GPU with this number, or the CPU if there is no GPU."""
-    exact_convolutions()
     if not torch.cuda.is_available():
         return torch.device("cpu")
     device = torch.device("cuda", number)
     torch.cuda.set_device(device)
+    compute_as_on_cpu(device)
     return device
 
 

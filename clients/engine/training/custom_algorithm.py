@@ -26,7 +26,7 @@ from murmur.protocol.run_kinds import RunKind
 from ...job import Job, Result
 from ...task import Task, optional, task_imports
 from ..data.sources import as_tensors, sizes
-from ..devices import move
+from ..devices import CPU, move
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, read_local_state, write_local_state
 from ..parallel.mesh import Mesh
@@ -104,7 +104,9 @@ class EngineSite:
         self.round = job.round
         self.lr = job.train.lr
 
-        device = session.ranks.device
+        device = session.ranks.device if has_model else CPU
+        # A statistic is computed from the data alone, which may not fit into a GPU's memory.
+        self._data_device = CPU if job.custom is not None and job.custom.is_statistic else device
         self._version = read_version(job.model)
         # `sent` has the tensors that the server added to the version, and `before` the weights at the round's start.
         self.sent = {name: tensors.to(device) for name, tensors in self._version.sent.items()}
@@ -115,7 +117,7 @@ class EngineSite:
         if job.own is not None:
             # `job.own` is the file with the site's local state. `unpack` also returns extra values, unused here.
             stored_state = unpack(read_local_state(job.own, STATE))[0]
-            self.state = {name: _to_device(device, value) for name, value in stored_state.items()}
+            self.state = move(stored_state, device)
         if has_model and job.own is not None:
             assign(session.module, read_local_state(job.own, BUFFERS))
 
@@ -191,13 +193,13 @@ class EngineSite:
 
         if (backing := as_tensors(dataset)) is not None:
             columns, rows = backing  # a TensorDataset's tensors, and the rows of a Subset of it or None for all
-            return tuple(column if rows is None else column[rows] for column in columns)
+            return tuple(move(column if rows is None else column[rows], self._data_device) for column in columns)
 
         # Any other data set is loaded as a single batch.
         batch = next(self._session.batches(dataset, iter([torch.arange(count)]), seed=0))
         if not all(isinstance(column, Tensor) for column in batch):
             raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
-        return tuple(batch)
+        return move(tuple(batch), self._data_device)
 
     def loss(self, split: str = "train") -> float:
         """Return the task's mean loss on a split, with the current weights and in evaluation mode."""
@@ -405,7 +407,3 @@ class _AlgorithmHook(FedAvg):
 def _is_chosen(name: str, only: str | None, but: str | None) -> bool:
     """Return whether a parameter's name matches the pattern `only` and not the pattern `but`; both are optional."""
     return fnmatchcase(name, only or "*") and not (but and fnmatchcase(name, but))
-
-
-def _to_device(device: torch.device, value: Any) -> Any:
-    return value.to(device) if isinstance(value, Tensor | Tensors) else value

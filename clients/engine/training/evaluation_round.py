@@ -71,7 +71,7 @@ def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: 
         PeerError: The bytes do not have the given hash.
         OperatorError: The task has local parts, and the site has none for this model.
     """
-    model_bytes = file.cpu().numpy().data
+    model_bytes = file.numpy().data
     if hashlib.sha256(model_bytes).hexdigest() != sha256:
         raise PeerError("the model does not have the SHA-256 that the run names")
 

@@ -21,10 +21,9 @@ from ...job import Job
 from ..compression import Shaping
 from ..data.batches import PoissonSchedule, RankStep, Schedule
 from ..data.sources import Sets, sizes
-from ..evaluation import loss_denominator
+from ..evaluation import loss_denominators
 from ..loss import whole_batch
 from ..loss.distillation import Teacher
-from ..loss.objective import examples_of
 from ..model.local_state import read_local_state
 from ..parallel.gradient_exchange import Exchange, make_exchange
 from ..parallel.ranks import Ranks, Vote
@@ -177,7 +176,8 @@ def train_model(
 
         # A count is the denominator of the loss. Of the ranks that compute on the same examples, only one reports it:
         # the one on which `mesh.reports_totals` is true.
-        rank_count = loss_denominator(session, micro_batches, step)
+        counts = loss_denominators(session, micro_batches, step) if task_defines_count else step.real_examples
+        rank_count = sum(counts)
         reported_count = rank_count if mesh.reports_totals else 0
         # The exact mean of a batch needs its count before the first backward pass. Ranks that train separately
         # (`weights_diverge`) use the mean of their own part.
@@ -190,7 +190,7 @@ def train_model(
 
         if job.train.scheduled:
             follow_schedule(stepper.optimizer, job, tally.step, schedule.steps)
-        pieces = _make_pieces(micro_batches, step, scale)
+        pieces = _make_pieces(micro_batches, step, counts, scale)
         local.batch = pieces
         taken_before = stepper.steps_taken
         losses = take_step(pieces)
@@ -218,12 +218,19 @@ def train_model(
     return _finish_training(job, ranks, stepper, tally)
 
 
-def _make_pieces(micro_batches: list[tuple[Any, Any]], step: RankStep, scale: float) -> list[Piece]:
-    """Pair a step's micro-batches with their loss scale, which is 0 for those that are only padding."""
-    return [
-        Piece(inputs, target, scale if real_examples else 0.0, examples=len(indices), counted=real_examples)
-        for (inputs, target), indices, real_examples in zip(micro_batches, step.pieces, step.real_examples, strict=True)
-    ]
+def _make_pieces(
+    micro_batches: list[tuple[Any, Any]], step: RankStep, counts: Sequence[float], scale: float
+) -> list[Piece]:
+    """Pair a step's micro-batches with their denominator and their loss scale, which is 0 for pure padding."""
+    pieces: list[Piece] = []
+    for (inputs, target), rows, real_examples, count in zip(
+        micro_batches, step.pieces, step.real_examples, counts, strict=True
+    ):
+        if real_examples:
+            pieces.append(Piece(inputs, target, scale, examples=len(rows), counted=real_examples, denominator=count))
+        else:
+            pieces.append(Piece(inputs, target, 0.0, examples=len(rows)))
+    return pieces
 
 
 def _finish_training(job: Job, ranks: Ranks, stepper: Stepper, tally: Tally) -> Trained:
@@ -299,7 +306,6 @@ class RankTrainingStep(TrainingStep):
         self.shaping = shaping
         self.teacher = teacher
         self.private = private
-        self.count = session.objective.count
 
         # Gradients are summed once per step, in its last backward pass.
         self.defers_exchange = session.ranks.world > 1 and peers.uses_ddp and private is None
@@ -364,6 +370,13 @@ class RankTrainingStep(TrainingStep):
             # The pieces have the same scale, except for those of padding, whose scale is 0.
             self.optimizer.backward(loss, max(piece.scale for piece in batch))
 
+        # Other ranks' denominators are not known here, so several ranks count the gathered targets.
+        denominator = sum(piece.denominator or 0 for piece in batch) if self.batch_ranks.world == 1 else None
+
+        def loss(output: Any, target: Any) -> Tensor:
+            with autocast(self.optimizer.precision, self.device):
+                return self.loss(output, target, denominator)
+
         forward_with_exchange = partial(self._output, self.wrapped)
         forward_without_exchange = partial(self._output, self.session_model.module)
         # This computes the loss from the detached outputs of all pieces and ranks, and then passes the gradients of
@@ -373,7 +386,7 @@ class RankTrainingStep(TrainingStep):
             forward_with_exchange,
             forward_without_exchange,
             self.session_model.module.buffers(),
-            self._loss,
+            loss,
             differentiate,
             self._exchange_context,
             self.batch_ranks,
@@ -387,20 +400,16 @@ class RankTrainingStep(TrainingStep):
         with autocast(self.optimizer.precision, self.device):
             return module(inputs)
 
-    def _loss(self, output: Any, target: Any) -> Tensor:
-        with autocast(self.optimizer.precision, self.device):
-            return self.loss(output, target)
-
-    def forward(self, inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
+    def forward(self, inputs: Any, target: Any, denominator: float | None) -> tuple[Tensor, Tensor]:
         """Return the task's loss, and the value to differentiate, which adds distillation and an algorithm's term."""
         with autocast(self.optimizer.precision, self.device):
             # The model may change its inputs in place, and the teacher and the term need the original ones.
             output = self.wrapped(clone_tensors(inputs) if self.teacher or self.term else inputs)
-            loss = self.loss(output, target)
+            loss = self.loss(output, target, denominator)
 
             minimized = loss
             if self.teacher:
                 minimized = loss + self.teacher.loss(inputs, output)
             if self.term is not None:  # the term is a mean, and the loss a sum
-                minimized = minimized + self.term(inputs, target, output) * self.count(target, examples_of(target))
+                minimized = minimized + self.term(inputs, target, output) * (denominator or 0)
             return loss, minimized

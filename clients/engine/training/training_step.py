@@ -19,6 +19,9 @@ from murmur.protocol.errors import OperatorError
 
 from ..devices import move
 
+# Returns the sum over a micro-batch, not a mean, from output, target and the denominator if that is known.
+Loss = Callable[[Any, Any, float | None], Tensor]
+
 # How torch warns of a reentrant checkpoint without gradients.
 _NO_GRADIENT_WARNING = "None of the inputs have requires_grad=True"
 # Each model is checked only once, because a check makes Python repeat the warnings that it has already shown.
@@ -34,6 +37,8 @@ class Piece(NamedTuple):
         scale: The factor for its loss, a sum, before the backward pass: 1 / the denominator of the whole batch's loss.
         examples: The size of the micro-batch, which matters if it is padded.
         counted: How many of its first examples count. The rest are padding.
+        denominator: The loss's denominator for this micro-batch, counted before the targets went to the device. If it
+            is None, a criterion that needs it counts again, and waits for the device.
     """
 
     inputs: Any
@@ -41,6 +46,7 @@ class Piece(NamedTuple):
     scale: float
     examples: int = 0
     counted: int = 0
+    denominator: float | None = None
 
 
 class Optimizer(Protocol):
@@ -61,11 +67,10 @@ class TrainingStep:
     def __init__(
         self,
         model: nn.Module,
-        loss: Callable[[Any, Any], Tensor],
+        loss: Loss,
         optimizer: Optimizer,
         device: torch.device,
     ) -> None:
-        """Set up the step. `loss(output, target)` must return a sum over a micro-batch, not a mean."""
         self.model = model
         self.loss = loss
         self.optimizer = optimizer
@@ -89,13 +94,13 @@ class TrainingStep:
         if self.device.type != "cpu":
             inputs = move(inputs, self.device)
             target = move(target, self.device)
-        loss, minimized = self.forward(inputs, target)
+        loss, minimized = self.forward(inputs, target, piece.denominator)
         self.optimizer.backward(minimized, piece.scale)
         return loss.detach()
 
-    def forward(self, inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
+    def forward(self, inputs: Any, target: Any, denominator: float | None) -> tuple[Tensor, Tensor]:
         """Return the loss to report and the value to differentiate, to which subclasses may add terms."""
-        loss = self.loss(self.model(inputs), target)
+        loss = self.loss(self.model(inputs), target, denominator)
         return loss, loss
 
 

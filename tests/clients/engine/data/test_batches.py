@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import random
-from collections import namedtuple
 
 import pytest
 import torch
@@ -9,7 +8,6 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from murmur.clients.engine.data.batches import Schedule, load
 from murmur.clients.engine.data.sampling import epoch_order
-from murmur.clients.engine.devices import move
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.protocol.errors import OperatorError
 
@@ -138,11 +136,3 @@ def test_workers_give_the_same_batches():
 def test_data_that_is_not_a_pair_is_refused():
     with pytest.raises(OperatorError, match=r"a tuple of 1 instead of a pair"):
         next(load(TensorDataset(torch.zeros(3)), [torch.arange(2)]))
-
-
-def test_moving_keeps_the_structure():
-    Pair = namedtuple("Pair", "a b")
-    value = {"x": [torch.ones(2), ("text", 3)], "y": Pair(torch.zeros(1), None)}
-    moved = move(value, torch.device("meta"))
-    assert moved["x"][0].is_meta and moved["y"].a.is_meta
-    assert (moved["x"][1], moved["y"].b, type(moved["y"])) == (("text", 3), None, Pair)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from murmur.clients.engine.parallel import ranks as module
-from murmur.clients.engine.parallel.ranks import Ranks, Vote
+from murmur.clients.engine.parallel.ranks import Ranks, Vote, out_of_memory
 from murmur.protocol.errors import OperatorError
 
 
@@ -50,8 +50,24 @@ def test_rank_0_decides_and_the_others_follow_at_the_same_steps(monkeypatch):
     assert (stopped, follow) == (decided[0], [])
 
 
-def test_two_ranks_do_not_share_a_gpu(monkeypatch, tmp_path):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    with pytest.raises(OperatorError, match="2 processes on 1 GPUs"):
-        Ranks.join(0, 2, tmp_path / "rendezvous")
+@pytest.mark.gpu
+def test_two_ranks_do_not_share_a_gpu(tmp_path):
+    gpus = torch.cuda.device_count()
+    with pytest.raises(OperatorError, match=f"{gpus + 1} processes on {gpus} GPUs"):
+        Ranks.join(0, gpus + 1, tmp_path / "rendezvous")
+
+
+@pytest.mark.parametrize(
+    ("message", "is_full"),
+    [
+        ("CUDA error: out of memory", True),
+        ("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`", True),
+        ("cuDNN error: CUDNN_STATUS_ALLOC_FAILED", True),
+        ("NCCL error: unhandled cuda error ... Cuda failure 2 'out of memory'", True),
+        ("[enforce fail at alloc_cpu.cpp:117] DefaultCPUAllocator: can't allocate memory", True),
+        ("CUDA error: an illegal memory access was encountered", False),
+    ],
+)
+def test_every_library_s_words_for_a_full_memory_are_known(message: str, is_full: bool):
+    assert out_of_memory(RuntimeError(message)) is is_full
+    assert out_of_memory(torch.AcceleratorError(message)) is is_full

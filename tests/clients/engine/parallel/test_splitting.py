@@ -14,7 +14,7 @@ from murmur.clients.engine.model.meta_model import build_without_weights
 from murmur.clients.engine.parallel.mesh import Mesh
 from murmur.clients.engine.parallel.placement import piece
 from murmur.clients.engine.parallel.ranks import Ranks
-from murmur.clients.engine.parallel.splitting import balanced_cuts, blocks, rows, stages, tensor_plan
+from murmur.clients.engine.parallel.splitting import balanced_cuts, blocks, stages, tensor_plan
 from murmur.clients.engine.state import build_model, layout_of
 from murmur.clients.task import load_task
 from murmur.protocol.recipe_training import Parallel
@@ -145,12 +145,6 @@ def test_blocks_are_the_layers_of_the_longest_list():
     model = build_model(load_task(f"{TASKS}:Deep", {}))
     found = blocks(made(lambda: model), model)
     assert found == [model[0], model[1], model[2], model[4], model[5]]  # all layers with weights
-
-
-def test_rows_are_taken_in_every_tensor():
-    batch = {"a": torch.arange(6).view(3, 2), "b": (torch.arange(3), "words")}
-    cut = rows(batch, 1, 3)
-    assert cut["a"].tolist() == [[2, 3], [4, 5]] and cut["b"][0].tolist() == [1, 2] and cut["b"][1] == "words"
 
 
 def test_a_mesh_counts_each_rank_once_and_its_seats_are_the_data():

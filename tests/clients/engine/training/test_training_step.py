@@ -18,12 +18,16 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_training import Train
 
 
+def squared_error(output: torch.Tensor, target: torch.Tensor, denominator: float | None) -> torch.Tensor:
+    return (output - target).square().sum()
+
+
 def test_a_batch_in_two_pieces_is_one_step_of_its_mean() -> None:
     model = nn.Linear(2, 1, bias=False)
     nn.init.ones_(model.weight)
     inputs, target = torch.tensor([[1.0, 0.0], [0.0, 1.0], [1.0, 1.0]]), torch.zeros(3, 1)
     stepper = Stepper([*model.parameters()], Train(lr=0.5, precision="fp32"), FedAvg({}), torch.device("cpu"))
-    step = TrainingStep(model, nn.MSELoss(reduction="sum"), stepper, torch.device("cpu"))
+    step = TrainingStep(model, squared_error, stepper, torch.device("cpu"))
     losses = step([Piece(inputs[:2], target[:2], 1 / 3), Piece(inputs[2:], target[2:], 1 / 3)])
     assert [float(loss) for loss in losses] == [2.0, 4.0]
     # The gradient of each weight is 2 / 3 * (1 + 2): from its own example, and from the shared one.
@@ -45,7 +49,7 @@ class Adapted(nn.ModuleDict):
 def adapter_moves(model: Adapted) -> bool:
     before, cpu = model.adapter.bias.clone(), torch.device("cpu")
     stepper = Stepper([p for p in model.parameters() if p.requires_grad], Train(precision="fp32"), FedAvg({}), cpu)
-    TrainingStep(model, nn.MSELoss(reduction="sum"), stepper, cpu)([Piece(torch.ones(1, 2), torch.ones(1, 2), 1)])
+    TrainingStep(model, squared_error, stepper, cpu)([Piece(torch.ones(1, 2), torch.ones(1, 2), 1)])
     return not model.adapter.bias.equal(before)
 
 

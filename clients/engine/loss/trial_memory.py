@@ -1,0 +1,58 @@
+"""Keeps the trial passes before a training within the GPU memory that a training step needs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+from ..devices import CPU
+from ..parallel.ranks import out_of_memory
+
+log = logging.getLogger(__name__)
+
+OFFLOADED_BYTES = 2 << 30  # of main memory for one rank's activations; all ranks of a machine need it at once
+
+
+@contextmanager
+def activations_on_cpu(module: nn.Module) -> Generator[None]:
+    """Keep what backward passes need in main memory, up to OFFLOADED_BYTES. The module's weights are not copied."""
+    weights = {parameter.untyped_storage().data_ptr() for parameter in module.parameters() if parameter.is_cuda}
+    if not weights:
+        yield
+        return
+
+    offloaded_bytes = 0
+
+    def offload(tensor: Tensor) -> tuple[Tensor, torch.device]:
+        nonlocal offloaded_bytes
+        is_plain = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
+        is_activation = is_plain and tensor.untyped_storage().data_ptr() not in weights
+        if not is_activation or offloaded_bytes + tensor.nbytes > OFFLOADED_BYTES:
+            return tensor.detach(), tensor.device
+        offloaded_bytes += tensor.nbytes
+        return tensor.to(CPU), tensor.device
+
+    def fetch(saved: tuple[Tensor, torch.device]) -> Tensor:
+        tensor, device = saved
+        return tensor.to(device)
+
+    with torch.autograd.graph.saved_tensors_hooks(offload, fetch):
+        yield
+
+
+@contextmanager
+def skipped_without_memory(check: str) -> Generator[None]:
+    """End the block with a warning if it runs out of memory, which says nothing about the training itself.
+
+    The block must not communicate with other ranks, which would wait for this one.
+    """
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not out_of_memory(error):
+            raise
+        log.warning("a check before training was skipped", extra={"check": check, "why": "it needs too much memory"})
