@@ -62,6 +62,7 @@ nav:
       - Language models: docs/language.md
       - Custom loops: docs/custom-loops.md
       - Training: docs/training.md
+      - GPUs: docs/gpu.md
       - Parallel training: docs/parallel.md
       - Models: docs/models.md
       - Evaluation: docs/evaluation.md

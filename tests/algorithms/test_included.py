@@ -83,6 +83,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("algorithm", [one for one, _ in BUILT_IN], ids=lambda value: type(value).__name__)
+@pytest.mark.also_on_gpu
 def test_a_fast_version_gives_the_model_of_its_file(run: Run, algorithm: Algorithm, settings: str) -> None:
     changes = SETTINGS[settings] | {"rounds": 2}
     if isinstance(algorithm, Scaffold) and settings in ("client momentum", "decay and clipping"):
@@ -166,6 +167,7 @@ def test_feddyn_gives_the_same_model_with_every_backend_and_nearly_so_under_mask
 
 
 @pytest.mark.parametrize("algorithm", [Ditto(), FedRep(head="2.*")], ids=lambda a: type(a).__name__)
+@pytest.mark.also_on_gpu
 def test_personal_models_fit_clients_with_few_classes_better(run: Run, algorithm: Algorithm) -> None:
     everyone = {"rounds": 4, "cohort": 10}
     assert run(algorithm, **everyone).final["accuracy"] > run(**everyone).final["accuracy"] + 0.1
@@ -177,6 +179,7 @@ def test_fedrep_sends_no_head(run: Run) -> None:
         assert torch.equal(tensor, before.state_dict()[name]) == name.startswith("2.")
 
 
+@pytest.mark.also_on_gpu
 def test_power_of_choice_trains_the_clients_with_the_highest_loss(run: Run) -> None:
     history = run(PowerOfChoice(candidates=6, chosen=2), rounds=4)
     assert [len(r.cohort) for r in history.rounds] == [6, 2, 6, 2]
@@ -192,6 +195,7 @@ def test_a_decaying_rate_reaches_every_backend(run: Run, backend: str) -> None:
     assert difference(alone, run(train=constant)) > 1e-3
 
 
+@pytest.mark.also_on_gpu
 def test_the_server_takes_the_updates_that_do_best_on_its_own_data(run: Run, tmp_path: Path) -> None:
     x = torch.randn(50, 12, generator=torch.Generator().manual_seed(0))
     data = tmp_path / "validation.safetensors"

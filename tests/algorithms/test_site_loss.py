@@ -13,6 +13,8 @@ from murmur import Algorithm, simulate
 
 from ..simulation.zoo import CE, Case, sites
 
+pytestmark = pytest.mark.also_on_gpu
+
 
 def run(work: Callable[[Any], None], case: Case | None = None, **train: Any) -> Any:
     class Own(Algorithm):

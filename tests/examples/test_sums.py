@@ -63,6 +63,7 @@ def test_linear_regression_is_that_of_all_rows(module: Load) -> None:
     assert found["weights"].numpy() == pytest.approx(best, abs=1e-8)
 
 
+@pytest.mark.also_on_gpu
 def test_logistic_regression_ends_where_the_gradient_over_all_rows_is_zero(module: Load) -> None:
     x = drawn.normal(size=(1500, 3))
     y = (drawn.uniform(size=1500) < 1 / (1 + np.exp(-x @ [1, -2, 0.5]))).astype(float)

@@ -59,6 +59,11 @@ def test_a_module_works_from_any_device_and_stays_there(make_criterion, home):
     assert [buffer.device for buffer in criterion.buffers()] == [torch.device(home)]
 
 
+def test_a_module_may_be_the_summed_loss():
+    task = Task(loss=nn.CrossEntropyLoss(WEIGHTS, reduction="sum"), count=lambda target: WEIGHTS[target].sum())
+    assert_alike(train(task), train(Task(nn.CrossEntropyLoss(WEIGHTS)), "cpu"))
+
+
 def test_a_tensor_on_the_wrong_device_is_explained_and_the_remedies_work():
     with pytest.raises(RuntimeError, match="same device") as raised:
         train(Task(penalized(WEIGHTS)))

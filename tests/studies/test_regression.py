@@ -155,6 +155,7 @@ def test_a_site_in_another_unit_is_refused_before_anything_is_summed(maps: list[
     assert done.code == 1 and "is outside 0.5 to 4" in done.err
 
 
+@pytest.mark.also_on_gpu
 def test_no_value_of_a_single_site_is_kept(maps: list[str]):
     """One site alone has a marker value; neither it nor its scaled form may be in a version, the database or a log."""
     from murmur.simulation import simulate

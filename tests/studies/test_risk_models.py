@@ -92,6 +92,7 @@ def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monk
         )
 
 
+@pytest.mark.also_on_gpu
 def test_curves_recover_from_long_steps_and_ignore_a_rare_category(tmp_path: Path):
     version = fitted(tmp_path, "curves", rate=40.0)
     result = read_result(version).to_dict()

@@ -13,6 +13,8 @@ from murmur.studies.scans import Scans
 
 from .describing import describe
 
+pytestmark = pytest.mark.also_on_gpu
+
 
 def test_the_version_has_only_the_quartiles_of_all_people():
     values = torch.randn(3, 21, 8, generator=torch.Generator().manual_seed(0)).exp()

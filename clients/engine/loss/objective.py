@@ -44,7 +44,7 @@ class Objective:
         self.needs_whole_batch = self.criterion is not None and self.known_loss is None and not self.undecided
         self.advice = ""
         self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
-        self._criterion_by_device: dict[torch.device, ModuleOnDevice] = {}
+        self._module_by_device: dict[torch.device, ModuleOnDevice] = {}  # if the criterion or loss is a module
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
@@ -69,10 +69,11 @@ class Objective:
         Raises:
             OperatorError: The task returns anything but a scalar tensor.
         """
-        calls_criterion = self.criterion is not None and self.known_loss is None
-        total = partial(self._mean_times_count, count=denominator) if calls_criterion else self.total
         try:
-            loss: Any = total(output, target)
+            if self.criterion is not None and self.known_loss is None:
+                loss: Any = self._mean_times_count(output, target, denominator)
+            else:
+                loss = self._call_on_device(self.total, output, target)
         except (AttributeError, TypeError) as error:
             if isinstance(output, list) and not torch.is_grad_enabled():
                 error.add_note(
@@ -95,20 +96,23 @@ class Objective:
         return loss
 
     def mean(self, output: Any, target: Any) -> Any:
-        """Call the task's criterion. A module gets its buffers, such as class weights, on the device of the output."""
-        criterion = self.criterion
-        assert criterion is not None
-        tensors = tensors_of((output, target))
-        if isinstance(criterion, nn.Module) and tensors:
-            device = tensors[0].device
-            if device not in self._criterion_by_device:
-                self._criterion_by_device[device] = ModuleOnDevice(criterion, device)
-            criterion = self._criterion_by_device[device]
-        return criterion(output, target)
+        """Call the task's criterion."""
+        return self._call_on_device(self.criterion, output, target)
 
     def changed_copies(self) -> list[str]:
-        """Return the names of the criterion's buffers whose copies on another device `mean` has changed."""
-        return [name for criterion in self._criterion_by_device.values() for name in criterion.changed()]
+        """Return the names of the criterion's buffers whose copies on another device have changed."""
+        return [name for module in self._module_by_device.values() for name in module.changed()]
+
+    def _call_on_device(self, function: Any, output: Any, target: Any) -> Any:
+        """Call the criterion or the loss. A module gets its buffers, such as class weights, on the output's device."""
+        tensors = tensors_of((output, target)) if isinstance(function, nn.Module) else []
+        if not tensors:
+            return function(output, target)
+
+        device = tensors[0].device
+        if device not in self._module_by_device:
+            self._module_by_device[device] = ModuleOnDevice(function, device)
+        return self._module_by_device[device](output, target)
 
     def _mean_times_count(self, output: Any, target: Any, count: float | None = None) -> Tensor:
         """Return the sum over the batch for a criterion that only gives the mean."""

@@ -27,14 +27,19 @@ def activations_on_cpu(module: nn.Module) -> Generator[None]:
 
     offloaded_bytes = 0
 
+    def is_activation(tensor: Tensor) -> bool:
+        if type(tensor) is not Tensor or tensor.layout != torch.strided or tensor.is_nested:
+            return False
+        # A part of a larger tensor would come back with other strides, which some kernels refuse.
+        storage = tensor.untyped_storage()
+        return storage.nbytes() == tensor.nbytes and storage.data_ptr() not in weights
+
     def offload(tensor: Tensor) -> tuple[Tensor, torch.device]:
         nonlocal offloaded_bytes
-        is_plain = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
-        is_activation = is_plain and tensor.untyped_storage().data_ptr() not in weights
-        if not is_activation or offloaded_bytes + tensor.nbytes > OFFLOADED_BYTES:
+        if not is_activation(tensor) or offloaded_bytes + tensor.nbytes > OFFLOADED_BYTES:
             return tensor.detach(), tensor.device
         offloaded_bytes += tensor.nbytes
-        return tensor.to(CPU), tensor.device
+        return tensor.detach().to(CPU), tensor.device
 
     def fetch(saved: tuple[Tensor, torch.device]) -> Tensor:
         tensor, device = saved

@@ -1,4 +1,4 @@
-"""Checkpoints of a training. A killed job resumes from them and gives a bit-identical result.
+"""Checkpoints of a training. A killed job resumes from them and gives the same result, bit-identical on a CPU.
 
 Each rank writes one file per checkpoint:
 

@@ -37,7 +37,7 @@ class OwnLoader(Workers):
         optimizer = torch.optim.SGD(context.model.parameters(), lr=context.lr)
         for step, (x, y) in enumerate(DataLoader(context.data, batch_size=4, num_workers=2), 1):
             optimizer.zero_grad()
-            loss = ((context.model(x) - y) ** 2).mean()
+            loss = ((context.model(x.to(context.device)) - y.to(context.device)) ** 2).mean()
             loss.backward()
             optimizer.step()
             context.report(step, loss.item(), len(x))

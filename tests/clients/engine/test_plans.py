@@ -143,24 +143,22 @@ def test_lower_precision_is_as_near(precision, limit, plan, compare):
     assert compare("Deep", plan, 2, **(HARD | {"precision": precision})) <= limit
 
 
-GPUS = [
-    (1, {"activation_checkpoint": True}),
-    (2, {"shard": 2}),
+ON_GPUS = [
+    (2, {"data": 2}),
+    (2, {"shard": 2, "activation_checkpoint": True}),
     (2, {"shard": 2, "offload": True}),
     (2, {"tensor": 2}),
     *((2, {"pipeline": 2, "schedule": line}) for line in LINES),
-    (4, {"data": 2, "shard": 2}),
-    (4, {"data": 2, "pipeline": 2}),
-    (4, {"shard": 2, "tensor": 2}),
+    pytest.param(4, {"data": 2, "shard": 2}, marks=SLOW),
+    pytest.param(4, {"data": 2, "pipeline": 2}, marks=SLOW),
+    pytest.param(4, {"shard": 2, "tensor": 2}, marks=SLOW),
 ]
 
 
 @pytest.mark.gpu
 @pytest.mark.parametrize(("precision", "limit"), [("fp32", 1e-5), ("bf16", 1e-2)])
-@pytest.mark.parametrize(("gpus", "plan"), GPUS, ids=str)
+@pytest.mark.parametrize(("gpus", "plan"), ON_GPUS, ids=str)
 def test_several_gpus_equal_one(gpus, plan, precision, limit, compare):
-    if torch.cuda.device_count() < gpus:
-        pytest.skip(f"{gpus} GPUs needed, {torch.cuda.device_count()} found")
     assert compare("Deep", plan, gpus, **(HARD | {"precision": precision})) <= limit
 
 

@@ -19,6 +19,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe_training import Train
 
+pytestmark = pytest.mark.also_on_gpu
+
 LOGITS = torch.randn(10, 3, 2, 2, generator=torch.Generator().manual_seed(0))
 ROWS, CLASSES = LOGITS[:, :, 0, 0], torch.arange(10) % 3
 ONE, LABELS, MASKS = ROWS[:, 0], CLASSES.clamp(max=1).float(), LOGITS.flip(0).argmax(1)

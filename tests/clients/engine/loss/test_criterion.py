@@ -66,6 +66,7 @@ def apart(job: Job, expected: dict[str, torch.Tensor]) -> float:
 
 @pytest.mark.parametrize("micro_batch", [0, 5])
 @pytest.mark.parametrize("name", ADD_UP + WHOLE)
+@pytest.mark.also_on_gpu
 def test_one_process_trains_as_the_script(name, micro_batch, job):
     told, session = job(name, micro_batch=micro_batch), Session()
     run_job(load_task(f"{FILE}:{name}", {}), told, session=session)
@@ -133,6 +134,7 @@ class AsLoss:
 
 
 @pytest.mark.parametrize("name", ["Table", "Plain", "Binary", "Scans", "Cox", "Contrast", "Overlap", "Both"])
+@pytest.mark.also_on_gpu
 def test_a_mean_called_loss_is_refused_with_advice(name, job):
     with pytest.raises(OperatorError, match=r"looks like a mean.*Call it `criterion`"):
         run_job(AsLoss(name), job(name))
@@ -160,6 +162,7 @@ def test_a_sum_over_pixels_without_count_trains_with_advice(job, caplog):
     assert "add count(target)" in caplog.text
 
 
+@pytest.mark.also_on_gpu
 def test_a_count_may_be_any_number(job):
     """Compared with the same task written with `loss` and `count`: weights that sum to less than one."""
     weight = torch.tensor([0.02, 0.3])

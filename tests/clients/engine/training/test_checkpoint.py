@@ -36,6 +36,7 @@ MOMENTUM = {"optimizer_options": {"momentum": 0.9, "weight_decay": 0.01, "nester
     ],
     ids=str,
 )
+@pytest.mark.also_on_gpu
 def test_a_resumed_job_is_bit_identical(settings, after, task, make_job, tmp_path, waits):
     job = make_job("Noisy", **LONG, **settings)
     undisturbed = run_job(task("Noisy"), job)
@@ -198,6 +199,7 @@ def test_a_pace_is_kept(task, make_job, tmp_path, monkeypatch, waits):
     assert 0 < len(files(job.checkpoint)) <= 2
 
 
+@pytest.mark.also_on_gpu
 def test_the_scale_of_fp16_is_kept_and_a_step_that_overflowed_is_not_counted(
     task, make_job, tmp_path, waits, monkeypatch
 ):

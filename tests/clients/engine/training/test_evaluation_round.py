@@ -22,6 +22,8 @@ from murmur.protocol.recipe_training import Train
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.studies.evaluation import Evaluation
 
+pytestmark = pytest.mark.also_on_gpu
+
 
 class Line:
     """With inputs and targets of 0, the error is the bias."""
