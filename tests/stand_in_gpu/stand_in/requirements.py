@@ -1,0 +1,36 @@
+"""What the stand-in needs of a machine. Nothing here imports torch."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from pathlib import Path
+
+TORCH_RELEASE = "2.13"  # the C++ code uses torch's internal interfaces, which change between releases
+GPU_LIBRARIES = ("libtorch_cuda.so", "libtorch_hip.so", "torch_cuda.dll")
+INSTALL_TORCH = f"pip install --force-reinstall 'torch=={TORCH_RELEASE}.*' -i https://download.pytorch.org/whl/cpu"
+
+
+def torch_has_gpu_support() -> bool:
+    """Return whether the installed torch is built for real GPUs, and so has the device type "cuda" already."""
+    spec = importlib.util.find_spec("torch")
+    if spec is None or spec.origin is None:
+        return False
+    libraries = Path(spec.origin).with_name("lib")
+    return any((libraries / name).exists() for name in GPU_LIBRARIES)
+
+
+def find_obstacle() -> str | None:
+    """Return why the stand-in can't work here, with the remedy, or None if it can."""
+    import shutil  # these two would slow down the start of every process
+    from importlib.metadata import version
+
+    if sys.platform != "linux":
+        return "it needs Linux. Run the tests in a Linux container"
+    if torch_has_gpu_support():
+        return f"it needs PyTorch's CPU build. Repair the GPU's driver, or run: {INSTALL_TORCH}"
+    if not version("torch").startswith(f"{TORCH_RELEASE}."):
+        return f"it is written for PyTorch {TORCH_RELEASE}, and {version('torch')} is installed. Run: {INSTALL_TORCH}"
+    if shutil.which("g++") is None:
+        return "it needs a C++ compiler. Install g++"
+    return None
