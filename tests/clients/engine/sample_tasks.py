@@ -168,6 +168,9 @@ class OddNet(nn.Module):
                 self.seen += inputs.mean()
             case "mixed":
                 inputs = inputs - inputs.mean(0)
+            case "remembers":
+                earlier, self.earlier = getattr(self, "earlier", 0.0), inputs.mean()
+                inputs = inputs + earlier
             case "rows":
                 halves = self.inner(torch.cat([inputs, -inputs]))
                 return self.outer(halves[: len(inputs)] + halves[len(inputs) :])

@@ -258,6 +258,30 @@ def test_a_model_for_which_no_bound_holds_is_refused_by_its_layers_name(name, op
         alone(name, options, **ALL, dp=local())
 
 
+def test_a_model_that_mixes_examples_trains_only_while_each_is_alone_in_its_pass(task, make_job):
+    mixing, session = task("Odd", fault="mixed"), Session()
+    run_job(mixing, make_job("Odd", batch_size=4, micro_batch=1, steps=1, dp=local()), session=session)
+    with pytest.raises(OperatorError, match="changes with the others of its batch"):
+        run_job(mixing, make_job("Odd", batch_size=4, micro_batch=2, steps=1, dp=local()), session=session)
+
+
+def test_a_model_that_remembers_earlier_passes_is_refused_also_with_one_example_in_each(alone):
+    with pytest.raises(OperatorError, match="changes with the others of its batch"):
+        alone("Odd", {"fault": "remembers"}, micro_batch=1, **ALL, dp=local())
+
+
+def test_two_examples_are_enough_to_refuse_a_model_that_mixes_them(alone):
+    with pytest.raises(OperatorError, match="changes with the others of its batch"):
+        alone("Odd", {"fault": "mixed", "n": 2}, **ALL, dp=local())
+
+
+def test_a_check_that_cannot_compare_gradients_says_so_in_each_job(task, make_job, caplog):
+    infinite, session = task(fault="one example is infinite"), Session()
+    for _ in range(2):
+        run_job(infinite, make_job(batch_size=4, steps=1, dp=local()), session=session)
+    assert caplog.text.count("it was not checked that examples do not influence each other") == 2
+
+
 def test_fp16_is_refused_and_so_is_a_missing_opacus(alone, monkeypatch):
     with pytest.raises(OperatorError, match="fp32 or bf16"):
         alone(precision="fp16", **ALL, dp=local())
