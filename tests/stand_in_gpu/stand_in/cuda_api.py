@@ -1,4 +1,7 @@
-"""The functions that `torch.cuda` calls in a CUDA build. Many exist in any build, as part of `torch.accelerator`."""
+"""The functions that `torch.cuda` calls in a CUDA build. Many exist in any build, as part of `torch.accelerator`.
+
+Some are wrapped only to get an object of their own: torch.compile fails if it finds one function under two names.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def _install_devices(settings: Settings) -> None:
     torch._C._cuda_getDevice = torch._C._accelerator_getDeviceIndex
     torch._C._cuda_setDevice = torch._C._accelerator_setDeviceIndex
     torch.cuda._exchange_device = exchange_device
-    torch.cuda._maybe_exchange_device = exchange_device
+    torch.cuda._maybe_exchange_device = lambda index: exchange_device(index)
 
 
 def _install_memory(state: State, total_bytes: int) -> None:
@@ -81,14 +84,17 @@ def _install_memory(state: State, total_bytes: int) -> None:
 
 
 def _install_streams(state: State) -> None:
+    def only_stream(device: torch.device | int | None = None) -> torch.Stream:
+        return torch.accelerator.current_stream(device)
+
     def set_sync_debug_mode(mode: int) -> None:
         state.sync_debug_mode = mode
 
     torch.cuda.Stream = torch.Stream
     torch.cuda.Event = torch.Event
     torch.cuda.stream = lambda stream: nullcontext()
-    torch.cuda.current_stream = torch.accelerator.current_stream
-    torch.cuda.default_stream = torch.accelerator.current_stream
+    torch.cuda.current_stream = only_stream
+    torch.cuda.default_stream = only_stream
     torch.cuda.is_current_stream_capturing = lambda: False
     torch._C._cuda_getCurrentRawStream = lambda device: 0
     torch._C._cuda_synchronize = torch.accelerator.synchronize
