@@ -24,7 +24,7 @@ def enroll_here(
     directory: Path,
     *,
     tasks: dict[str, TaskEntry],
-    processes: int,
+    processes: int | None,
     new_key: bool = False,
     proxy: str = "",
 ) -> dict[str, str]:
@@ -35,14 +35,16 @@ def enroll_here(
         name: The client's name, as in the invitation.
         directory: The client's folder.
         tasks: The tasks to install, by name.
-        processes: The number of training processes.
+        processes: The number of training processes; None for one per GPU.
         new_key: Only replace the key of an enrolled client, and leave client.toml unchanged.
         proxy: The URL of an HTTP proxy, if any.
 
     Returns:
         The client's name, its state and its key's fingerprint, under the keys client, state and fingerprint.
     """
-    enrolled = enrol(join, directory, name=name, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
+    enrolled = enrol(
+        join, directory, name=name, tasks=tasks, processes=processes or "auto", new_key=new_key, proxy=proxy
+    )
     return enrolled.model_dump(mode="json")
 
 

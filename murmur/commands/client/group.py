@@ -31,7 +31,9 @@ def enroll(
     option: Annotated[
         list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
     ] = None,
-    processes: Annotated[int, typer.Option(min=1, help="training processes of this client")] = 1,
+    processes: Annotated[
+        int | None, typer.Option(min=1, help="training processes of this client \\[default: one per GPU, or 1]")
+    ] = None,
     new_key: Annotated[
         bool, typer.Option("--new-key", help="only replace the revoked key of the client in this folder")
     ] = False,
