@@ -1,5 +1,6 @@
-"""Which process begins a study's analysis, and that the result does not depend on it."""
+"""The coordinator's worker processes: which one begins a study's analysis, and that none takes a GPU."""
 
+import os
 import time
 from contextlib import closing
 from unittest.mock import Mock
@@ -36,3 +37,14 @@ def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
         assert worker.begin(recipe_of(name="custom"), *given) == "apart"
         worker._submit(time.sleep, 60)
         assert worker.begin(recipe, *given) == "apart"
+
+
+@pytest.mark.integration
+def test_worker_processes_see_no_gpus(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    blobs = open_blobs(str(tmp_path / "blobs"), tmp_path / "cache")
+
+    with closing(aggregation_worker.AggregationWorker(blobs)) as worker:
+        assert worker.call(os.getenv, "CUDA_VISIBLE_DEVICES") == ""
+        worker._submit(time.sleep, 60)  # a new process does the next call
+        assert worker.call(os.getenv, "CUDA_VISIBLE_DEVICES") == ""
