@@ -27,10 +27,10 @@ settings: {}
 #  TABLE: /site/patients.xlsx
 settingsSecret: ""  # a secret with more variables, by their full names, such as MURMUR_CLIENT_PROXY
 
-gpus: 0  # the image needs PyTorch for CUDA
+gpus: 0  # build the image with PyTorch for CUDA, such as --build-arg TORCH=cu130
 sharedMemory: 2Gi
 
-# For the client's key, its record and checkpoints.
+# For the client's key, its record, checkpoints and compiled GPU kernels.
 storage:
   size: 20Gi
   className: ""

@@ -36,6 +36,7 @@ WorkingDirectory={folder}
 ExecStart={command} client join --dir {argument}
 User={user}
 UMask=0077
+Environment={triton_cache}
 ReadWritePaths={directory}{data}
 Restart=always
 RestartSec=5
@@ -205,6 +206,7 @@ def systemd_unit(directory: Path, user: str, data: tuple[Path, ...]) -> str:
         directory=_quote(str(directory)),
         folder=str(directory).replace("%", "%%"),  # used literally, without quotes
         user=user,
+        triton_cache=_quote(f"TRITON_CACHE_DIR={directory}/.cache/triton"),  # its default is in the home folder
         data=read_only_lines,
         home="read-only" if needs_home else "yes",
     )

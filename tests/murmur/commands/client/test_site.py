@@ -80,6 +80,7 @@ def test_the_service_runs_the_agent_of_its_folder_and_systemd_takes_it(client: P
     lines = done.out.splitlines()
     assert f"ReadWritePaths={client}" in lines and "ReadOnlyPaths=-/srv/patients" in lines and "User=root" in lines
     assert next(x for x in lines if x.startswith("ExecStart=")).endswith(f"client join --dir {client}")
+    assert f"Environment=TRITON_CACHE_DIR={client}/.cache/triton" in lines  # the only folder that it can write to
     if shutil.which("systemd-analyze"):
         unit = client / "murmur-agent.service"
         unit.write_text(done.out)
