@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import platform
 import shutil
-import warnings
 from collections.abc import Iterator
-from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
 from murmur import __version__
 from murmur.clients.checks.check_result import CheckResult, green, red, yellow
+from murmur.clients.checks.gpu_check import check_gpus, check_triton
+from murmur.clients.gpus import find_cuda
 
 EXTRAS = {  # by the package that shows whether an extra is installed: the extra's name and its purpose
     "opacus": ("dp", "local differential privacy"),
@@ -52,75 +52,22 @@ def check_machine() -> Iterator[CheckResult]:
     yield check_disk(Path.cwd())
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Cuda:
-    """The GPUs as torch and the system see them.
-
-    Attributes:
-        driver: The version of NVIDIA's driver; None if it is not loaded.
-        built_for: The CUDA version of the torch build; None for a CPU build.
-        names: The names of the GPUs that torch can use.
-        warned: The warnings that torch gave while it looked for them.
-    """
-
-    driver: str | None
-    built_for: str | None
-    names: tuple[str, ...]
-    warned: str
-
-
 def _check_torch() -> Iterator[CheckResult]:
-    """Yield the check of torch's installation and, if it is installed, that of the GPUs."""
+    """Yield the check of torch's installation and, if it is installed, those of the GPUs and of Triton."""
     try:
         torch_version = version("torch")
     except PackageNotFoundError:
         yield red("torch", "not installed: this machine can run a coordinator, but not train", "pip install torch")
         return
 
-    # torch reports a driver that is too old only in a warning.
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        import torch
-
-        gpu_names = tuple(torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count()))
-        available = torch.cuda.is_available()
+    cuda = find_cuda()
+    import torch
 
     threads = f"{torch.get_num_threads()} threads on {os.cpu_count()} processors"
     yield green("torch", f"{torch_version}, {threads}")
-
-    cuda = Cuda(
-        driver=_read_driver_version(),
-        built_for=torch.version.cuda,
-        names=gpu_names if available else (),
-        warned=" ".join(str(warning.message) for warning in caught),
-    )
     yield check_gpus(cuda)
-
-
-def check_gpus(cuda: Cuda) -> CheckResult:
-    """Check whether torch can use the machine's GPUs, and give advice if not. A machine without a driver passes."""
     if cuda.names:
-        return green("GPU", f"{len(cuda.names)} x {cuda.names[0]}, driver {cuda.driver or '?'}, CUDA {cuda.built_for}")
-    if cuda.driver is None:
-        return green("GPU", "none: training runs on the CPU")
-
-    if cuda.built_for is None:
-        message = f"the driver {cuda.driver} is installed, but this PyTorch is the CPU build"
-        return red("GPU", message, "install PyTorch for the driver's CUDA version from https://pytorch.org/get-started")
-    if "too old" in cuda.warned:
-        message = f"the driver {cuda.driver} is too old for this PyTorch, which needs CUDA {cuda.built_for}"
-        return red("GPU", message, "update the driver, or install PyTorch for an older CUDA version")
-    message = f"PyTorch for CUDA {cuda.built_for} finds no device; the driver is {cuda.driver}"
-    return red("GPU", message, "check nvidia-smi and CUDA_VISIBLE_DEVICES; start containers with --gpus all")
-
-
-def _read_driver_version() -> str | None:
-    """Return the version of NVIDIA's kernel module: None if it is not loaded, and "?" if it names no version."""
-    try:
-        words = Path("/proc/driver/nvidia/version").read_text().split()
-    except OSError:
-        return None
-    return next((word for word in words if word[:1].isdigit() and "." in word), "?")
+        yield check_triton()
 
 
 def _read_meminfo() -> dict[str, int]:

@@ -11,6 +11,7 @@ import re
 import signal
 import threading
 from collections.abc import Mapping
+from dataclasses import asdict
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -19,10 +20,12 @@ import torch
 import torch.distributed as dist
 
 from murmur.protocol.errors import MurmurError, PrivacyRefusal
+from murmur.protocol.studies import STUDY
 from murmur.protocol.system.threads import processors
 
+from ..checks.gpu_check import log_unused_gpus
 from ..error_text import headline, public_text, traceback_text
-from ..job import Cancelled, Job, Result
+from ..job import Cancelled, Job, RankDevice, Result
 from ..logs import buffer_stdout_by_line, to_stderr
 from ..task import Task, load_task
 from .first_model import create_first_model
@@ -40,8 +43,8 @@ def main(
     """Run jobs until the connection closes or the agent dies; then this process ends.
 
     Messages are JSON objects. The agent sends {"job": Job} and {"cancel": id}. The rank answers with {"begun"}, any
-    number of {"progress"}, and finally {"done": Result} or {"cancelled": text}, each with {"job": id}. After any other
-    error, it sends {"failed"} and exits.
+    number of {"progress"}, and finally {"done": Result, "device": RankDevice} or {"cancelled": text}, each with
+    {"job": id}. After any other error, it sends {"failed"} and exits.
 
     Args:
         rank: This process's number among the `world` processes that train together.
@@ -59,6 +62,8 @@ def main(
     try:
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(max(1, processors() // world))
+        if rank == 0 and not reference.startswith(STUDY):  # a study needs no GPU
+            log_unused_gpus()
         ranks = Ranks.join(rank, world, rendezvous)
         task = load_task(reference, options)
         session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
@@ -87,7 +92,8 @@ def main(
             except Cancelled as cancellation:
                 inbox.send({"cancelled": cancellation.detail, "job": job.id})
             else:
-                inbox.send({"done": result.to_json(), "job": job.id})
+                device = _describe_device(ranks.device)
+                inbox.send({"done": result.to_json(), "device": asdict(device), "job": job.id})
     except BaseException as error:
         # Sent before this rank's sockets close, so that the agent gets the cause before the resulting errors of other
         # ranks.
@@ -101,6 +107,13 @@ def _create(task: Task, job: Job, rank: int) -> Result:
         weights_are_public = getattr(task, "public_weights", False) is True
         create_first_model(task, job.seed, job.update, random_only=job.random_only and not weights_are_public)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
+
+
+def _describe_device(device: torch.device) -> RankDevice:
+    if device.type != "cuda":
+        return RankDevice(name=str(device))
+    peak_bytes = torch.cuda.max_memory_allocated(device)
+    return RankDevice(name=str(device), gpu=torch.cuda.get_device_name(device), peak_bytes=peak_bytes)
 
 
 class _Inbox:

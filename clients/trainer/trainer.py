@@ -14,8 +14,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
-import os
-import re
 import threading
 import time
 import weakref
@@ -27,7 +25,8 @@ from typing import Any, Literal, Self
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 
 from ..checks.plan_check import check_plan
-from ..job import Cancelled, Job, JobProgress, Result
+from ..gpus import gpu_count
+from ..job import Cancelled, Job, JobProgress, RankDevice, Result
 from .micro_batches import MicroBatchSize
 from .multi_node import NodeRanks, Nodes
 from .processes import RankProcesses, start_fork_server
@@ -86,7 +85,11 @@ class OutOfMemory(TrainerFailed):
 
 
 class Trainer:
-    """Runs the jobs of one task in separate processes, one at a time. Any thread may call `cancel` and `close`."""
+    """Runs the jobs of one task in separate processes, one at a time. Any thread may call `cancel` and `close`.
+
+    Attributes:
+        devices: Where each rank computed the last finished job, rank 0 first. Ranks of a launcher don't report it.
+    """
 
     def __init__(
         self,
@@ -118,6 +121,7 @@ class Trainer:
         if self.processes < 1:
             raise OperatorError(f"processes = {processes}: a trainer needs at least one")
 
+        self.devices: tuple[RankDevice, ...] = ()
         self._workdir = workdir.resolve()
         self._log_file = log_file.resolve() if log_file else None
         self._nodes = nodes
@@ -166,6 +170,7 @@ class Trainer:
             cancellations = [outcome["cancelled"] for outcome in outcomes if "cancelled" in outcome]
             if cancellations:
                 raise Cancelled(cancellations[0])
+            self.devices = tuple(RankDevice(**outcome["device"]) for outcome in outcomes if "device" in outcome)
             return Result.from_json(outcomes[0]["done"])
 
     def _run_within_memory(self, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
@@ -391,29 +396,3 @@ def _exit_handler(reference: weakref.ref[Trainer]) -> Callable[[], None]:
             trainer.close()
 
     return close
-
-
-MIG = Path("/proc/driver/nvidia/capabilities")  # lists the partitions of divided GPUs
-
-
-def gpu_count() -> int:
-    """Return the number of NVIDIA GPUs that CUDA can see in this process, without importing torch.
-
-    GPUs that are divided into partitions (MIG) count as one in total, because a process can use only one partition.
-    """
-    devices = sum(bool(re.fullmatch(r"nvidia\d+", entry)) for entry in os.listdir("/dev"))
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is None:
-        has_partitions = any(MIG.glob("gpu*/mig/gi*"))
-        return min(devices, 1) if has_partitions else devices
-
-    valid_entries = 0
-    for entry in map(str.strip, visible.split(",")):
-        if entry.startswith("MIG-"):
-            return min(devices, 1)
-        is_uuid = entry.startswith("GPU-")
-        is_index = entry.isdecimal() and int(entry) < devices
-        if not (is_uuid or is_index):
-            break  # CUDA ignores the entries after the first invalid one
-        valid_entries += 1
-    return min(devices, valid_entries)

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
-import torch
-from torch import nn
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from ...task import load_task
 
 
 class Sampled:
-    """The task named by `reference` with at most `train` and `test` examples; otherwise unchanged.
+    """The task named by `reference` with at most `train` and `test` examples; otherwise unchanged."""
 
-    During evaluation, each process on a GPU writes torch's peak memory to the file `<memory>.<device number>`.
-    """
-
-    def __init__(self, reference: str, options: Mapping[str, Any], train: int, test: int, memory: str) -> None:
+    def __init__(self, reference: str, options: Mapping[str, Any], train: int, test: int) -> None:
         self._task: Any = load_task(reference, options)
         self._limits = {"train": train, "test": test, "validation": test}
-        self._memory_prefix = memory
         self.contract = None  # already checked
 
     def __getattr__(self, name: str) -> Any:
@@ -35,16 +28,7 @@ class Sampled:
         return attribute
 
     def model(self) -> Any:
-        module = self._task.model()
-        if torch.cuda.is_available() and isinstance(module, nn.Module):
-            last_layer = [*module.modules()][-1]
-            last_layer.register_forward_hook(self._write_peak_memory)
-        return module
-
-    def _write_peak_memory(self, *_: Any) -> None:
-        if not torch.is_grad_enabled():
-            device = torch.cuda.current_device()
-            Path(f"{self._memory_prefix}.{device}").write_text(str(torch.cuda.max_memory_allocated(device)))
+        return self._task.model()
 
     def data(self, split: str) -> Any:
         return _map_datasets(self._task.data(split), lambda dataset: self._shorten(dataset, self._limits[split]))

@@ -15,16 +15,22 @@ from ..session import Session
 from ..training.optimizer_step import autocast, resolve_precision
 
 
-def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[str, Any]:
+def footprint(
+    session: Session, recipe: Recipe, batch: tuple[Any, Any], training_device: torch.device | None = None
+) -> dict[str, Any]:
     """Take one training step with a micro-batch, and measure its memory. This changes the model's weights.
 
+    Args:
+        training_device: The device that would train, if it is not the session's. It determines the precision.
+
     Returns:
-        The device, the precision that the recipe gives on it, and the bytes of each part of one process's memory.
+        That device, the precision that the recipe gives on it, and the bytes of each part of one process's memory.
         Activations are what autograd stores between the forward and the backward pass.
     """
     module = session.module
     device = session.ranks.device
-    precision = resolve_precision(recipe.train.precision, device)
+    training_device = training_device or device
+    precision = resolve_precision(recipe.train.precision, training_device)
 
     # Count each storage that autograd saves once, and none of the model's own.
     activation_bytes: dict[int, int] = {}
@@ -34,10 +40,11 @@ def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[
         storage = tensor.untyped_storage()
         if storage.data_ptr() not in model_addresses:
             activation_bytes[storage.data_ptr()] = storage.nbytes()
-        return tensor
+        return tensor.detach()  # the tensor itself would keep its graph alive if memory runs out
 
     parameters = session.model.parameters
     module.train()
+    module.zero_grad()
     inputs = move(batch[0], device)
     target = move(batch[1], device)
     with torch.autograd.graph.saved_tensors_hooks(record_activation, lambda tensor: tensor):
@@ -56,7 +63,7 @@ def footprint(session: Session, recipe: Recipe, batch: tuple[Any, Any]) -> dict[
     # FedProx (mu above 0) keeps a copy of the round's parameters for its proximal term.
     anchor_bytes = _bytes(parameters) if recipe.strategy.mu else 0
     return {
-        "device": str(device) if device.type == "cpu" else torch.cuda.get_device_name(device),
+        "device": "cpu" if training_device.type == "cpu" else torch.cuda.get_device_name(training_device),
         "precision": precision,
         "parameters": _bytes([*module.parameters(), *module.buffers()]),
         "gradients": _bytes(gradients),

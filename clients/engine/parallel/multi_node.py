@@ -36,6 +36,7 @@ import torch.distributed as dist
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.threads import processors
 
+from ...checks.gpu_check import log_unused_gpus
 from ...job import Cancelled, Job
 from ...logs import buffer_stdout_by_line
 from ...task import Task, load_task
@@ -86,6 +87,9 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(max(1, processors() // place.local_world))
     import_module("torch._dynamo")  # optimizers would import it later, and it would then keep the process group forever
+
+    if place.local == 0:
+        log_unused_gpus()
 
     store = _open_store(place)
     agent = None

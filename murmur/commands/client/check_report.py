@@ -91,7 +91,10 @@ def check_command(site: SiteUnderCheck, *, as_json: bool) -> int:
     elif report.ok:
         warning_count = sum(finding.level == "yellow" for finding in report.findings)
         warnings = f", warnings: {warning_count}" if warning_count else ""
-        out.print(f"[bold green]ready[/] for a round{warnings}")
+        if report.facts.get("gpus_unusable"):
+            out.print(f"[bold yellow]ready only on the CPU[/]: the GPUs stay unused{warnings}")
+        else:
+            out.print(f"[bold green]ready[/] for a round{warnings}")
     else:
         error_count = sum(finding.level == "red" for finding in report.findings)
         out.print(f"[bold red]not ready[/], errors: {error_count}")

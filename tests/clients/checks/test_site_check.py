@@ -183,7 +183,7 @@ def trained(folder: Path, fault: str = "", **tables: Any) -> Report:
 def test_a_few_steps_are_trained_in_the_real_processes(tmp_path: Path):
     report = trained(tmp_path, train={"batch_size": 8, "optimizer": "Adam", "lr": 0.01})
     assert [f.level for f in report.findings] == ["green"]
-    assert report.findings[0].said.startswith("3 steps in 1 process, ")
+    assert report.findings[0].said.startswith("3 steps in 1 process, on the CPU, ")
     assert report.facts["examples_per_s"] > 0 and report.facts["peak_rss_bytes"][0] > 50 << 20
 
 

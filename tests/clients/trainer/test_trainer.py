@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from murmur.clients.engine.state import initial_model
+from murmur.clients.gpus import gpu_count
 from murmur.clients.job import Cancelled, Job, JobProgress, Result
 from murmur.clients.task import load_task
-from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed, gpu_count
+from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_training import Parallel, Train
 
@@ -311,7 +312,8 @@ print("imported", __name__, flush=True)
 if __name__ == "__main__":
     import json
     from dataclasses import replace
-    from murmur.clients.job import Job
+    from murmur.clients.gpus import gpu_count
+from murmur.clients.job import Job
 
     task, text, how = sys.argv[1:]
     trainer = Trainer(task, {"fault": "hangs"}, processes=2, workdir=Path.cwd())
@@ -415,7 +417,7 @@ def test_gpus_are_counted_without_torch(monkeypatch):
 def test_of_gpus_that_are_divided_a_process_sees_one_slice(monkeypatch, tmp_path):
     monkeypatch.setattr(os, "listdir", lambda folder: ["nvidia0", "nvidia1"])
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr("murmur.clients.trainer.trainer.MIG", tmp_path)
+    monkeypatch.setattr("murmur.clients.gpus.MIG", tmp_path)
     (tmp_path / "gpu0" / "mig" / "gi1").mkdir(parents=True)
     assert gpu_count() == 1
 

@@ -17,28 +17,12 @@ from murmur.commands.doctor import certificate, check_responds, database, schema
 from murmur.coordinator import tls
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.sql.migrate import revisions
-from murmur.machine_report import Cuda, check_disk, check_gpus, check_memory, network_file_system
+from murmur.machine_report import check_disk, check_memory, network_file_system
 
 from ...command import murmur
 
 ROOT = Path(__file__).parents[3]
 DAY = dt.timedelta(days=1)
-
-
-@pytest.mark.parametrize(
-    ("driver", "built_for", "names", "warned", "level", "words"),
-    [
-        (None, None, (), "", "green", "none: training runs on the CPU"),
-        (None, "13.0", (), "", "green", "none"),
-        ("570.86", "12.8", ("H200", "H200"), "", "green", "2 x H200, driver 570.86, CUDA 12.8"),
-        ("570.86", None, (), "", "red", "is the CPU build"),
-        ("525.60", "13.0", (), "The NVIDIA driver on your system is too old (found version 12000).", "red", "too old"),
-        ("570.86", "12.8", (), "", "red", "finds no device"),
-    ],
-)
-def test_a_gpu_that_torch_cannot_use_is_reported_with_the_reason(driver, built_for, names, warned, level, words):
-    found = check_gpus(Cuda(driver=driver, built_for=built_for, names=names, warned=warned))
-    assert found.level == level and words in found.said and bool(found.todo) == (level == "red")
 
 
 def test_little_memory_is_reported():
