@@ -8,7 +8,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,17 +29,25 @@ def doctor(
     directory: Annotated[Path | None, typer.Option("--dir", help="folder of a client on this machine")] = None,
     json_: Annotated[bool, typer.Option("--json", help="one line of JSON")] = False,
 ) -> None:
-    """Check this machine: PyTorch, GPUs, memory, disk, and the coordinator and client on it."""
+    """Check this machine: PyTorch, a short training on its GPUs, memory, disk, and the coordinator and client on it."""
     from murmur.clients.checks.check_result import Report
     from murmur.commands.client.check_report import show_finding
+    from murmur.gpu_report import examine_gpus
 
     report = Report((lambda finding: None) if json_ else show_finding)
     for finding in examine(data, directory):
         report.add(finding)
 
+    shows_spinner = not json_ and out.is_terminal
+    with out.status("checking the GPUs") if shows_spinner else nullcontext():
+        gpu_report = examine_gpus(report)
+
     if json_:
         print_json(report.to_json())
     else:
+        if gpu_report is not None:
+            out.print("\nFor a bug report, copy this block:\n")
+            out.print(f"```\n{gpu_report.to_text()}\n```\n", markup=False, highlight=False, soft_wrap=True)
         error_count = sum(finding.level == "red" for finding in report.findings)
         warning_count = sum(finding.level == "yellow" for finding in report.findings)
         summary = f"[bold red]errors: {error_count}[/]" if error_count else "[bold green]no errors[/]"
