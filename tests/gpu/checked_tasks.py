@@ -25,7 +25,7 @@ class Plain:
 class AllOnGpu(Plain):
     """Model, data and the loss's class weights are already on the GPU."""
 
-    contract = {"ranges": {"input": [-9, 9]}}  # noqa: RUF012
+    contract = {"ranges": {"input": [-9, 9]}, "labels": [0, 1]}  # noqa: RUF012
 
     def __init__(self) -> None:
         weights = torch.tensor([1.0, 3.0]).cuda()

@@ -17,6 +17,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from murmur.protocol.errors import OperatorError
 
 from ...contract import Contract, Shape
+from ..devices import CPU, move
 from .batches import as_pair, load, rows_in
 
 MANY_LABELS = 100  # more different integers are considered quantities, which must not be shown
@@ -108,7 +109,7 @@ def describe_rows(indices: Sequence[int]) -> str:
 
 
 def _read_batches(dataset: Dataset[Any], examples: int, limit: int) -> Generator[tuple[list[int], Any, Any]]:
-    """Yield (row numbers, inputs, targets), whose tensors have the examples as their first dimension.
+    """Yield (row numbers, inputs, targets), whose tensors are on the CPU, with one row per example.
 
     A data set made of tensors is read completely, in large batches. Of any other, up to `limit` evenly spaced examples
     are read one by one, for at most LOOK_S.
@@ -116,14 +117,15 @@ def _read_batches(dataset: Dataset[Any], examples: int, limit: int) -> Generator
     inner = dataset.dataset if type(dataset) is Subset else dataset
     if type(inner) is TensorDataset:
         pieces = torch.arange(examples).split(8192)
-        for piece, (inputs, target) in zip(pieces, load(dataset, pieces), strict=True):
+        for piece, batch in zip(pieces, load(dataset, pieces), strict=True):
+            inputs, target = move(batch, CPU)
             yield piece.tolist(), inputs, target
         return
 
     deadline = monotonic() + LOOK_S
     spaced_indices = np.linspace(0, examples - 1, min(limit, examples)).astype(int).tolist()
     for index in dict.fromkeys(spaced_indices):
-        example: Any = dataset[index]
+        example: Any = move(dataset[index], CPU)
         example = rows_in([example])[0]  # an example with several rows is represented by its first
         if isinstance(example, Mapping):
             example = as_pair(example)
