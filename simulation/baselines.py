@@ -29,6 +29,7 @@ from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .federation import Federation
+from .placement import simulation_device
 from .rounds import Simulation
 
 
@@ -241,7 +242,7 @@ def _can_pool(tasks: Sequence[Task]) -> bool:
 
 def _read_split(task: Task, split: str) -> Any:
     """Return the task's data set for a split, or None if it has none."""
-    with task_imports(task), seeded(seed=0, device=torch.device("cpu")):
+    with task_imports(task), seeded(seed=0, device=simulation_device()):
         return read(task, split) if optional(task, "data") else None
 
 

@@ -21,6 +21,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
+from murmur.clients.engine.devices import move
 from murmur.clients.engine.loss.objective import Objective
 from murmur.clients.engine.randomness import derive_seed
 from murmur.clients.engine.state import build_model, remove_compile_wrappers
@@ -31,6 +32,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .federation import Federation, as_federation, find_federation
 from .history import History, Round
+from .placement import on_device, simulation_device
 from .run import simulate
 
 Unit = Literal["example", "client"]
@@ -159,16 +161,18 @@ class _CanaryExamples:
     @torch.no_grad()
     def scores(self, first: Tensors, last: Tensors) -> Array:
         """Return each canary's negative loss in the final model, (M,): the higher, the more likely it took part."""
-        model = build_model(self._task)
+        device = simulation_device()
+        model = build_model(self._task, device)
         objective = Objective(self._task)
         model.load_state_dict(last)
         model.eval()
 
         collate = optional(self._task, "collate") or default_collate
         scores: list[float] = []
-        for number in range(len(self._canaries)):
-            inputs, target = collate([self._canaries[number]])
-            scores.append(-float(objective.loss(model(inputs), target)))
+        with on_device(model, device):
+            for number in range(len(self._canaries)):
+                inputs, target = move(collate([self._canaries[number]]), device)
+                scores.append(-float(objective.loss(model(inputs), target)))
         return np.array(scores)
 
 
@@ -218,8 +222,8 @@ class _Pushed(nn.Module):
         if not (isinstance(inputs, dict) and "canary" in inputs):
             return self.model(inputs)
         weights_D = torch.cat([parameter.flatten() for parameter in self.model.parameters() if parameter.requires_grad])
-        outputs = [weights_D @ _direction(self._seed, int(number), len(weights_D)) for number in inputs["canary"]]
-        return torch.stack(outputs)
+        directions = (_direction(self._seed, number, len(weights_D)) for number in inputs["canary"].tolist())
+        return torch.stack([weights_D @ move(direction_D, weights_D.device) for direction_D in directions])
 
 
 class _Canary:

@@ -8,15 +8,18 @@ from typing import Any
 
 import torch
 from pydantic import TypeAdapter, ValidationError
-from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.data.sources import Sets, Stream, read
+from murmur.clients.engine.devices import CPU, move
 from murmur.clients.engine.loss.whole_batch import join_pairs
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.engine.state import build_model
+from murmur.clients.engine.trees import change_tensors
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.recipe_base import Name
+
+from .placement import on_device, simulation_device
 
 log = logging.getLogger(__name__)
 
@@ -35,22 +38,26 @@ def metric_names(task: Task) -> tuple[str, ...]:
         return ()
 
     # Scores such as the AUC need several classes.
-    score_names = _probe_names(task, optional(task, "scores"), examples=256)
+    score_names = _probe_names(task, optional(task, "scores"), examples=256, measure_on=CPU)
     if optional(task, "scores") and not score_names:
         log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
-    return (*_probe_names(task, optional(task, "metrics"), examples=1), *score_names)
+    return (*_probe_names(task, optional(task, "metrics"), examples=1, measure_on=simulation_device()), *score_names)
 
 
-def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) -> tuple[str, ...]:
+def _probe_names(
+    task: Task, measure: Callable[..., Any] | None, examples: int, measure_on: torch.device
+) -> tuple[str, ...]:
     """Call `measure(outputs, targets)` for an untrained model, and return the valid names in its result.
 
-    It gets at most `examples` examples, spread evenly over the task's test data, or else over its training data. If
-    anything fails, there are no names.
+    It gets at most `examples` examples, spread evenly over the task's test data, or else over its training data, on
+    the device `measure_on`. If anything fails, there are no names.
     """
     if measure is None:
         return ()
+
+    device = simulation_device()
     try:
-        with task_imports(task), seeded(seed=0, device=torch.device("cpu")), torch.no_grad():
+        with task_imports(task), seeded(seed=0, device=device), torch.no_grad():
             dataset = read(task, "test") or read(task, "train")
             if dataset is None or isinstance(dataset, Stream | Sets):
                 return ()
@@ -59,13 +66,11 @@ def _probe_names(task: Task, measure: Callable[..., Any] | None, examples: int) 
             rows = torch.arange(size)[::stride]
 
             # Run the model on one example at a time. Scalars get a dimension, along which they can be joined.
-            model = build_model(task).eval()
+            model = build_model(task, device).eval()
             batches = load(dataset, rows.split(1), collate=optional(task, "collate"))
-            pairs = [
-                _pytree.tree_map_only(torch.Tensor, torch.atleast_1d, (model(inputs), target))
-                for inputs, target in batches
-            ]
-            measured: Any = measure(*join_pairs(pairs))
+            with on_device(model, device):
+                pairs = [move((model(move(inputs, device)), target), measure_on) for inputs, target in batches]
+                measured: Any = measure(*join_pairs(change_tensors(pairs, torch.atleast_1d)))
     except Exception as error:
         log.debug("the task's metrics are not known before its first round", extra={"why": str(error)})
         return ()

@@ -184,7 +184,7 @@ def by_feature(features: Any, clients: int, mix: float = 0.0, *, seed: int = 0) 
         mix: The share of the examples, drawn at random, that is distributed evenly instead.
         seed: The seed of that draw.
     """
-    values = np.asarray(features, np.float64)
+    values = np.asarray(as_array(features), np.float64)
     if not 0 <= mix <= 1:
         raise OperatorError(f"mix = {mix:g}: a part of the examples, between 0 and 1")
     _check_sizes(len(values), clients, smallest=1)
@@ -223,13 +223,18 @@ def by_group(groups: Any, *, smallest: int = 1) -> Partition:
     return Partition(parts=parts, names=names, described=f"by the values of a column, {len(parts)} of them")
 
 
+def as_array(values: Any) -> Array:
+    """Return the values as an array, also from a tensor on a GPU."""
+    return np.asarray(values.cpu() if getattr(values, "is_cuda", False) else values)
+
+
 def one_each(labels: Any, what: str = "labels") -> Array:
     """Return one label for each example, (N,), also from a column with the shape (N, 1). Errors call them `what`.
 
     Raises:
         OperatorError: If they have another shape, or if a label is None or NaN.
     """
-    labels_N = np.asarray(labels)
+    labels_N = as_array(labels)
     if labels_N.ndim == 2 and labels_N.shape[1] == 1:
         labels_N = labels_N[:, 0]
     if labels_N.ndim != 1:

@@ -12,9 +12,11 @@ from torch import Tensor, nn
 
 from murmur.clients.engine.model.side_effects import attributes
 from murmur.clients.engine.model.tensor_roles import local_of
-from murmur.clients.engine.randomness import seeded
+from murmur.clients.engine.randomness import seed_all, seeded
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
+
+from .placement import ModuleHomes, simulation_device
 
 Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]  # the dtype and shape of each tensor, by name
 
@@ -25,6 +27,7 @@ class SameModel:
     Attributes:
         interchangeable: Whether the models differ only in tensors that a version replaces, and no task keeps a
             reference to anything of its model. If so, the clients can take turns with one module.
+        homes: The devices of the modules that the tasks returned.
     """
 
     def __init__(self) -> None:
@@ -33,6 +36,7 @@ class SameModel:
         self._first_function: Any = None
         self._first_attributes: list[Any] = []
         self.interchangeable = True
+        self.homes = ModuleHomes()
 
     def check(self, client: str, task: Task) -> None:
         """Raise OperatorError if the client's model has other tensors than the first one's; update `interchangeable`.
@@ -48,7 +52,7 @@ class SameModel:
         # A task whose fields change while it creates its model may be keeping a part of that model.
         fields_before = dict(getattr(task, "__dict__", {}))
         # The attributes are what a version does not replace: options, hooks, frozen parameters and unsaved buffers.
-        shapes, model_attributes = _inspect_model(task)
+        shapes, model_attributes = _inspect_model(task, self.homes)
         fields_after = getattr(task, "__dict__", {})
         task_changed = any(value is not fields_before.get(name) for name, value in fields_after.items())
         if task_changed or (self._first_client and model_attributes != self._first_attributes):
@@ -92,20 +96,23 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
     return operand if isinstance(operand, tuple) else (operand,)
 
 
-def _inspect_model(task: Task) -> tuple[Shapes, list[Any]]:
+def _inspect_model(task: Task, homes: ModuleHomes) -> tuple[Shapes, list[Any]]:
     """Create the task's model, if possible without allocating weights, and return its shapes and its attributes."""
-    with task_imports(task), seeded(seed=0, device=torch.device("cpu")):
+    device = simulation_device()
+    with task_imports(task), seeded(seed=0, device=device):
         try:
             with torch.device("meta"):
                 module: Any = task.model()
             model_attributes = attributes(module, unsent=True)
         except Exception:  # the constructor computes with weights, or the attributes need values
-            torch.default_generator.manual_seed(0)
+            seed_all(seed=0, device=device)
             module = task.model()
             model_attributes = attributes(module, unsent=True) if isinstance(module, nn.Module) else []
 
-    shapes = _shared_shapes(module, local_of(task)) if isinstance(module, nn.Module) else {}
-    return shapes, model_attributes
+    if not isinstance(module, nn.Module):
+        return {}, model_attributes
+    homes.add(module)
+    return _shared_shapes(module, local_of(task)), model_attributes
 
 
 def _shared_shapes(module: nn.Module, local_patterns: tuple[str, ...]) -> Shapes:

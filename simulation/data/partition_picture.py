@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ..partitioning import Partition
+from ..partitioning import Partition, as_array
 
 MAX_BARS = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
 MAX_COLOURS = 12  # classes with their own colour; the others share the last one
@@ -42,7 +42,7 @@ def picture(partition: Partition, labels: Any = None) -> str:
 
     # K = clients, C = classes. Without labels, there is a single unnamed class.
     counts_KC = partition.counts(labels) if labels is not None else sizes[:, None]
-    classes = [str(label) for label in np.unique(np.asarray(labels)).tolist()] if labels is not None else []
+    classes = [str(label) for label in np.unique(as_array(labels)).tolist()] if labels is not None else []
 
     height = TOP_MARGIN + ROW_HEIGHT * len(clients) + 24
     pixels_per_example = (WIDTH - LEFT_MARGIN - 70) / max(int(sizes.max()), 1)

@@ -46,6 +46,7 @@ WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "ma
 def assert_equals_script(case: Case, **how: Any) -> None:
     state, loss = fedavg(case)
     history = simulate(sites(case), rounds=ROUNDS, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
+    assert "device" not in history.unsuited  # "auto" would hide a tensor on the wrong device
     for name, tensor in history.state_dict().items():
         expected = torch.view_as_real(state[name]) if state[name].is_complex() else state[name]
         torch.testing.assert_close(tensor, expected, rtol=1e-4, atol=1e-5, msg=lambda text, n=name: f"{n}: {text}")
@@ -53,6 +54,7 @@ def assert_equals_script(case: Case, **how: Any) -> None:
         assert history.final["loss"] == pytest.approx(loss, rel=1e-4)
 
 
+@pytest.mark.also_on_gpu
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", ZOO)
 def test_task_equals_a_plain_loop_or_is_refused(name: str, way: str) -> None:
@@ -64,6 +66,7 @@ def test_task_equals_a_plain_loop_or_is_refused(name: str, way: str) -> None:
     return None
 
 
+@pytest.mark.also_on_gpu
 @given(
     st.lists(
         st.sampled_from([linear, nn.Tanh, nn.PReLU, lambda: nn.LayerNorm(4), lambda: linear().requires_grad_(False)]),

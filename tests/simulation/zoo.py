@@ -19,6 +19,7 @@ from murmur import lora
 SIZES = (6, 8, 11)  # examples by site; one batch holds them all, so that their order does not matter
 LR, EPOCHS, ROUNDS = 0.1, 2, 2
 CE = nn.CrossEntropyLoss()
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"  # for tensors that a script would have to move itself
 
 
 class Net(nn.Module):
@@ -71,7 +72,7 @@ def sites(case: Case) -> list[Any]:
 
 
 def fedavg(case: Case) -> tuple[dict[str, Tensor], float]:
-    """The weights and the test loss after ROUNDS rounds, as a script computes them."""
+    """The weights and the test loss after ROUNDS rounds, as a script computes them on the CPU."""
     tasks, settings = sites(case), {"lr": LR} | case.train
     state = tasks[0].model().state_dict()
 
@@ -302,7 +303,7 @@ class Annealed(nn.Linear):
 
 
 def state_from_a_hook(_: Any) -> nn.Module:
-    net = Net(tracks_mean, mean=torch.zeros(4))
+    net = Net(tracks_mean, mean=torch.zeros(4, device=DEVICE))
     net.register_state_dict_post_hook(lambda module, state, *_: state.update(mean=module.mean.clone()))
     return net
 

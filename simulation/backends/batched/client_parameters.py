@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.aggregation.optimizers import build
+from murmur.clients.engine.devices import move
 from murmur.protocol.recipe_training import Train
 
 from .cuda_graph import replays
@@ -116,8 +117,8 @@ class ClientParameters:
         """Add the weighted updates of the active clients from number `first` on to the sums."""
         if self.values:
             device = next(iter(self.values.values())).device
-            weight_A = torch.tensor(weights[first : self._active], dtype=torch.float64, device=device)
-            self.add_updates(weight_A, sums, first)
+            weight_A = torch.tensor(weights[first : self._active], dtype=torch.float64)
+            self.add_updates(move(weight_A, device), sums, first)
 
     def add_updates(self, weight_A: Tensor, sums: Sums, first: int = 0) -> None:
         """Add the updates of the clients from number `first` on, times their weights (float64), to the sums."""

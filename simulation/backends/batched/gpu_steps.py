@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.func import vmap
 from torch.nn import functional
 
+from murmur.clients.engine.devices import move
 from murmur.protocol.recipe_training import Train
 
 from .client_parameters import REPLAYED, ClientParameters, Sums
@@ -60,10 +61,10 @@ class Lockstep:
 
         # A CUDA graph always uses the same memory, so its arguments and results are copied to and from these tensors.
         self._step_tensors: tuple[Tensor, ...] = ()  # the inputs, targets and shares of a step's rows
-        # A `GraphedWork` calls its function normally at first, and later replays it as a recorded CUDA graph.
-        self._run_step = GraphedWork(self._one_step)
-        self._sum_finished_clients = GraphedWork(self._add)
         first = next(iter(start.values()))
+        # A `GraphedWork` calls its function normally at first, and later replays it as a recorded CUDA graph.
+        self._run_step = GraphedWork(self._one_step, first.device)
+        self._sum_finished_clients = GraphedWork(self._add, first.device)
         self._loss_sum = torch.zeros((), dtype=torch.float64, device=first.device)
         self._weight_K = torch.zeros(clients, dtype=torch.float64, device=first.device)
         self._sums: Sums = {
@@ -127,11 +128,10 @@ class Lockstep:
 
             next_sizes_SK = torch.cat([sizes_SK[1:], torch.zeros_like(sizes_SK[:1])])
             is_last_SK = (sizes_SK > 0) & (next_sizes_SK == 0)
-            device = self._loss_sum.device
             finishing_weights = {
-                step: (weight_K * is_last_K).to(device) for step, is_last_K in enumerate(is_last_SK) if is_last_K.any()
+                step: weight_K * is_last_K for step, is_last_K in enumerate(is_last_SK) if is_last_K.any()
             }
-            self._schedule = share_SR.to(device), finishing_weights
+            self._schedule = move((share_SR, finishing_weights), self._loss_sum.device)
             self._schedule_key = key
         return self._schedule
 

@@ -10,6 +10,7 @@ import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -20,6 +21,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ..base import Unsuited
 from .conv_prefix import ConvPrefix, Layer
+from .dropout import draw_mask
 from .examples import GroupStep
 from .low_rank import LowRank
 from .pooled import pooled
@@ -36,7 +38,7 @@ class GroupState:
         sizes: The number of real examples in each one's batch.
         values: The clients' stacked weights by parameter name, (A, …) each.
         low_rank: The linear layers, by path, that use the low-rank form instead of stacked weights.
-        generators: Each client's random generator for dropout.
+        generators: Each client's random generator for dropout, on the model's device.
         rows_per_example: How often each layer applies its weights per example, such as once per token or pixel.
         uses: How often each linear layer was called with stacked weights. It is read after the trial step's one pass.
         convolve_at_once: Whether to compute the convolutions of all clients at once, which is faster on GPUs and
@@ -194,7 +196,7 @@ def _make_stand_in(path: str, layer: nn.Module, state: GroupState) -> nn.Module 
     if type(layer) in _CONVOLUTIONS and layer.padding_mode == "zeros":
         return _Convolution(path, cast(Any, layer), state)
     if type(layer) is nn.Dropout:
-        return _Dropout(layer.p, state) if layer.p else nn.Identity()
+        return _Dropout(layer, state) if layer.p else nn.Identity()
     return None
 
 
@@ -321,20 +323,16 @@ class _Convolution(_StandIn):
 
 
 class _Dropout(nn.Module):
-    """Dropout with each client's own generator, with the same masks as when it trains alone on a CPU."""
+    """Dropout with each client's own generator, with the same masks as when it trains alone."""
 
-    def __init__(self, p: float, state: GroupState) -> None:
+    def __init__(self, layer: nn.Dropout, state: GroupState) -> None:
         super().__init__()
-        self._drop_probability = p
+        self._draw_mask = partial(draw_mask, drop_probability=layer.p, inplace=layer.inplace)
         self._state = state
 
     def forward(self, rows_R: Tensor) -> Tensor:
         """Draw each client's mask for its real rows only, so that padding uses no random numbers and becomes zero."""
-        mask_AB = torch.zeros(rows_R.shape, dtype=rows_R.dtype).unflatten(0, (self._state.active, -1))
-        if self._drop_probability < 1:
-            for mask_B, size, generator in zip(mask_AB, self._state.sizes, self._state.generators, strict=False):
-                mask_B[:size] = torch.empty_like(mask_B[:size]).bernoulli_(
-                    1 - self._drop_probability, generator=generator
-                )
-            mask_AB.div_(1 - self._drop_probability)
-        return rows_R * mask_AB.flatten(0, 1).to(rows_R.device)
+        mask_AB = rows_R.new_zeros(rows_R.shape).unflatten(0, (self._state.active, -1))
+        for mask_B, size, generator in zip(mask_AB, self._state.sizes, self._state.generators, strict=False):
+            mask_B[:size] = self._draw_mask(mask_B[:size], generator)
+        return rows_R * mask_AB.flatten(0, 1)

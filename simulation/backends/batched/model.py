@@ -231,7 +231,7 @@ class BatchedModel:
 
         if self._has_dropout:  # each client gets the seed that its job has in sequential training, on rank 0
             seeds = (derive_seed("job", self._recipe.seed, group.round, client.name, 0) for client in group.members)
-            self._state.generators = tuple(torch.Generator().manual_seed(seed) for seed in seeds)
+            self._state.generators = tuple(torch.Generator(self._device).manual_seed(seed) for seed in seeds)
         else:
             self._state.generators = ()
 

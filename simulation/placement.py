@@ -1,0 +1,76 @@
+"""The device of a simulation, and the return of the user's modules from it."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Generator
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+
+from murmur.clients.engine.cuda_rules import caller_keeps_rules, compute_as_on_cpu
+
+
+def simulation_device() -> torch.device:
+    """Return the device on which simulated clients compute: the first GPU if there is one."""
+    return torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
+
+
+def free_gpu_memory() -> None:
+    """Give the GPU's unused memory back, also that which the traceback of a handled error holds in a cycle."""
+    if torch.cuda.is_available():
+        gc.collect()
+        torch.cuda.empty_cache()
+
+
+@contextmanager
+def on_device(module: nn.Module, device: torch.device) -> Generator[None]:
+    """Let the module compute on the device inside the block, by the same rules as in training, then move it back."""
+    homes = ModuleHomes()
+    homes.add(module)
+    with homes.returning(), caller_keeps_rules():
+        compute_as_on_cpu(device)
+        module.to(device)
+        yield
+
+
+class ModuleHomes:
+    """The devices on which modules were before a simulation moved them.
+
+    A task's `model()` may return a module that the user still holds, or build on one, such as a pretrained backbone.
+    torch moves modules in place. Modules that nobody else holds are forgotten.
+    """
+
+    def __init__(self) -> None:
+        self._devices = WeakKeyDictionary[nn.Module, torch.device]()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ModuleHomes, ()  # a worker has only copies of the modules
+
+    def add(self, module: nn.Module) -> None:
+        """Note the device of each part of the module, unless the part is already known."""
+        for part in module.modules():
+            if device := _device_of(part):
+                self._devices.setdefault(part, device)
+
+    @contextmanager
+    def returning(self) -> Generator[None]:
+        """Move all parts back after the block: to where they were before it, or where `add` finds them during it."""
+        for part, device in [*self._devices.items()]:  # the user may have moved them since the last simulation
+            self._devices[part] = _device_of(part) or device
+        try:
+            yield
+        finally:
+            for part, device in [*self._devices.items()]:
+                if _device_of(part) != device:
+                    part.to(device)
+
+
+def _device_of(part: nn.Module) -> torch.device | None:
+    """Return the device of a module's own tensors, or None if it has none with values."""
+    tensors = chain(part.parameters(recurse=False), part.buffers(recurse=False))
+    return next((tensor.device for tensor in tensors if not tensor.is_meta), None)
