@@ -16,6 +16,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout
 
 from ..federation import Federation
+from ..placement import free_gpu_memory
 from .base import CohortJob, PartialSum, Unsuited
 from .batched.backend import Vectorized
 from .sequential import Sequential
@@ -63,13 +64,24 @@ class WorkerTrainer:
             together: Whether to train them in one computation instead of one after the other.
 
         Raises:
-            Unsuited: They can't be trained together.
+            Unsuited: They can't be trained together, or don't fit into the GPU's memory together.
         """
         if not together:
+            self._drop_vectorized()
             return self._sequential.part(work)
         if self._vectorized is None:
             self._vectorized = Vectorized(self._federation, self._recipe, self._layout)
-        return self._vectorized.part(work)
+        try:
+            return self._vectorized.part(work)
+        except torch.OutOfMemoryError as error:
+            raise Unsuited(str(error)) from None
+
+    def _drop_vectorized(self) -> None:
+        """Free the vectorized backend's memory, also for other workers on the same GPU."""
+        if self._vectorized is not None:
+            self._vectorized.close()
+            self._vectorized = None
+            free_gpu_memory()
 
     def each(self, work: CohortJob) -> Iterator[tuple[str, Result]]:
         """Train the clients one after the other and yield their results, as `CohortTrainer.each` does."""

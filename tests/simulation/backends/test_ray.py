@@ -20,11 +20,18 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", autouse=True)
-def local() -> Generator[None]:
-    """One Ray cluster for all tests, which `simulate` finds running and does not stop."""
-    ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
-    ray.init("local", **cluster._local_options(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
-    yield
+def local(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
+    """One Ray cluster on loopback for all tests, which `simulate` finds running and does not stop."""
+    # Without this file, Ray asks the metadata services of clouds where it runs, even with usage statistics off.
+    home = tmp_path_factory.mktemp("home")
+    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOME", str(home))
+        patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # despite its name, it selects loopback on Linux too
+        ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
+        ray.init("local", **cluster._local_options(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
+        yield
     assert ray.is_initialized()
     ray.shutdown()
 
@@ -58,6 +65,49 @@ def test_actors_give_the_model_of_one_process(kind: Any, values: dict[str, Any])
 def test_updates_that_are_looked_at_one_by_one_have_the_bits_of_one_process(values: dict[str, Any]) -> None:
     alone, actors = trained("sequential", **values), trained("ray", **values)
     assert actors.model.read_bytes() == alone.model.read_bytes()
+
+
+class OnlyOnGpu(tasks.Line):
+    def loss(self, output: Any, target: Any) -> Any:
+        assert output.is_cuda
+        return super().loss(output, target)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("values", [{}, {"strategy": {"name": "scaffold"}}], ids=["together", "one by one"])
+def test_actors_train_on_gpus(values: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    alone, actors = trained("sequential", **values), trained("ray", OnlyOnGpu, **values)
+    torch.testing.assert_close(actors.state_dict(), alone.state_dict())
+    assert "train on CPUs" not in caplog.text
+
+
+class FitsOnlyAlone(tasks.Line):
+    def loss(self, output: Any, target: Any) -> Any:
+        if output.requires_grad and len(output) > len(self.x):
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return super().loss(output, target)
+
+
+def test_an_actor_trains_clients_one_by_one_if_they_do_not_fit_into_memory_together() -> None:
+    alone, actors = trained("sequential"), trained("ray", FitsOnlyAlone, workers=1)
+    torch.testing.assert_close(actors.state_dict(), alone.state_dict())
+
+
+class BlindActor(cluster._Actor):  # pyright: ignore[reportPrivateUsage]: as on a machine with PyTorch's CPU build
+    def uses_gpu(self) -> bool:
+        return False
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(("gpu_share", "remedy"), [(0, "--num-gpus"), (0.5, "install a CUDA build")])
+def test_actors_without_a_gpu_are_reported(
+    gpu_share: float, remedy: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(cluster, "capacity", lambda _: (2, gpu_share))
+    monkeypatch.setattr(cluster, "_Actor", BlindActor)
+    trained("ray", workers=1)
+    assert "1 of 1 workers train on CPUs" in caplog.text
+    assert remedy in caplog.text
 
 
 def test_an_error_in_a_task_has_the_clients_name() -> None:
