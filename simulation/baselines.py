@@ -14,6 +14,7 @@ from torch.utils.data import ConcatDataset, TensorDataset
 
 from murmur.aggregation.algorithm.base import Algorithm, overrides
 from murmur.clients.engine.data.sources import Sets, Stream, classes, read, row_reader
+from murmur.clients.engine.devices import default_device
 from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.predictions import predict
 from murmur.clients.engine.randomness import seeded
@@ -29,7 +30,6 @@ from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .federation import Federation
-from .placement import simulation_device
 from .rounds import Simulation
 
 
@@ -242,7 +242,7 @@ def _can_pool(tasks: Sequence[Task]) -> bool:
 
 def _read_split(task: Task, split: str) -> Any:
     """Return the task's data set for a split, or None if it has none."""
-    with task_imports(task), seeded(seed=0, device=simulation_device()):
+    with task_imports(task), seeded(seed=0, device=default_device()):
         return read(task, split) if optional(task, "data") else None
 
 

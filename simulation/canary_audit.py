@@ -21,7 +21,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
-from murmur.clients.engine.devices import move
+from murmur.clients.engine.devices import default_device, move
 from murmur.clients.engine.loss.objective import Objective
 from murmur.clients.engine.randomness import derive_seed
 from murmur.clients.engine.state import build_model, remove_compile_wrappers
@@ -32,7 +32,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .federation import Federation, as_federation, find_federation
 from .history import History, Round
-from .placement import on_device, simulation_device
+from .placement import on_device
 from .run import simulate
 
 Unit = Literal["example", "client"]
@@ -161,7 +161,7 @@ class _CanaryExamples:
     @torch.no_grad()
     def scores(self, first: Tensors, last: Tensors) -> Array:
         """Return each canary's negative loss in the final model, (M,): the higher, the more likely it took part."""
-        device = simulation_device()
+        device = default_device()
         model = build_model(self._task, device)
         objective = Objective(self._task)
         model.load_state_dict(last)

@@ -16,7 +16,6 @@ from murmur.rounds.early_stop import why_stop
 
 from .federation import Federation
 from .measuring import evaluate_version, load_test_set
-from .placement import simulation_device
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -75,7 +74,7 @@ class CentralTestRunner:
         else:
             tasks = {"the test task": load_task(test.task, {}) if isinstance(test.task, str) else test.task}
         self._test_sets = [load_test_set(task, "test", name) for name, task in tasks.items()]
-        self._module = build_model(self._test_sets[0].task, simulation_device())
+        self._module = build_model(self._test_sets[0].task)
 
     def is_due(self, n: int) -> bool:
         """Return whether version n is tested."""

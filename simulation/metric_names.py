@@ -11,7 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.data.sources import Sets, Stream, read
-from murmur.clients.engine.devices import CPU, move
+from murmur.clients.engine.devices import CPU, default_device, move
 from murmur.clients.engine.loss.whole_batch import join_pairs
 from murmur.clients.engine.randomness import seeded
 from murmur.clients.engine.state import build_model
@@ -19,7 +19,7 @@ from murmur.clients.engine.trees import change_tensors
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.recipe_base import Name
 
-from .placement import on_device, simulation_device
+from .placement import on_device
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def metric_names(task: Task) -> tuple[str, ...]:
     score_names = _probe_names(task, optional(task, "scores"), examples=256, measure_on=CPU)
     if optional(task, "scores") and not score_names:
         log.warning("the names of the task's scores are not known in advance: list them in the recipe's metrics")
-    return (*_probe_names(task, optional(task, "metrics"), examples=1, measure_on=simulation_device()), *score_names)
+    return (*_probe_names(task, optional(task, "metrics"), examples=1, measure_on=default_device()), *score_names)
 
 
 def _probe_names(
@@ -55,7 +55,7 @@ def _probe_names(
     if measure is None:
         return ()
 
-    device = simulation_device()
+    device = default_device()
     try:
         with task_imports(task), seeded(seed=0, device=device), torch.no_grad():
             dataset = read(task, "test") or read(task, "train")

@@ -1,4 +1,4 @@
-"""The device of a simulation, and the return of the user's modules from it."""
+"""Lends the user's modules to a simulation's GPU, and gives them and the GPU's memory back."""
 
 from __future__ import annotations
 
@@ -13,11 +13,6 @@ import torch
 from torch import nn
 
 from murmur.clients.engine.cuda_rules import caller_keeps_rules, compute_as_on_cpu
-
-
-def simulation_device() -> torch.device:
-    """Return the device on which simulated clients compute: the first GPU if there is one."""
-    return torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
 
 
 def free_gpu_memory() -> None:

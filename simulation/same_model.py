@@ -10,13 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from murmur.clients.engine.devices import default_device
 from murmur.clients.engine.model.side_effects import attributes
 from murmur.clients.engine.model.tensor_roles import local_of
 from murmur.clients.engine.randomness import seed_all, seeded
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
 
-from .placement import ModuleHomes, simulation_device
+from .placement import ModuleHomes
 
 Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]  # the dtype and shape of each tensor, by name
 
@@ -98,7 +99,7 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
 
 def _inspect_model(task: Task, homes: ModuleHomes) -> tuple[Shapes, list[Any]]:
     """Create the task's model, if possible without allocating weights, and return its shapes and its attributes."""
-    device = simulation_device()
+    device = default_device()
     with task_imports(task), seeded(seed=0, device=device):
         try:
             with torch.device("meta"):

@@ -24,6 +24,11 @@ DEVICE_ADVICE = (
     "this site computes on a GPU. Create tensors with device=output.device, register constants as buffers of the model "
     "or the criterion, and call .cpu() before NumPy: see docs/gpu.md"
 )
+_FAILED_ASSERTION = re.compile("device-side assert")
+ASSERTION_ADVICE = (
+    'a class or an index is probably out of range. A GPU does not say which: run it with CUDA_VISIBLE_DEVICES="" to '
+    "get the CPU's message"
+)
 
 
 def compute_as_on_cpu(device: torch.device) -> None:
@@ -61,13 +66,14 @@ def caller_keeps_rules() -> Generator[None]:
 
 @contextmanager
 def explaining_devices() -> Generator[None]:
-    """Add the remedy to an error about a tensor on the wrong device."""
+    """Add the remedy to an error about a tensor on the wrong device, or about a failed assertion in a kernel."""
     try:
         yield
     except (RuntimeError, TypeError) as error:
-        is_explained = DEVICE_ADVICE in getattr(error, "__notes__", ())
-        if _WRONG_DEVICE.search(str(error)) and not is_explained:
-            error.add_note(DEVICE_ADVICE)
+        for symptom, advice in ((_WRONG_DEVICE, DEVICE_ADVICE), (_FAILED_ASSERTION, ASSERTION_ADVICE)):
+            is_explained = advice in getattr(error, "__notes__", ())
+            if symptom.search(str(error)) and not is_explained:
+                error.add_note(advice)
         raise
 
 

@@ -18,6 +18,11 @@ CPU = torch.device("cpu")
 _HALF = (torch.float16, torch.bfloat16)
 
 
+def default_device() -> torch.device:
+    """Return the device on which a single process computes: the first GPU if there is one."""
+    return torch.device("cuda", 0) if torch.cuda.is_available() else CPU
+
+
 def move(value: Any, device: torch.device) -> Any:
     """Return a batch with its tensors on the device. The original stays where it is.
 

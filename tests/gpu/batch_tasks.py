@@ -62,6 +62,11 @@ class Plain:
         return {"score": float(output.numpy()[target.numpy() == 1, 1].mean())}
 
 
+class WrongClass(Plain):
+    def data(self, split):
+        return TensorDataset(FEATURES, CLASSES + 1)
+
+
 class WrappedInputs(Plain):
     def __init__(self, form):
         self.wrap, self.read = FORMS[form]

@@ -9,9 +9,11 @@ from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
 from murmur import simulate
-from murmur.clients.engine.cuda_rules import DEVICE_ADVICE, _lenient_kernels
+from murmur.clients.engine.cuda_rules import ASSERTION_ADVICE, DEVICE_ADVICE, _lenient_kernels
+from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
-from tests.gpu.training import GPU, assert_alike, memory_limit, train
+from tests.gpu import batch_tasks
+from tests.gpu.training import GPU, assert_alike, make_job, memory_limit, train
 
 pytestmark = pytest.mark.gpu
 
@@ -82,6 +84,17 @@ def test_numpy_in_metrics_is_explained_and_the_remedy_works():
 
     task = Task(Penalized(), metrics=lambda output, target: {"score": (output.cpu().numpy().sum(), len(target))})
     assert_alike(train(task), train(task, "cpu"))
+
+
+def test_a_class_out_of_range_is_explained_and_the_cpu_names_it(tmp_path):
+    """The GPU is unusable afterwards, so a process of its own trains."""
+    task = f"{batch_tasks.__file__}:WrongClass"
+    with Trainer(task, {}, processes=1, workdir=tmp_path) as trainer, pytest.raises(TrainerFailed) as raised:
+        trainer.run(make_job(batch_tasks.WrongClass(), tmp_path))
+    assert ASSERTION_ADVICE in raised.value.detail
+
+    with pytest.raises(IndexError, match="Target 2 is out of bounds"):
+        train(batch_tasks.WrongClass(), "cpu")
 
 
 def test_each_method_is_called_on_the_device_that_the_manual_names():

@@ -43,6 +43,22 @@ def test_the_checks_take_no_more_memory_than_the_steps(task, micro_batch, precis
     assert not caplog.records
 
 
+@pytest.mark.parametrize("settings", [{}, {"mu": 0.1, "precision": "fp16", "clip_norm": 1.0}], ids=str)
+def test_a_job_frees_its_optimizer_without_the_garbage_collector(settings):
+    task = Wide()
+    session = Session(Ranks.alone(GPU))
+    train(task, session, steps=1)
+    gc.collect()
+    in_use = torch.cuda.memory_allocated()
+
+    gc.disable()
+    try:
+        train(task, session, steps=1, optimizer="Adam", **settings)
+        assert torch.cuda.memory_allocated() - in_use < 10_000
+    finally:
+        gc.enable()
+
+
 def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_fits(caplog):
     task = LanguageWithCriterion()
     _, step_bytes = peaks_with_and_without_checks(task, micro_batch=1)

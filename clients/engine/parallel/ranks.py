@@ -17,6 +17,7 @@ from murmur.protocol.errors import OperatorError
 
 from ...trainer.launchers import LaunchedRank
 from ..cuda_rules import compute_as_on_cpu
+from ..devices import default_device
 
 Store = dist.Store  # pyright: ignore[reportPrivateImportUsage]: documented
 AGREE_EVERY_S = 0.25  # how soon a stop takes effect; each check costs one small collective
@@ -43,7 +44,7 @@ class Ranks:
     @staticmethod
     def alone(device: str | None = None) -> Ranks:
         """Return a single process without torch.distributed, by default on a GPU if there is one."""
-        chosen = torch.device(device or ("cuda:0" if torch.cuda.is_available() else "cpu"))
+        chosen = torch.device(device) if device else default_device()
         compute_as_on_cpu(chosen)
         return Ranks(rank=0, world=1, device=chosen)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Literal, Protocol
 
@@ -93,7 +95,8 @@ class Stepper:
         self.steps_taken = 0
         # With `foreach=None`, torch chooses whether to step all tensors at once.
         self.optimizer = build(train.optimizer, parameters, train.lr, train.optimizer_options, foreach=None)
-        self.optimizer.register_step_post_hook(self._count_step)
+        # In a reference cycle, the optimizer's state would stay on the GPU until the garbage collector runs.
+        self.optimizer.register_step_post_hook(partial(_count_step, weakref.proxy(self)))
         self.local = local
 
         # Use the gradients' device, which is the CPU with parallel.offload. A scale on the GPU would be copied
@@ -105,9 +108,6 @@ class Stepper:
         self.rank_state: dict[str, Tensor] = {}
         self._parts = parts
         self._clear_gradients()  # a cancelled job may have left gradients
-
-    def _count_step(self, *_: object) -> None:
-        self.steps_taken += 1
 
     def restore_scale(self, stored: Mapping[str, Tensor]) -> None:
         """Start with the loss scale of the client's last round, if there is one."""
@@ -163,3 +163,7 @@ class Stepper:
         self.optimizer.zero_grad()
         if self._parts:
             self._parts.zero_grad()
+
+
+def _count_step(stepper: Stepper, *_: object) -> None:
+    stepper.steps_taken += 1
