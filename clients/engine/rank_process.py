@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -27,6 +27,7 @@ from ..checks.gpu_check import log_unused_gpus
 from ..error_text import headline, public_text, traceback_text
 from ..job import Cancelled, Job, RankDevice, Result
 from ..logs import buffer_stdout_by_line, to_stderr
+from ..offline import explaining_missing_downloads, switch_off_downloads
 from ..task import Task, load_task
 from .first_model import create_first_model
 from .loop import run_job
@@ -54,6 +55,7 @@ def main(
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of the terminal; the agent handles it
     faulthandler.enable()
+    switch_off_downloads()
     buffer_stdout_by_line()
     to_stderr(logging.WARNING)
     logging.getLogger("murmur").setLevel(logging.INFO)
@@ -64,41 +66,48 @@ def main(
             torch.set_num_threads(max(1, processors() // world))
         if rank == 0 and not reference.startswith(STUDY):  # a study needs no GPU
             log_unused_gpus()
+        os.environ["LOCAL_WORLD_SIZE"] = str(world)  # as with torchrun, for the libraries of custom loops
         ranks = Ranks.join(rank, world, rendezvous)
-        task = load_task(reference, options)
-        session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
-        run_options: Mapping[str, Any] = {}  # the task's options from the recipe, in addition to the site's
-
-        while True:
-            job = inbox.jobs.get()
-            inbox.send({"begun": True, "job": job.id})
-            if job.task_options != run_options:
-                run_options = job.task_options
-                task = load_task(reference, options, run_options)
-                session = Session(ranks, enforce=True)
-
-            if job.kind == "create":  # writes a run's initial model
-                inbox.send({"done": _create(task, job, rank).to_json(), "job": job.id})
-                continue
-
-            try:
-                result = run_job(
-                    task,
-                    job,
-                    session=session,
-                    report=lambda progress, job=job: inbox.send({"progress": progress.to_json(), "job": job.id}),
-                    stop=lambda job=job: inbox.cancelled == job.id,
-                )
-            except Cancelled as cancellation:
-                inbox.send({"cancelled": cancellation.detail, "job": job.id})
-            else:
-                device = _describe_device(ranks.device)
-                inbox.send({"done": result.to_json(), "device": asdict(device), "job": job.id})
+        with explaining_missing_downloads():
+            _run_jobs(ranks, reference, options, inbox)
     except BaseException as error:
         # Sent before this rank's sockets close, so that the agent gets the cause before the resulting errors of other
         # ranks.
         inbox.send({"failed": describe_failure(error, world)})
         os._exit(1)  # a normal exit would wait for collectives without other ranks
+
+
+def _run_jobs(ranks: Ranks, reference: str, options: Mapping[str, Any], inbox: _Inbox) -> NoReturn:
+    """Load the task, and run the jobs that arrive in the inbox until one fails."""
+    task = load_task(reference, options)
+    session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
+    run_options: Mapping[str, Any] = {}  # the task's options from the recipe, in addition to the site's
+
+    while True:
+        job = inbox.jobs.get()
+        inbox.send({"begun": True, "job": job.id})
+        if job.task_options != run_options:
+            run_options = job.task_options
+            task = load_task(reference, options, run_options)
+            session = Session(ranks, enforce=True)
+
+        if job.kind == "create":  # writes a run's initial model
+            inbox.send({"done": _create(task, job, ranks.rank).to_json(), "job": job.id})
+            continue
+
+        try:
+            result = run_job(
+                task,
+                job,
+                session=session,
+                report=lambda progress, job=job: inbox.send({"progress": progress.to_json(), "job": job.id}),
+                stop=lambda job=job: inbox.cancelled == job.id,
+            )
+        except Cancelled as cancellation:
+            inbox.send({"cancelled": cancellation.detail, "job": job.id})
+        else:
+            device = _describe_device(ranks.device)
+            inbox.send({"done": result.to_json(), "device": asdict(device), "job": job.id})
 
 
 def _create(task: Task, job: Job, rank: int) -> Result:

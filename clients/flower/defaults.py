@@ -20,6 +20,7 @@ from typing import Any
 from murmur.protocol.messages import TrainDefaults
 from murmur.protocol.system.flower import telemetry_off
 
+from ..offline import switch_off_downloads
 from ..settings import TaskEntry
 from ..task import FLOWER
 from .project import ServerAppProbe, read_project
@@ -89,4 +90,5 @@ def _write_settings(entry: TaskEntry, path: Path) -> None:
 
 
 if __name__ == "__main__":
+    switch_off_downloads()
     _write_settings(TaskEntry.model_validate_json(Path(sys.argv[1]).read_text()), Path(sys.argv[2]))

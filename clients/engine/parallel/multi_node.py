@@ -39,6 +39,7 @@ from murmur.protocol.system.threads import processors
 from ...checks.gpu_check import log_unused_gpus
 from ...job import Cancelled, Job
 from ...logs import buffer_stdout_by_line
+from ...offline import explaining_missing_downloads, switch_off_downloads
 from ...task import Task, load_task
 from ...trainer.launchers import LaunchedRank
 from ..loop import run_job
@@ -80,10 +81,12 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
         The exit code 0, if the agent ended normally. After a failure among the ranks, the process exits with 1 instead.
     """
     faulthandler.enable()
+    switch_off_downloads()
     buffer_stdout_by_line()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, _raise_rank_ended)
     os.environ |= {"RANK": str(place.rank), "WORLD_SIZE": str(place.world), "LOCAL_RANK": str(place.local)}
+    os.environ["LOCAL_WORLD_SIZE"] = str(place.local_world)
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(max(1, processors() // place.local_world))
     import_module("torch._dynamo")  # optimizers would import it later, and it would then keep the process group forever
@@ -100,7 +103,8 @@ def serve(place: LaunchedRank, path: Path | None, *, wait_s: float = 600.0) -> i
     try:
         ranks = Ranks.join_launched(place, store)
         copies = JobFileCopies(ranks, place, agent.folder if agent else None)
-        _run_jobs(ranks, agent, copies)
+        with explaining_missing_downloads():
+            _run_jobs(ranks, agent, copies)
     except BaseException as error:
         _report_failure(error, place, store, agent)
         if copies is not None:

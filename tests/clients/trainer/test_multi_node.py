@@ -27,6 +27,7 @@ from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_training import Parallel, Train
 
+from ...mock_hub import TASKS as HUB_TASKS
 from ..conftest import patiently
 
 TASKS = Path(__file__).parents[1] / "engine" / "sample_tasks.py"
@@ -191,6 +192,12 @@ def test_every_rank_of_a_flower_app_gets_the_message_and_rank_0_answers(make, tr
     result = trainer(FLOWER).run(job)
     assert load_file(job.update)["weight"].item() == pytest.approx(0.3, rel=1e-6)
     assert (result.examples, result.metrics["train_loss"]) == (4, (4.0, 4.0))
+
+
+def test_ranks_of_a_launcher_download_nothing(make, trainer, ranks):
+    ranks()
+    with pytest.raises(OperatorError, match="training downloads nothing"):
+        trainer(f"{HUB_TASKS}:Downloads").run(make())
 
 
 # Started like a user does
