@@ -20,6 +20,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
 from .conversations import Turn, conversation, prompt
+from .devices import on_best_device
+from .options import library
 from .pretrained import Logits, Pretrained
 from .rows import RowFiles, as_table, read_rows
 
@@ -27,6 +29,8 @@ from .rows import RowFiles, as_table, read_rows
 
 log = logging.getLogger(__name__)
 IGNORE = -100  # the target of tokens that are not trained
+# Types of models that keep only keys and values in a cache, and give the same logits with one that stays empty.
+ATTENTION_ONLY = ("gemma2", "gemma3_text", "gpt2", "llama", "mistral", "phi3", "qwen2", "qwen3")
 
 
 class Example(NamedTuple):
@@ -77,7 +81,10 @@ class Chat(Pretrained, RowFiles):
         network, missing = self.load()
         if missing:
             raise OperatorError(f"{self.base} has no weights for {min(missing)}: choose another base").without_data()
-        return self.stamped(Logits(self.with_adapters(network), use_cache=False))
+        arguments: dict[str, Any] = {"use_cache": False}
+        if network.config.model_type in ATTENTION_ONLY:
+            arguments["cache"] = _cache_that_stays_empty()
+        return self.stamped(Logits(self.with_adapters(network), **arguments))
 
     def columns(self) -> tuple[str, ...]:
         return *self._question_columns, self.answer_column
@@ -137,9 +144,10 @@ class Chat(Pretrained, RowFiles):
     def answer(self, model: Any, question: str, tokens: int) -> dict[str, str]:
         """Return the answers of the base and of the tuned model to one question, each of at most `tokens` tokens."""
         turns = [Turn("user", question)]
-        with model.inner.disable_adapter():
-            base_answer = self._generate(model, turns, tokens)
-        return {"base": base_answer, "tuned": self._generate(model, turns, tokens)}
+        with on_best_device(model):
+            with model.inner.disable_adapter():
+                base_answer = self._generate(model, turns, tokens)
+            return {"base": base_answer, "tuned": self._generate(model, turns, tokens)}
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
         """Write the rows of `source` to `out` with the model's answer in a new column, and return a summary."""
@@ -147,7 +155,7 @@ class Chat(Pretrained, RowFiles):
         prompts = [prompt(number, row, self._question_columns) for number, row in rows.items()]
         answers = (self._generate(model, turns, self.length) for turns in prompts)
         new_column = chain(["prediction"], answers)
-        with out.open("w", encoding="utf-8", newline="") as file:
+        with on_best_device(model), out.open("w", encoding="utf-8", newline="") as file:
             write_rows(file, ((*cells, answer) for cells, answer in zip(as_table(rows), new_column, strict=True)))
         return f"{out} has {len(rows):,} answers"
 
@@ -246,10 +254,9 @@ class Chat(Pretrained, RowFiles):
 
     def _generate(self, model: Any, turns: Sequence[Turn], max_tokens: int) -> str:
         """Return the model's answer by greedy decoding. It ends with … if it was cut at `max_tokens`."""
-        device = "cuda" if torch.cuda.is_available() else "cpu"
-        prompt_BT = torch.tensor([self._render(turns)], device=device)
+        prompt_BT = torch.tensor([self._render(turns)], device=model.inner.device)
         settings = {"do_sample": False, "use_cache": True, "eos_token_id": self.end_tokens}
-        output_BT = model.to(device).inner.generate(
+        output_BT = model.inner.generate(
             input_ids=prompt_BT, attention_mask=torch.ones_like(prompt_BT), max_new_tokens=max_tokens, **settings
         )
 
@@ -258,3 +265,18 @@ class Chat(Pretrained, RowFiles):
         if answer_tokens[-1] not in self.end_tokens:
             answer += " …"
         return answer
+
+
+def _cache_that_stays_empty() -> Any:
+    """Return a cache of transformers that stores nothing.
+
+    Without a cache, transformers waits for the GPU in each forward pass, to look for packed sequences. An ordinary one
+    would take memory, and grow when activation checkpointing repeats a layer.
+    """
+    cache = library("transformers").DynamicCache()
+    cache.update = _pass_on
+    return cache
+
+
+def _pass_on(keys: Tensor, values: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor]:
+    return keys, values

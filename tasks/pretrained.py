@@ -20,10 +20,12 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
 from .bases import MANIFEST, Base, find_base
+from .devices import on_best_device
 from .options import Options, library
 
 QUERY_AND_VALUE = {"q_proj", "v_proj", "query", "value", "q_lin", "v_lin", "c_attn", "qkv_proj", "query_key_value"}
-BATCH = 32  # examples at a time, for features and predictions
+TORCH_ATTENTION = ("eager", "sdpa")  # the implementations of transformers that need only torch
+BATCH = 32  # most examples at a time, for features and predictions
 
 
 class Logits(nn.Module):
@@ -98,10 +100,16 @@ class Pretrained(Options):
     def load(self) -> tuple[Any, set[str]]:
         """Return the base's model in float32, and the names of the tensors that the base has no values for."""
         options = {"use_safetensors": True, "dtype": torch.float32, "output_loading_info": True}
-        model, report = self.from_base(self.auto_class, **options, **self.changes)
+        model, report = self.from_base(self.auto_class, **options, **self._without_hub_kernels(), **self.changes)
         model.name_or_path = model.config.name_or_path = self.base  # exports must not name a local path
         mismatched = [name for name, *_ in report["mismatched_keys"]]
         return model, {*report["missing_keys"], *mismatched}
+
+    def _without_hub_kernels(self) -> dict[str, Any]:
+        """Return the arguments of `from_pretrained` with which transformers downloads no code for a GPU."""
+        config = json.loads((self.base_folder / "config.json").read_bytes())
+        attention = config.get("attn_implementation")  # it may name a kernel on the hub
+        return {"use_kernels": False, "attn_implementation": attention if attention in TORCH_ATTENTION else None}
 
     def with_adapters(self, model: Any, saved: Sequence[str] = ()) -> Any:
         """Freeze a model, and add LoRA adapters to the layers `targets`.
@@ -352,16 +360,26 @@ class Classifier(Pretrained):
 
     @torch.no_grad()
     def _run_in_batches(self, module: nn.Module, items: Sequence[Any]) -> Tensor:
-        """Run a module on all items in batches, on a GPU if there is one. The module and the outputs end on the CPU."""
-        device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-        module.to(device).eval()
+        """Run a module on all items, on a GPU if there is one, and return the outputs on the CPU.
+
+        Batches are halved until they fit into the GPU's memory, because a task doesn't know the recipe's micro_batch.
+        """
         outputs: list[Tensor] = []
-        for start in range(0, len(items), BATCH):
-            report_progress()
-            stop = min(start + BATCH, len(items))
-            inputs = self.batch([items[index] for index in range(start, stop)])
-            outputs.append(module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu())
-        module.cpu()
+        batch_size = BATCH
+        start = 0
+        with on_best_device(module.eval()) as device:
+            while start < len(items):
+                report_progress()
+                stop = min(start + batch_size, len(items))
+                inputs = self.batch([items[index] for index in range(start, stop)])
+                try:
+                    outputs.append(module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu())
+                except torch.OutOfMemoryError:
+                    if batch_size == 1:
+                        raise
+                    batch_size //= 2
+                else:
+                    start = stop
         return torch.cat(outputs)
 
 

@@ -26,6 +26,7 @@ from torch.utils.data import Dataset, TensorDataset
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 
+from .devices import on_best_device
 from .options import Options, library
 from .scan_files import Array, Case, Problems, Unusable, contact_sheet, store_on_disk
 from .volume_files import Volume, class_numbers, draw_slices, image_cases, labelled_cases
@@ -203,17 +204,16 @@ class Volumes(Options):
             raise OperatorError(f"{source} must have NIfTI files, and --out must be a new or empty folder")
         out.mkdir(parents=True, exist_ok=True)
 
-        device = "cuda" if torch.cuda.is_available() else "cpu"
-        model.to(device).eval()
         scans = list[Scan]()
-        for name, files in cases.items():
-            # `catching` records an unusable case under this name, and the loop continues.
-            with problems.catching(name), torch.no_grad():
-                volume = Volume.read(files)
-                values_CXYZ = self._normalize(volume)
-                image_CXYZ = torch.from_numpy(self._model_input(volume, values_CXYZ))
-                volume.write_mask(model(image_CXYZ[None].to(device))[0].cpu(), out / f"{name}.nii.gz")
-                scans.append(_measure_scan(Case(name, files), volume, values_CXYZ, mask_XYZ=np.zeros(0)))
+        with on_best_device(model.eval()) as device:
+            for name, files in cases.items():
+                # `catching` records an unusable case under this name, and the loop continues.
+                with problems.catching(name), torch.no_grad():
+                    volume = Volume.read(files)
+                    values_CXYZ = self._normalize(volume)
+                    image_CXYZ = torch.from_numpy(self._model_input(volume, values_CXYZ))
+                    volume.write_mask(model(image_CXYZ[None].to(device))[0].cpu(), out / f"{name}.nii.gz")
+                    scans.append(_measure_scan(Case(name, files), volume, values_CXYZ, mask_XYZ=np.zeros(0)))
 
         labels = ", ".join(f"{number} {name}" for number, name in enumerate(self.classes, 1))
         warnings = [f"Warning: {line}" for line, _ in self._deviations_from_plan(scans).lines()]

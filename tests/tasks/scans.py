@@ -70,7 +70,7 @@ def tiny_base(bases: Path) -> dict:
 
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
     sizes["initializer_range"] = 0.2  # with less, the features hardly depend on the image
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         ViTForImageClassification(ViTConfig(image_size=16, patch_size=8, **sizes)).save_pretrained(bases / "tiny")
     processor = {"image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.3, 0.4], "crop_size": 8}

@@ -19,9 +19,10 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.system import toml
 from murmur.tasks.bases import register
-from murmur.tasks.chat import IGNORE, Chat
+from murmur.tasks.chat import ATTENTION_ONLY, IGNORE, Chat
 from murmur.tasks.texts import Texts
 from tests.command import murmur
+from tests.mock_hub import no_name_lookups
 from tests.tasks.tiny_text import (
     CLASSES,
     TEMPLATE,
@@ -261,6 +262,36 @@ def test_adapters_move_and_the_exported_chat_model_has_the_same_logits(bases: st
     assert AutoModelForCausalLM.from_pretrained(tmp_path / "merged")(**inputs).logits.allclose(expected, atol=1e-4)
     assert AutoTokenizer.from_pretrained(tmp_path / "adapter").chat_template == TEMPLATE
     assert json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())["base_model_name_or_path"] == base
+
+
+@pytest.mark.parametrize("model_type", ATTENTION_ONLY)
+def test_the_empty_cache_changes_neither_logits_nor_gradients(tmp_path: Path, model_type: str):
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "vocab_size": 9, "sliding_window": 4}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 8}
+    config = AutoConfig.for_model(model_type, **sizes, **heads, pad_token_id=0, bos_token_id=0, eos_token_id=1)
+    AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "tiny")
+    register(tmp_path / "tiny", "tiny", licence="mit")
+    model = Chat(bases=str(tmp_path), base="tiny").model().eval()
+    adapters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+    for length in (9, 3):  # longer and shorter than the sliding window
+        inputs = {"input_ids": torch.randint(9, (2, length))}
+        logits, expected = model(inputs), model.inner(**inputs, use_cache=False).logits
+        gradients = [torch.autograd.grad(output.square().sum(), adapters) for output in (logits, expected)]
+        assert logits.equal(expected)
+        torch.testing.assert_close(*gradients, rtol=0, atol=0)
+
+
+def test_a_base_cannot_choose_a_kernel_on_the_hub(tmp_path: Path):
+    make_base(folder := tmp_path / "llama", "llama")
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"attn_implementation": "kernels-community/flash-attn2"}))
+    register(folder, "llama", licence="mit")
+    with no_name_lookups():
+        network, _ = Chat(bases=str(tmp_path), **CHAT).load()
+    assert network.config._attn_implementation == "sdpa"
 
 
 def test_baselines_have_the_runs_loss_per_token_and_count_people(bases: str, tmp_path: Path):

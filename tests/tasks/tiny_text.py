@@ -36,7 +36,7 @@ def make_base(folder: Path, kind: str, *, seed: int = 0, template: str = TEMPLAT
     tokenizer.chat_template = template
     tokenizer.save_pretrained(folder)
     shared = {"vocab_size": len(WORDS), "eos_token_id": 1, "bos_token_id": None, "initializer_range": 0.3}
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         if kind == "llama":
             sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}

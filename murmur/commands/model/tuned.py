@@ -53,6 +53,9 @@ class OpenedVersion:
         Raises:
             OperatorError: The task is unknown, or has no such method.
         """
+        import torch
+
+        from murmur.clients.engine.cuda_rules import compute_as_on_cpu
         from murmur.clients.engine.model.local_state import load_model
         from murmur.clients.task import load_task, optional
 
@@ -63,6 +66,9 @@ class OpenedVersion:
         method = optional(task, name)
         if method is None:
             raise OperatorError(f"the task {self.reference} has no method {name}(), which this command needs")
+
+        if torch.cuda.is_available():  # the task's method may use a GPU, and must compute there as in training
+            compute_as_on_cpu(torch.device("cuda"))
         return method, load_model(task, self.file)
 
 
