@@ -87,6 +87,20 @@ def gpu_count() -> int:
     return min(devices, valid_entries)
 
 
+def rank_environment(world: int) -> dict[str, str]:
+    """Return this process's environment variables, with no more visible GPUs than there are ranks.
+
+    Lightning and the Hugging Face Trainer use every GPU that they see. Lightning would start the agent's command again
+    for each one, or divide the data among ranks that don't exist.
+    """
+    environment = os.environ.copy()
+    if gpu_count() > world:
+        visible = environment.get("CUDA_VISIBLE_DEVICES")
+        gpus = visible.split(",") if visible else [str(number) for number in range(world)]
+        environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[:world])
+    return environment
+
+
 def _count_device_files() -> int:
     return sum(bool(re.fullmatch(r"nvidia\d+", entry)) for entry in os.listdir("/dev"))
 

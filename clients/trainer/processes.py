@@ -72,8 +72,8 @@ class RankProcesses:
         self._dead: set[int] = set()
         self._send_lock = threading.Lock()
 
-    def start(self) -> None:
-        """Fork the ranks, waiting until the fork server has imported torch."""
+    def start(self, environment: Mapping[str, str]) -> None:
+        """Fork the ranks with these environment variables, waiting until the fork server has imported torch."""
         start_fork_server()  # it may have died
         self._delete_stale_rendezvous()
         for rank in range(self.world):
@@ -86,7 +86,7 @@ class RankProcesses:
                 child,
                 self._rendezvous,
                 self._log_file,
-                os.environ.copy(),
+                dict(environment),
             )
             process = _context.Process(target=_run_rank, args=args, name=f"murmur rank {rank}")
             with _without_main():

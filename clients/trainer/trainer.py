@@ -25,7 +25,7 @@ from typing import Any, Literal, Self
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 
 from ..checks.plan_check import check_plan
-from ..gpus import gpu_count
+from ..gpus import gpu_count, rank_environment
 from ..job import Cancelled, Job, JobProgress, RankDevice, Result
 from .micro_batches import MicroBatchSize
 from .multi_node import NodeRanks, Nodes
@@ -286,7 +286,7 @@ class Trainer:
         """Fork `world` ranks, or with several nodes, wait for the launcher's ranks to connect."""
         if self._nodes is None:
             group = RankProcesses(world, self.reference, self.options, self._workdir, self._log_file)
-            group.start()
+            group.start(rank_environment(world))
             return group
 
         group = self._nodes.meet(self.reference, self.options, lambda: self._closed or self._cancelled_at is not None)

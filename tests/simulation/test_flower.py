@@ -106,7 +106,7 @@ def test_the_first_model_is_the_one_that_the_server_app_sends(flowers: Any) -> N
 # Murmur's tasks in Flower's runtime
 
 
-@pytest.mark.parametrize("mu", [0.0, 0.5])
+@pytest.mark.parametrize("mu", [0.0, pytest.param(0.5, marks=pytest.mark.also_on_gpu)])
 def test_a_murmur_task_gives_the_same_model_with_flowers_fedavg(tmp_path: Path, mu: float) -> None:
     """Clients with 6, 7, 8 and 6 rows. The message's lr and FedProx's mu override the app's settings."""
     ours = tasks.lines()

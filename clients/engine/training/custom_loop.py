@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from time import monotonic
@@ -33,6 +34,8 @@ from ..state import named_tensors, write_update
 REPORT_EVERY_S = 1.0
 # The settings in a recipe's `train` that only the engine's loop implements.
 ENGINE_LOOP_SETTINGS = ("balanced", "mixture", "qat", "keep_zeros", "distill", "compile", *OPTIMIZER_SETTINGS)
+# What Accelerate, and thus the Hugging Face Trainer, leaves on a model that it has prepared for mixed precision.
+ACCELERATE_ATTRIBUTES = ("forward", "_original_forward", "_is_accelerate_prepared")
 Report = Callable[[JobProgress], None] | None
 StopCheck = Callable[[], bool] | None
 
@@ -190,7 +193,7 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     job.own_after.unlink(missing_ok=True)  # the new local state that an earlier start of this job may have written
 
     task: Any = session.task  # `train` is optional, so Task does not declare it
-    with torch.enable_grad():
+    with torch.enable_grad(), _lending_model(session):
         task.train(_make_context(session, job, "train", reporter))
 
     shapes_after = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
@@ -204,6 +207,23 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     for name, parameter in session.module.named_parameters():
         parameter.requires_grad_(required_grad[name])
         parameter.grad = None
+
+
+@contextmanager
+def _lending_model(session: Session) -> Generator[None]:
+    """Undo what training libraries leave on the model, which the next job uses again.
+
+    Lightning moves it to the CPU. Accelerate wraps its `forward` in autocast, with several ranks once more each round.
+    """
+    attributes = vars(session.module)
+    original = {name: attributes[name] for name in ACCELERATE_ATTRIBUTES if name in attributes}
+    try:
+        yield
+    finally:
+        for name in ACCELERATE_ATTRIBUTES:
+            attributes.pop(name, None)
+        attributes.update(original)
+        session.module.to(session.ranks.device)
 
 
 def _has_loss(task: Task) -> bool:
@@ -250,7 +270,7 @@ def run_custom_evaluate(session: Session, job: Job, reporter: Reporter | None = 
     reporter = reporter or Reporter(steps=0, report=None, stop=None, deadline=None)
     context = _make_context(session, job, split, reporter)
     context.model.eval()
-    with torch.no_grad(), session.evaluating():
+    with torch.no_grad(), session.evaluating(), _lending_model(session):
         totals: Any = measure(context)
 
     if not isinstance(totals, Mapping) or not all(_is_pair(total) for total in totals.values()):

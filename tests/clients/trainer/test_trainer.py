@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from murmur.clients.engine.state import initial_model
-from murmur.clients.gpus import gpu_count
+from murmur.clients.gpus import gpu_count, rank_environment
 from murmur.clients.job import Cancelled, Job, JobProgress, Result
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed
@@ -312,7 +312,7 @@ print("imported", __name__, flush=True)
 if __name__ == "__main__":
     import json
     from dataclasses import replace
-    from murmur.clients.gpus import gpu_count
+    from murmur.clients.gpus import gpu_count, rank_environment
 from murmur.clients.job import Job
 
     task, text, how = sys.argv[1:]
@@ -420,6 +420,15 @@ def test_of_gpus_that_are_divided_a_process_sees_one_slice(monkeypatch, tmp_path
     monkeypatch.setattr("murmur.clients.gpus.MIG", tmp_path)
     (tmp_path / "gpu0" / "mig" / "gi1").mkdir(parents=True)
     assert gpu_count() == 1
+
+
+@pytest.mark.parametrize(("visible", "world", "seen"), [(None, 1, "0"), (None, 3, None), ("2,0,1", 2, "2,0")])
+def test_ranks_see_only_the_gpus_that_they_use(monkeypatch, visible: str | None, world: int, seen: str | None):
+    monkeypatch.setattr(os, "listdir", lambda folder: ["nvidia0", "nvidia1", "nvidia2"])
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    if visible:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert rank_environment(world).get("CUDA_VISIBLE_DEVICES") == seen
 
 
 FROM_FILE = """

@@ -1,0 +1,126 @@
+"""The tasks of docs/custom-loops.md and a Flower app on GPUs, for two rounds with the same model."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from murmur.clients.engine.loop import run_job
+from murmur.clients.engine.parallel.ranks import Ranks
+from murmur.clients.engine.session import Session
+from murmur.clients.engine.state import initial_model
+from murmur.clients.job import Job
+from murmur.clients.task import load_task
+from murmur.clients.trainer.trainer import Trainer
+from murmur.protocol.recipe_training import Train
+from tests.docs.examples import ROOT, examples
+from tests.gpu.usage import using_gpu, without_gpu
+from tests.mock_hub import TASKS, mock_hub
+from tests.tasks.rounds import Outcome, outcome_of
+
+pytestmark = [pytest.mark.gpu, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
+
+FLOWER_APP = f"flower:{ROOT / 'examples' / 'flower'}"
+EXAMPLES = {"Classifier": 40, "Blobs": 100, "Linear": 100}  # a batch has all, so that their order doesn't matter
+PRECISIONS = [("fp32", 0.01), ("bf16", 0.3), ("fp16", 0.3)]  # with tolerances; Adam magnifies errors of small gradients
+CHECKED = '''
+
+class Checked({name}):
+    """The task without dropout. It fails if it gets a model that an earlier round has moved or wrapped."""
+
+    def model(self):
+        model = super().model()
+        for layer in model.modules():
+            if isinstance(layer, torch.nn.Dropout):
+                layer.p = 0.0
+        return model
+
+    def train(self, context):
+        assert {{parameter.device for parameter in context.model.parameters()}} == {{context.device}}
+        assert "forward" not in vars(context.model)
+        super().train(context)
+'''
+
+
+def write_task(name: str, folder: Path) -> str:
+    """Write a task of the page to a file, and return its reference."""
+    blocks = (example.text for example in examples("python", ROOT / "docs" / "custom-loops.md"))
+    file = folder / f"{name}.py"
+    file.write_text(next(code for code in blocks if f"class {name}:" in code) + CHECKED.format(name=name))
+    return f"{file}:Checked"
+
+
+def make_job(reference: str, folder: Path, **train: object) -> Job:
+    initial_model(load_task(reference, {}), 0, folder / "first")
+    return Job(
+        id="job",
+        kind="train",
+        model=folder / "first",
+        update=folder / "update",
+        train=Train.model_validate({"lr": 0.01, "epochs": 3} | train),
+        mu=0.0,
+        metrics=("accuracy",),
+        seed=0,
+        round=1,
+        client="a",
+    )
+
+
+def on_cpu(reference: str, job: Job, **options: object) -> Outcome:
+    with without_gpu():
+        result = run_job(load_task(reference, options), job, session=Session(Ranks.alone("cpu")))
+    return outcome_of(result, "train_loss")
+
+
+def with_precision(job: Job, precision: str) -> Job:
+    return replace(job, train=job.train.model_copy(update={"precision": precision}))
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_a_loop_in_this_process_gives_the_update_of_the_cpu(name: str, tmp_path: Path):
+    reference = write_task(name, tmp_path)
+    job = make_job(reference, tmp_path, batch_size=EXAMPLES[name])
+    expected = on_cpu(reference, job)
+    task, session = load_task(reference, {}), Session()
+    for precision, tolerance in PRECISIONS:
+        with using_gpu():
+            result = run_job(task, with_precision(job, precision), session=session)
+        assert outcome_of(result, "train_loss").error(expected) < tolerance, precision
+
+
+def test_a_plain_loop_trains(tmp_path: Path):
+    """The GAN draws its noise on the device, so its update is not the CPU's."""
+    reference = write_task("Gan", tmp_path)
+    job = make_job(reference, tmp_path, batch_size=100, epochs=1)
+    expected = on_cpu(reference, job)
+    with using_gpu():
+        outcome = outcome_of(run_job(load_task(reference, {}), job), "train_loss")
+    assert float(outcome.update.norm()) == pytest.approx(float(expected.update.norm()), rel=0.1)
+    assert outcome.loss == pytest.approx(expected.loss, rel=0.1)
+
+
+def test_ranks_of_lightning_and_the_hugging_face_trainer_give_the_update_of_the_cpu(tmp_path: Path):
+    processes = min(2, torch.cuda.device_count())
+    with mock_hub(tmp_path) as hub, Trainer(f"{TASKS}:any_task", {}, processes=processes, workdir=tmp_path) as trainer:
+        for name in ("Classifier", "Blobs"):
+            reference = write_task(name, tmp_path)
+            job = make_job(reference, tmp_path, batch_size=EXAMPLES[name])
+            expected = on_cpu(reference, job)
+            for precision, tolerance in PRECISIONS:
+                result = trainer.run(replace(with_precision(job, precision), task_options={"reference": reference}))
+                assert outcome_of(result, "train_loss").error(expected) < tolerance, (name, precision)
+                assert result.metrics["train_loss"][1] == 3 * EXAMPLES[name]  # the ranks have shared the examples
+    assert not hub.requests
+
+
+def test_a_flower_app_gives_the_update_of_the_cpu(tmp_path: Path):
+    job = make_job(FLOWER_APP, tmp_path, batch_size=8)
+    options = {"node_config": {"partition-id": 0, "num-partitions": 2}}
+    expected = on_cpu(FLOWER_APP, job, **options)
+    with using_gpu():
+        result = run_job(load_task(FLOWER_APP, options), job)
+    assert outcome_of(result, "train_loss").error(expected) < 1e-3
+
+    with Trainer(FLOWER_APP, options, processes="auto", workdir=tmp_path) as trainer:
+        assert outcome_of(trainer.run(job), "train_loss").error(expected) < 1e-3
