@@ -275,7 +275,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
             kind="evaluate",
             model=model_file,
             update=Path(folder) / "none",  # an evaluation writes no update
-            train=Train(batch_size=256),
+            train=Train(batch_size=256, micro_batch="auto"),
             mu=0.0,  # no proximal term
             metrics=("loss", "accuracy"),
             seed=0,

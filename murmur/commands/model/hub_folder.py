@@ -47,7 +47,7 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     if task is None:
         tensors = {name: tensor for name, tensor in map_tensors(version, layout).items() if name not in extra_names}
     else:
-        tensors = named_tensors(load_model(task, version))
+        tensors = named_tensors(load_model(task, version).cpu())
 
     to.mkdir(parents=True, exist_ok=True)
     save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, to / WEIGHTS, metadata={"format": "pt"})

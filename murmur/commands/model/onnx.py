@@ -18,6 +18,7 @@ from torch.utils import _pytree as pytree
 
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.data.sources import read, sizes
+from murmur.clients.engine.devices import CPU, move
 from murmur.clients.engine.model.local_state import load_model
 from murmur.clients.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
@@ -70,6 +71,10 @@ def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | N
             model, inputs = for_onnx(model)
         else:
             inputs = _example_inputs(task)
+
+        # The file is compared with the model on the CPU, where onnxruntime runs it.
+        model.cpu()
+        inputs = move(inputs, CPU)
         input_tensors = pytree.tree_leaves(inputs)
 
         program = _export_program(model, inputs, len(input_tensors))
