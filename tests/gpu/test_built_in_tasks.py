@@ -69,8 +69,11 @@ def test_ranks_give_the_results_of_the_cpu_and_send_no_request(tmp_path: Path):
     assert not hub.requests
 
 
-@pytest.mark.parametrize("name", ["chat", "texts-head", "texts-lora", "images-lora", "volumes"])
-def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("name", "most_waits"), [("chat", 0), ("texts-head", 0), ("texts-lora", 1), ("images-lora", 0), ("volumes", 0)]
+)
+def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, most_waits: int, tmp_path: Path):
+    """An encoder of transformers waits once in any loop, to see whether its batch has padding."""
     site = make_site(name, tmp_path)
     task, session = site.load(), Session()
 
@@ -88,7 +91,7 @@ def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, tmp_path: Pa
     with counting_waits() as plain_waits:
         output = model.inner(**inputs).logits if isinstance(inputs, dict) else model(inputs)
         output.sum().backward()
-    assert waits_of_a_step <= len(plain_waits)
+    assert waits_of_a_step <= min(most_waits, len(plain_waits))
 
 
 @pytest.mark.stand_in_gpu  # a real GPU allocates in blocks of 2 MiB

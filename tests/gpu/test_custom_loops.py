@@ -27,7 +27,7 @@ PRECISIONS = [("fp32", 0.01), ("bf16", 0.3), ("fp16", 0.3)]  # with tolerances; 
 CHECKED = '''
 
 class Checked({name}):
-    """The task without dropout. It fails if it gets a model that an earlier round has moved or wrapped."""
+    """The task without dropout. It fails on a model that an earlier round has changed, or in another precision."""
 
     def model(self):
         model = super().model()
@@ -39,7 +39,12 @@ class Checked({name}):
     def train(self, context):
         assert {{parameter.device for parameter in context.model.parameters()}} == {{context.device}}
         assert "forward" not in vars(context.model)
-        super().train(context)
+        layer = next(layer for layer in context.model.modules() if isinstance(layer, torch.nn.Linear))
+        dtypes = set()
+        with layer.register_forward_hook(lambda layer, inputs, output: dtypes.add(output.dtype)):
+            super().train(context)
+        expected = {{"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}}[context.settings.precision]
+        assert dtypes <= {{expected}}
 '''
 
 

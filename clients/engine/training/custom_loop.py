@@ -213,7 +213,8 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
 def _lending_model(session: Session) -> Generator[None]:
     """Undo what training libraries leave on the model, which the next job uses again.
 
-    Lightning moves it to the CPU. Accelerate wraps its `forward` in autocast, with several ranks once more each round.
+    Lightning moves it to the CPU. Accelerate wraps its `forward` in autocast: with one rank, later jobs would keep the
+    first precision, and with several, each round would add a wrapper.
     """
     attributes = vars(session.module)
     original = {name: attributes[name] for name in ACCELERATE_ATTRIBUTES if name in attributes}
