@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from murmur.protocol.errors import OperatorError
 
+from .empty_tokenizers import refuse_empty_tokenizers
 from .error_text import headline
 
 OFFLINE = {
@@ -18,7 +19,7 @@ OFFLINE = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # datasets would report each data set that it loads
 }
-_HUB_ERRORS = {"LocalEntryNotFoundError", "OfflineModeIsEnabled"}
+_HUB_ERRORS = {"LocalEntryNotFoundError", "OfflineModeIsEnabled", "EmptyTokenizer"}
 # For some files, transformers and PEFT drop the hub's error and raise their own.
 _MISSING_FILE = re.compile(r"huggingface\.co|does not appear to have (a file|files) named|Can't find '\w+\.json' at")
 
@@ -31,6 +32,7 @@ def switch_off_downloads() -> None:
     for name, value in OFFLINE.items():
         if not os.environ.get(name):
             os.environ[name] = value
+    refuse_empty_tokenizers()
 
 
 @contextmanager

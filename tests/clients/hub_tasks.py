@@ -47,6 +47,18 @@ class Downloads:
         return nn.functional.mse_loss(output, target)
 
 
+class Tokenizes(Downloads):
+    """A task whose tokenizer is from the hub, and of a class that does not report missing files."""
+
+    def __init__(self, tokenizer: str) -> None:
+        import transformers
+
+        getattr(transformers, tokenizer).from_pretrained("owner/name")
+
+    def model(self) -> nn.Module:
+        return nn.Linear(1, 1)
+
+
 class Transformer:
     """A user's task that loads a language model by its name or folder, and does not switch kernels off."""
 

@@ -28,7 +28,7 @@ def hub(tmp_path: Path) -> Iterator[MockHub]:
         yield running
 
 
-def train_a_round(task: str, folder: Path) -> None:
+def train_a_round(task: str, folder: Path, **options: str) -> None:
     """Let a rank create the first model and train it."""
     job = Job(
         id="create",
@@ -42,7 +42,7 @@ def train_a_round(task: str, folder: Path) -> None:
         round=1,
         client="a",
     )
-    with Trainer(f"{TASKS}:{task}", {}, workdir=folder) as trainer:
+    with Trainer(f"{TASKS}:{task}", options, workdir=folder) as trainer:
         trainer.run(job)
         result = trainer.run(replace(job, id="train", kind="train", update=folder / "update"))
     assert any(tensor.any() for tensor in load_file(result.update).values())
@@ -58,6 +58,26 @@ def test_a_rank_downloads_only_if_the_site_allows_it(hub: MockHub, tmp_path: Pat
         site.setenv("HF_HUB_OFFLINE", "0")
         train_a_round("Downloads", tmp_path)
     assert hub.requests
+
+
+@pytest.mark.parametrize("tokenizer", ["BertTokenizer", pytest.param("T5Tokenizer", marks=pytest.mark.slow)])
+def test_a_tokenizer_that_is_not_in_the_cache_does_not_come_back_empty(tokenizer: str, hub: MockHub, tmp_path: Path):
+    with pytest.raises(OperatorError, match=r"HF_HUB_OFFLINE=0.*the tokenizer owner/name has no vocabulary"):
+        train_a_round("Tokenizes", tmp_path, tokenizer=tokenizer)
+    assert not hub.requests
+
+
+@pytest.mark.slow
+def test_a_tokenizer_loads_from_the_cache_once_it_is_downloaded(
+    hub: MockHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    make_base(hub.folder, "bert")
+    with monkeypatch.context() as site:
+        site.setenv("HF_HUB_OFFLINE", "0")
+        train_a_round("Tokenizes", tmp_path, tokenizer="BertTokenizer")
+    hub.requests.clear()
+    train_a_round("Tokenizes", tmp_path, tokenizer="BertTokenizer")
+    assert not hub.requests
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from torch.utils.data import Subset, TensorDataset
 from murmur.clients.engine.data.batches import load
 from murmur.clients.engine.devices import CPU, move
 from murmur.clients.trainer.trainer import Trainer
+from murmur.protocol.errors import OperatorError
 from tests.gpu import batch_tasks
 from tests.gpu.batch_tasks import CLASSES, FEATURES, FORMS, TRANSPARENT_FORMS, AllWrapped, Plain, WrappedInputs
 from tests.gpu.training import GPU, assert_alike, make_job, read_update, train
@@ -26,6 +27,11 @@ def test_inputs_of_any_form_train_like_tensors(form):
 @pytest.mark.parametrize("form", TRANSPARENT_FORMS)
 def test_outputs_and_targets_in_containers_are_joined_and_scored_like_tensors(form):
     assert_alike(train(AllWrapped(form), micro_batch=3), train(Plain(), "cpu"))
+
+
+def test_an_object_that_cannot_be_joined_is_named():
+    with pytest.raises(OperatorError, match="a Graph in the output or target can't be joined"):
+        train(AllWrapped("object with to"), micro_batch=3)
 
 
 def test_two_ranks_exchange_dataclasses(tmp_path):

@@ -160,12 +160,18 @@ def _join_leaves(leaves: tuple[Any, ...], order: Tensor | None) -> Any:
     """
     first = leaves[0]
     if not isinstance(first, Tensor):
-        if any(leaf != first for leaf in leaves):
+        if all(leaf == first for leaf in leaves[1:]):
+            return first
+        if isinstance(first, str | int | float | None):
             raise OperatorError(
                 f"the task's criterion or scores need all examples together, and these differ in kind ({first!r}): "
                 "join the data sets with torch.utils.data.ConcatDataset"
             )
-        return first
+        raise OperatorError(
+            f"the task's criterion or scores need all examples together, and a {type(first).__name__} in the output or "
+            "target can't be joined: leave it out, or use tensors in a dict or a dataclass. For a model of "
+            "transformers, set use_cache=False"
+        )
 
     if not first.ndim:
         if len(leaves) > 1:

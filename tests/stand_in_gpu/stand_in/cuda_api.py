@@ -13,7 +13,7 @@ from uuid import UUID
 import torch
 
 from .library import State
-from .settings import Settings
+from .settings import Settings, read_settings
 
 
 def install(state: State, settings: Settings) -> None:
@@ -24,7 +24,14 @@ def install(state: State, settings: Settings) -> None:
 
 
 def _install_driver(state: State) -> None:
+    def count_visible() -> int:
+        """Count without starting the driver, as NVML does. Until its start, CUDA_VISIBLE_DEVICES may hide devices."""
+        if not state.driver_started:
+            state.device_count = min(state.device_count, read_settings().visible_gpus)
+        return state.device_count
+
     def count_devices() -> int:
+        count_visible()
         state.driver_started = True  # so `torch.cuda.is_available()` makes the device unusable in forked children
         return state.device_count
 
@@ -35,7 +42,7 @@ def _install_driver(state: State) -> None:
     torch._C._has_cuda = True
     torch._C._cuda_init = start
     torch._C._cuda_getDeviceCount = count_devices
-    torch.cuda._device_count_nvml = lambda: state.device_count  # NVML counts without starting the driver
+    torch.cuda._device_count_nvml = count_visible
     torch.cuda._is_in_bad_fork = lambda: bool(state.forked_after_start)
     torch.cuda._cudart = SimpleNamespace()
     torch.cuda._queued_calls.clear()  # checks of the real hardware, which would run at the start
