@@ -10,9 +10,10 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from murmur.clients.engine.cuda_rules import caller_keeps_rules, compute_as_on_cpu
+from murmur.clients.engine.devices import returning_lent_modules
 
 
 def free_gpu_memory() -> None:
@@ -27,7 +28,7 @@ def on_device(module: nn.Module, device: torch.device) -> Generator[None]:
     """Let the module compute on the device inside the block, by the same rules as in training, then move it back."""
     homes = ModuleHomes()
     homes.add(module)
-    with homes.returning(), caller_keeps_rules():
+    with homes.returning(), returning_lent_modules(), caller_keeps_rules():
         compute_as_on_cpu(device)
         module.to(device)
         yield
@@ -61,11 +62,15 @@ class ModuleHomes:
             yield
         finally:
             for part, device in [*self._devices.items()]:
-                if _device_of(part) != device:
+                if any(tensor.device != device for tensor in _own_tensors(part)):
                     part.to(device)
 
 
 def _device_of(part: nn.Module) -> torch.device | None:
     """Return the device of a module's own tensors, or None if it has none with values."""
+    return next((tensor.device for tensor in _own_tensors(part)), None)
+
+
+def _own_tensors(part: nn.Module) -> list[Tensor]:
     tensors = chain(part.parameters(recurse=False), part.buffers(recurse=False))
-    return next((tensor.device for tensor in tensors if not tensor.is_meta), None)
+    return [tensor for tensor in tensors if not tensor.is_meta]

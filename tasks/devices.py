@@ -15,7 +15,7 @@ def on_best_device(module: nn.Module) -> Generator[torch.device]:
 
     Afterwards, the module is where it was.
     """
-    original_device = next(module.parameters()).device
+    original_device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
     moves_to_gpu = original_device.type == "cpu" and torch.cuda.is_available()
     device = torch.device("cuda") if moves_to_gpu else original_device
     try:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
+from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from .trees import change_tensors, map_leaves, map_members
+from .trees import change_tensors, map_leaves, map_members, moves_itself, tensors_of
 
 CPU = torch.device("cpu")
 _HALF = (torch.float16, torch.bfloat16)
+_lent_modules: ContextVar[dict[nn.Module, torch.device] | None] = ContextVar("lent_modules", default=None)
 
 
 def default_device() -> torch.device:
@@ -31,11 +35,10 @@ def move(value: Any, device: torch.device) -> Any:
     A copy to a GPU does not wait for the device. A copy to the CPU does, because Python could otherwise read the memory
     before the values arrive.
     """
-    non_blocking = device.type != "cpu"
     if isinstance(value, Tensor):
-        return value.to(device, non_blocking=non_blocking)
-    if callable(getattr(value, "to", None)):
-        return _move_object(value, device, non_blocking=non_blocking)
+        return value.to(device, non_blocking=device.type != "cpu")
+    if moves_itself(value):
+        return _move_object(value, device)
     return map_members(value, lambda member: move(member, device), leaf=lambda leaf: leaf)
 
 
@@ -49,64 +52,89 @@ def pinned(batch: Any) -> Any:
     return map_leaves(batch, _pin)
 
 
-class OnCpu(TorchFunctionMode):
-    """Inside this context, torch's functions compute on the CPU, with copies of any tensors that are on a GPU.
-
-    A function can then be called with CPU tensors although it holds others, such as class weights, on a GPU.
-    """
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        args, keywords = change_tensors((args, kwargs or {}), lambda tensor: tensor.to(CPU))
-        return func(*args, **keywords)
+def lend(module: nn.Module, device: torch.device) -> None:
+    """Move a user's module, such as a criterion, to the device until `returning_lent_modules` ends."""
+    homes = _lent_modules.get()
+    if homes is not None and module not in homes:
+        tensors = chain(module.parameters(), module.buffers())
+        homes[module] = next((tensor.device for tensor in tensors), CPU)
+    module.to(device)
 
 
-class ModuleOnDevice:
-    """Calls a module on a device, with copies of its parameters and buffers. The module itself stays where it is."""
+@contextmanager
+def returning_lent_modules() -> Generator[None]:
+    """Move the modules that the block lends back to their own devices."""
+    homes: dict[nn.Module, torch.device] = {}
+    token = _lent_modules.set(homes)
+    try:
+        yield
+    except BaseException:
+        with suppress(RuntimeError):  # the error may have left the GPU unusable, and must not be hidden
+            _return_modules(homes)
+        raise
+    else:
+        _return_modules(homes)
+    finally:
+        _lent_modules.reset(token)
 
-    def __init__(self, module: nn.Module, device: torch.device) -> None:
-        self._module = module
-        tensors: dict[str, Tensor] = dict((*module.named_parameters(), *module.named_buffers()))
-        self._originals = {name: tensor for name, tensor in tensors.items() if tensor.device != device}
-        self._copies = {name: tensor.detach().to(device) for name, tensor in self._originals.items()}
 
-    def __call__(self, *arguments: Any) -> Any:
-        if not self._copies:
-            return self._module(*arguments)
-        return torch.func.functional_call(self._module, self._copies, arguments)
-
-    def changed(self) -> list[str]:
-        """Return the names of the copies that calls have changed. One with a new shape is taken for a cache."""
-        names: list[str] = []
-        for name, original in self._originals.items():
-            current = self._copies[name].to(original.device, original.dtype)
-            if current.shape == original.shape and not current.allclose(original, rtol=0, atol=0, equal_nan=True):
-                names.append(name)
-        return names
+def _return_modules(homes: dict[nn.Module, torch.device]) -> None:
+    for module, home in homes.items():
+        module.to(home)
 
 
 def _pin(leaf: Any) -> Any:
     """Pin a dense tensor on the CPU, or let an object pin itself. A data set may also be on the GPU already."""
     if not isinstance(leaf, Tensor):
-        return copy.copy(leaf).pin_memory() if hasattr(leaf, "pin_memory") else leaf
+        return _movable_copy(leaf).pin_memory() if hasattr(type(leaf), "pin_memory") else leaf
     if not leaf.is_cpu or leaf.layout != torch.strided or leaf.is_nested:
         return leaf
     is_expanded = 0 in leaf.stride()  # CUDA can't pin elements that share their memory
     return (leaf.clone() if is_expanded else leaf).pin_memory()
 
 
-def _move_object(value: Any, device: torch.device, *, non_blocking: bool) -> Any:
-    """Call `to` of a copy, because many classes move in place, and the data set may still hold the original."""
-    duplicate = copy.copy(value)
-    options = {"non_blocking": non_blocking} if _takes_non_blocking(type(value)) else {}
-    moved = duplicate.to(device, **options)
+def _move_object(value: Any, device: torch.device) -> Any:
+    """Call an object's own `to`, which may return a new object or move it in place."""
+    duplicate = _movable_copy(value)
+    if device.type == "cpu":
+        with _WaitingForSources():
+            moved = duplicate.to(device)
+    elif _takes_non_blocking(type(value)):
+        moved = duplicate.to(device, non_blocking=True)
+    else:
+        moved = duplicate.to(device)
     return duplicate if moved is None else moved
+
+
+def _movable_copy(value: Any) -> Any:
+    """Copy an object with its dicts and lists, but not its tensors. The data set may still hold the original."""
+
+    def copy_containers(member: Any) -> Any:
+        is_container = type(member) in (dict, list, tuple)
+        return map_members(member, copy_containers, leaf=lambda leaf: leaf) if is_container else member
+
+    duplicate = copy.copy(value)
+    attributes: dict[str, Any] = getattr(duplicate, "__dict__", {})
+    attributes.update({name: copy_containers(member) for name, member in attributes.items()})
+    return duplicate
 
 
 @cache
 def _takes_non_blocking(batch_class: Any) -> bool:
     try:
         return "non_blocking" in inspect.signature(batch_class.to).parameters
-    except (AttributeError, TypeError, ValueError):  # not a method of the class, or written in C
+    except (TypeError, ValueError):  # it is written in C
         return False
+
+
+class _WaitingForSources(TorchFunctionMode):
+    """Waits for a GPU after each function that reads from it, because an object's `to` may not wait by itself."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and result.is_cpu:
+            for source in {tensor.device for tensor in tensors_of(args) if tensor.is_cuda}:
+                torch.cuda.current_stream(source).synchronize()
+        return result

@@ -8,31 +8,41 @@ tokenizer's output, as leaves.
 from __future__ import annotations
 
 import copy
+from collections import UserList
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from dataclasses import fields, is_dataclass
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils import _pytree  # pyright: ignore[reportPrivateUsage]: torch's own public functions are built on it
 
 
 def map_members(value: Any, change: Callable[[Any], Any], *, leaf: Callable[[Any], Any]) -> Any:
     """Return a new container of the same class with `change` applied to each member, or `leaf(value)` for a leaf."""
     if isinstance(value, Mapping):
-        return _mapping_like(value, {key: change(member) for key, member in value.items()})
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)._make(map(change, value))  # pyright: ignore[reportAttributeAccessIssue]: a named tuple
-    if isinstance(value, tuple | list):
-        return type(value)([change(member) for member in value])
-    if isinstance(value, SimpleNamespace):
-        return _copy_with_attributes(value, [*vars(value)], change)
-    if is_dataclass(value) and not isinstance(value, type):
-        names = [field.name for field in fields(value) if hasattr(value, field.name)]
-        return _copy_with_attributes(value, names, change)
+        members = {key: change(member) for key, member in value.items()}
+        if type(value) is dict:
+            return members
+        return _with_attributes(_mapping_like(value, members), value, change, value.values(), members.values())
+
+    if isinstance(value, tuple | list | UserList):
+        items = [change(member) for member in value]
+        if type(value) in (tuple, list):
+            return type(value)(items)
+        return _with_attributes(_sequence_like(value, items), value, change, value, items)
+
+    if isinstance(value, SimpleNamespace) or (is_dataclass(value) and not isinstance(value, type)):
+        return _record_like(value, change)
     if not _pytree.tree_is_leaf(value):
         return _pytree.tree_map(change, value, is_leaf=lambda member: member is not value)
     return leaf(value)
+
+
+def moves_itself(value: Any) -> bool:
+    """Return whether a batch's class has a method `to`. A module in an output belongs to the model, and never moves."""
+    return callable(getattr(type(value), "to", None)) and not isinstance(value, nn.Module)
 
 
 def map_leaves(value: Any, change: Callable[[Any], Any]) -> Any:
@@ -83,18 +93,14 @@ def clone_tensors(value: Any) -> Any:
 def _clone_leaf(leaf: Any) -> Any:
     if isinstance(leaf, Tensor):
         return leaf.clone()
-    holds_tensors = callable(getattr(leaf, "to", None))  # such as a batch of graphs
-    return copy.deepcopy(leaf) if holds_tensors else leaf
+    return copy.deepcopy(leaf) if moves_itself(leaf) else leaf
 
 
 def _mapping_like(original: Mapping[Any, Any], members: dict[Any, Any]) -> Mapping[Any, Any]:
     """Return the members in a mapping of the original's class; in a dict if that class can't be built from one."""
-    if type(original) is dict:
-        return members
-
     # A copy keeps what a constructor would lose, such as a default factory. Only these classes are known to give
     # a copy its own storage.
-    if isinstance(original, MutableMapping) and (isinstance(original, dict) or hasattr(original, "__copy__")):
+    if isinstance(original, MutableMapping) and (isinstance(original, dict) or hasattr(type(original), "__copy__")):
         duplicate = copy.copy(original)
         for key, member in members.items():
             duplicate[key] = member
@@ -106,9 +112,65 @@ def _mapping_like(original: Mapping[Any, Any], members: dict[Any, Any]) -> Mappi
         return members
 
 
-def _copy_with_attributes(original: Any, names: Iterable[str], change: Callable[[Any], Any]) -> Any:
-    """Copy an object and change these attributes, also if it is frozen. Its `__post_init__` does not run again."""
-    duplicate = copy.copy(original)
-    for name in names:
-        object.__setattr__(duplicate, name, change(getattr(original, name)))
+def _sequence_like(original: Any, items: list[Any]) -> Any:
+    """Return the items in a list or tuple of the original's class, whose constructor may take other arguments."""
+    if not isinstance(original, tuple):
+        duplicate = copy.copy(original)
+        duplicate[:] = items
+        return duplicate
+    try:
+        return tuple.__new__(type(original), items)
+    except TypeError:  # the class is written in C, such as torch.Size
+        return type(original)(items)
+
+
+def _with_attributes(
+    duplicate: Any, original: Any, change: Callable[[Any], Any], members: Iterable[Any], changed: Iterable[Any]
+) -> Any:
+    """Give a rebuilt mapping or sequence the original's attributes that are tensors or other names for its members."""
+    attributes = _attributes(original)
+    if not hasattr(original, "__dict__") or type(duplicate) is not type(original):
+        return duplicate
+    if vars(original) is original:  # a dict whose keys are its attributes
+        duplicate.__dict__ = duplicate
+        return duplicate
+
+    changed_by_id = dict(zip(map(id, members), changed, strict=True))
+    _forget_cached(duplicate)
+    for name, attribute in attributes.items():
+        if id(attribute) in changed_by_id:
+            vars(duplicate)[name] = changed_by_id[id(attribute)]
+        elif isinstance(attribute, Tensor):
+            vars(duplicate)[name] = change(attribute)
+        else:
+            vars(duplicate).setdefault(name, attribute)
     return duplicate
+
+
+def _record_like(original: Any, change: Callable[[Any], Any]) -> Any:
+    """Copy a dataclass or namespace, also a frozen one, and change all its attributes. `__post_init__` does not run."""
+    field_names = [field.name for field in fields(original)] if is_dataclass(original) else []
+    names = dict.fromkeys([*field_names, *_attributes(original)])
+
+    duplicate = copy.copy(original)
+    _forget_cached(duplicate)
+    for name in names:
+        if hasattr(original, name):
+            object.__setattr__(duplicate, name, change(getattr(original, name)))
+    return duplicate
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    """Return an object's own attributes, without the values of cached properties."""
+    attributes: dict[str, Any] = getattr(value, "__dict__", {})
+    return {name: member for name, member in attributes.items() if not _is_cached(value, name)}
+
+
+def _forget_cached(duplicate: Any) -> None:
+    """Delete the values of cached properties, which belong to the original's members."""
+    for name in [name for name in getattr(duplicate, "__dict__", ()) if _is_cached(duplicate, name)]:
+        del vars(duplicate)[name]
+
+
+def _is_cached(value: Any, name: Any) -> bool:
+    return isinstance(name, str) and isinstance(getattr(type(value), name, None), cached_property)

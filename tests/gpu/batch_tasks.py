@@ -1,7 +1,8 @@
 """One task in many forms of batches, which all train the same model."""
 
-from collections import UserDict, defaultdict, namedtuple
+from collections import UserDict, UserList, defaultdict, namedtuple
 from dataclasses import dataclass, field
+from functools import cached_property
 from types import MappingProxyType, SimpleNamespace
 
 import torch
@@ -35,6 +36,56 @@ class Graph:
         return self
 
 
+class AttributeDict(dict):
+    def __init__(self, **members):
+        super().__init__(members)
+        self.__dict__ = self
+
+
+class DotDict(dict):
+    __getattr__ = dict.__getitem__
+
+
+class Couple(tuple):
+    def __new__(cls, first, second):
+        couple = super().__new__(cls, (first, second))
+        couple.first = first
+        return couple
+
+
+@dataclass
+class Derived:
+    values: torch.Tensor
+
+    def __post_init__(self):
+        self.copied = self.values + 0
+        assert self.cached is not None
+
+    @cached_property
+    def cached(self):
+        return self.copied + 0
+
+
+@dataclass
+class Hasty:
+    """Moves itself without waiting, also to the CPU."""
+
+    values: torch.Tensor
+
+    def to(self, device):
+        return Hasty(self.values.to(device, non_blocking=True))
+
+
+class Store:
+    """Moves the members of a dict in place."""
+
+    def __init__(self, values):
+        self.members = {"x": values}
+
+    def to(self, device):
+        self.members["x"] = self.members["x"].to(device)
+
+
 FORMS = {  # how to wrap a tensor, and how to read it
     "user dict": (lambda values: UserDict(x=values), lambda batch: batch.data["x"]),
     "default dict": (lambda values: defaultdict(int, x=values), lambda batch: batch["x"] + batch.default_factory()),
@@ -42,10 +93,17 @@ FORMS = {  # how to wrap a tensor, and how to read it
     "named tuple": (Named, lambda batch: batch.values),
     "dataclass": (Frozen, lambda batch: batch.doubled // 2 if batch.doubled.dtype == torch.int64 else batch.values),
     "namespace": (lambda values: SimpleNamespace(values=values), lambda batch: batch.values),
+    "attribute dict": (lambda values: AttributeDict(x=values), lambda batch: batch.x),
+    "dot dict": (lambda values: DotDict(x=values), lambda batch: batch.x),
+    "user list": (lambda values: UserList([values]), lambda batch: batch.data[0]),
+    "tuple subclass": (lambda values: Couple(values, None), lambda batch: batch.first),
+    "derived attributes": (Derived, lambda batch: batch.cached),
+    "dataclass with to": (Hasty, lambda batch: batch.values),
+    "object with a dict": (Store, lambda batch: batch.members["x"]),
     "object with to": (Graph, lambda batch: batch.values),
     "nested": (lambda values: {"x": ([Graph(values)], "text", None)}, lambda batch: batch["x"][0][0].values),
 }
-TRANSPARENT_FORMS = [form for form in FORMS if form not in ("object with to", "nested")]
+TRANSPARENT_FORMS = [form for form in FORMS if form not in ("object with a dict", "object with to", "nested")]
 
 
 class Plain:
@@ -60,6 +118,14 @@ class Plain:
 
     def scores(self, output, target):
         return {"score": float(output.numpy()[target.numpy() == 1, 1].mean())}
+
+
+class SparseEmbedding(Plain):
+    def model(self):
+        return nn.Embedding(2, 2, sparse=True)
+
+    def data(self, split):
+        return TensorDataset(CLASSES, CLASSES)
 
 
 class WrongClass(Plain):

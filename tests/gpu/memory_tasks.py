@@ -48,6 +48,23 @@ class Wide(Deep):
         return nn.Sequential(nn.Embedding(250_000, 4), nn.Linear(4, 4))
 
 
+class Upsampled(nn.Module):
+    """Needs about as much memory for a forward pass without gradients as for a step, as with a frozen backbone."""
+
+    def __init__(self):
+        super().__init__()
+        self.head = nn.Linear(64, 1500)
+
+    def forward(self, tokens):
+        large = tokens[:, :, None].float().repeat(1, 1, 4000)
+        return self.head((large / 1000).mean(2))
+
+
+class FrozenFeatures(Deep):
+    def model(self):
+        return Upsampled()
+
+
 class DeepIn3Mb(Deep):
     def __init__(self):
         torch.cuda.set_per_process_memory_fraction(3e6 / torch.cuda.get_device_properties().total_memory)

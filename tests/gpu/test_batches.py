@@ -13,7 +13,16 @@ from murmur.clients.engine.devices import CPU, move
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
 from tests.gpu import batch_tasks
-from tests.gpu.batch_tasks import CLASSES, FEATURES, FORMS, TRANSPARENT_FORMS, AllWrapped, Plain, WrappedInputs
+from tests.gpu.batch_tasks import (
+    CLASSES,
+    FEATURES,
+    FORMS,
+    TRANSPARENT_FORMS,
+    AllWrapped,
+    Plain,
+    SparseEmbedding,
+    WrappedInputs,
+)
 from tests.gpu.training import GPU, assert_alike, make_job, read_update, train
 
 pytestmark = pytest.mark.gpu
@@ -43,6 +52,13 @@ def test_two_ranks_exchange_dataclasses(tmp_path):
     expected = train(Plain(), "cpu")
     torch.testing.assert_close(read_update(job), expected.update, rtol=1e-4, atol=1e-6)
     assert score_sum / examples == pytest.approx(expected.metrics["score"], rel=1e-4)
+
+
+def test_two_ranks_train_a_sparse_embedding(tmp_path):
+    job = make_job(SparseEmbedding(), tmp_path)
+    with Trainer(f"{batch_tasks.__file__}:SparseEmbedding", {}, processes=2, workdir=tmp_path) as trainer:
+        trainer.run(job)
+    torch.testing.assert_close(read_update(job), train(SparseEmbedding(), "cpu").update, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("form", FORMS)

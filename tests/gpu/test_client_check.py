@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from murmur.clients.engine.inspect.inspection import Inspection
+from tests.gpu.usage import without_gpu
 
 from ..command import murmur
 from .checked_tasks import Scans
@@ -78,7 +79,7 @@ def test_the_check_trains_on_all_gpus_and_names_them(tmp_path: Path, task: str):
 @pytest.mark.parametrize(
     ("train", "world", "examples"),
     [
-        ({"micro_batch": 1}, 1, 1),
+        ({"batch_size": 1}, 1, 1),
         ({"micro_batch": 4}, 1, 4),
         ({"batch_size": 8}, 2, 4),
         ({"micro_batch": "auto"}, 1, 2),
@@ -104,3 +105,16 @@ def test_a_model_that_the_site_splits_is_not_put_on_one_gpu(tmp_path: Path):
     assert complaints(inspection) == []
     assert torch.cuda.max_memory_allocated() == before_bytes
     assert inspection.facts["memory"]["device"] == torch.cuda.get_device_name(0)
+
+
+@pytest.mark.stand_in_gpu
+def test_a_comparison_that_does_not_fit_is_reported_and_runs_on_the_cpu(tmp_path: Path):
+    train = {"batch_size": 4, "micro_batch": 1}
+    with memory_for_a_step(examples=1):
+        on_gpu = inspect(tmp_path, "Scans", train=train)
+    assert complaints(on_gpu) == [
+        "too little memory to check that a step equals a script's: "
+        'run the check once with CUDA_VISIBLE_DEVICES="", or on a larger GPU'
+    ]
+    with without_gpu():
+        assert not complaints(inspect(tmp_path, "Scans", train=train))

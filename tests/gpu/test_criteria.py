@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import pytest
 import torch
 from torch import nn
@@ -10,10 +12,13 @@ from torch.utils.data import TensorDataset
 
 from murmur import simulate
 from murmur.clients.engine.cuda_rules import ASSERTION_ADVICE, DEVICE_ADVICE, _lenient_kernels
+from murmur.clients.engine.parallel.ranks import Ranks
+from murmur.clients.engine.session import Session
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.protocol.errors import OperatorError
 from tests.gpu import batch_tasks
 from tests.gpu.training import GPU, assert_alike, make_job, memory_limit, train
+from tests.gpu.usage import without_gpu
 
 pytestmark = pytest.mark.gpu
 
@@ -59,6 +64,66 @@ def test_a_module_works_from_any_device_and_stays_there(make_criterion, home):
     criterion = make_criterion().to(home)
     assert_alike(train(Task(criterion), micro_batch=3), train(Task(make_criterion()), "cpu"))
     assert [buffer.device for buffer in criterion.buffers()] == [torch.device(home)]
+
+
+def test_a_scripted_module_works_too():
+    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
+        criterion = torch.jit.script(Penalized())
+    assert_alike(train(Task(criterion), micro_batch=3), train(Task(Penalized()), "cpu"))
+    assert criterion.inner.weight.is_cpu
+
+
+@pytest.mark.parametrize("home", ["cpu", GPU])
+@pytest.mark.parametrize("make_criterion", [Penalized, lambda: nn.CrossEntropyLoss(WEIGHTS.clone())])
+def test_class_weights_that_change_between_rounds_take_effect(make_criterion, home):
+    criterion = make_criterion().to(home)
+    task = Task(criterion)
+    session = Session(Ranks.alone(GPU))
+    train(task, session)
+    next(criterion.buffers())[0] = 9
+
+    changed = make_criterion()
+    next(changed.buffers())[0] = 9
+    assert_alike(train(task, session), train(Task(changed), "cpu"))
+
+
+class WithHead(nn.Linear):
+    """Returns one of its modules for the loss to call, as models with a CRF do."""
+
+    def __init__(self):
+        super().__init__(4, 2)
+        self.head = nn.Linear(2, 2)
+
+    def forward(self, features):
+        return super().forward(features), self.head
+
+
+def test_a_module_in_the_output_stays_on_the_gpu_and_trains():
+    def loss(output, target):
+        features, head = output
+        return F.cross_entropy(head(features), target, reduction="sum")
+
+    on_gpu = simulate([Task(loss=loss, model=WithHead)], rounds=2, backend="sequential").state_dict()
+    with without_gpu():
+        on_cpu = simulate([Task(loss=loss, model=WithHead)], rounds=2, backend="sequential").state_dict()
+    torch.testing.assert_close(on_gpu, on_cpu)
+
+
+class MasksBySize(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.masks = {}
+
+    def forward(self, output, target):
+        mask = self.masks.setdefault(len(output), torch.eye(len(output), device=output.device))
+        return (mask @ F.cross_entropy(output, target, reduction="none")).mean()
+
+
+def test_the_probes_leave_nothing_in_a_criterions_cache():
+    def make_task():
+        return Task(MasksBySize(), count=len)
+
+    assert_alike(train(make_task(), micro_batch=6), train(make_task(), "cpu"))
 
 
 def test_a_module_may_be_the_summed_loss():
@@ -193,6 +258,15 @@ class Centered(nn.Module):
         return output - output.mean(0)
 
 
+def mean_with_one_hot_in_place():
+    def loss(output, target):
+        one_hot = torch.zeros(output.shape, device=GPU)
+        one_hot.scatter_(1, target[:, None], 1.0)
+        return -(one_hot * output.log_softmax(1)).mean()
+
+    return Task(loss=loss)
+
+
 def mean_as_loss():
     weights = WEIGHTS.to(GPU)
     return Task(loss=lambda output, target: F.cross_entropy(output, target, weights))
@@ -204,6 +278,7 @@ def mean_as_loss():
     ("make_task", "message"),
     [
         (mean_as_loss, "looks like a mean"),
+        (mean_with_one_hot_in_place, "looks like a mean"),
         (lambda: Task(nn.MSELoss(), model=lambda: nn.Linear(4, 1), targets=CLASSES.float()), "with every target"),
         (lambda: Task(Counting()), "training changes 'calls' of the task's criterion"),
         (lambda: Task(lambda output, y: F.cross_entropy(output, y, WEIGHTS), last_layer=Centered), "other gradients"),

@@ -13,7 +13,7 @@ from murmur.clients.engine.session import Session
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.recipe_training import Parallel
 from tests.gpu import memory_tasks
-from tests.gpu.memory_tasks import Deep, Language, LanguageWithCriterion, Wide
+from tests.gpu.memory_tasks import Deep, FrozenFeatures, Language, LanguageWithCriterion, Wide
 from tests.gpu.training import GPU, assert_alike, make_job, memory_limit, read_update, train
 
 # Only the stand-in's memory is exact. A real GPU adds workspaces and rounds each allocation up to a block.
@@ -71,6 +71,18 @@ def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_f
     assert [(record.message, record.check) for record in caplog.records] == [
         ("a check before training was skipped", "a step equals a script's")
     ]
+
+
+@pytest.mark.parametrize("room", [1.02, 1.2, 1.4, 1.6])
+def test_a_check_that_runs_out_of_memory_leaves_the_weights_as_they_were(room):
+    _, step_bytes = peaks_with_and_without_checks(FrozenFeatures(), micro_batch=1)
+    gc.collect()
+    session = Session(Ranks.alone(GPU))
+    with memory_limit(room * step_bytes):
+        actual = train(FrozenFeatures(), session, steps=1, micro_batch=1)
+
+    assert session.skipped_checks or room > 1.2
+    assert_alike(actual, train(FrozenFeatures(), "cpu", steps=1))
 
 
 @pytest.mark.parametrize("plan", [Parallel(), Parallel(shard=2)], ids=["ddp", "shard"])

@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -463,3 +464,13 @@ def test_worker_processes_refuse_a_gpu_and_work_when_it_is_hidden() -> None:
     script = f"import murmur; print(murmur.simulate({federation!r}, rounds=1, backend='processes', workers=1).backend)"
     environment = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
     assert subprocess.check_output([sys.executable, "-c", script], env=environment, text=True).strip() == "processes"
+
+
+def test_a_model_with_tied_weights_comes_back_whole():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    model[1].weight = model[0].weight
+    data = TensorDataset(torch.ones(8, 4), torch.arange(8) % 4)
+    task = SimpleNamespace(model=lambda: model, data=lambda split: data, criterion=nn.CrossEntropyLoss())
+
+    simulate([task], rounds=1, backend="sequential")
+    assert all(parameter.is_cpu for parameter in model.parameters())

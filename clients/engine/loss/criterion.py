@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from murmur.protocol.errors import OperatorError
 
 from ...task import member, optional
-from ..devices import CPU, move
+from ..devices import CPU, move, pinned
 
 Criterion = Callable[[Any, Any], Any]
 View = tuple[str, tuple[Any, ...], dict[str, Any]]  # a tensor method and its arguments
@@ -93,8 +93,7 @@ class KnownLoss:
         self._target_views = target
         self.reduction = options.pop("reduction")
         self.options = {name: value for name, value in options.items() if name not in ("size_average", "reduce")}
-        self._options_by_device: dict[torch.device, dict[str, Any]] = {}
-        self._weights: Tensor | None = None  # for `count`
+        self._weight_copy: tuple[int, Tensor] | None = None  # for class weights on a GPU: their version and a CPU copy
 
     @property
     def is_cross_entropy(self) -> bool:
@@ -112,9 +111,10 @@ class KnownLoss:
     def total(self, output: Any, target: Any) -> Tensor:
         """Return the sum of the loss over the batch."""
         output, target = self.arguments(output, target)
-        if output.device not in self._options_by_device:  # a copy in each step would wait for the device
-            self._options_by_device[output.device] = move(self.options, output.device)
-        return self.function(output, target, **self._options_by_device[output.device], reduction="sum")
+        options = self.options
+        if output.is_cuda:  # from pinned memory, the copy does not wait for the device
+            options = pinned(options)
+        return self.function(output, target, **move(options, output.device), reduction="sum")
 
     def count(self, target: Any) -> float:
         """Return the denominator of torch's mean: elements, labels that are not ignored, or their class weights."""
@@ -129,12 +129,21 @@ class KnownLoss:
         if self.options["weight"] is None:
             return int(is_counted.sum())
 
-        if self._weights is None:
-            weight = self.options["weight"].detach().to(CPU, torch.float64)
-            # An extra weight of zero at the end stands for ignored labels.
-            self._weights = torch.cat([weight, weight.new_zeros(1)])
-        weight_indices = target.where(is_counted, -1)
-        return float(self._weights[weight_indices].sum())
+        weight = self._cpu_weight().double()
+        # An extra weight of zero at the end stands for ignored labels.
+        weights = torch.cat([weight, weight.new_zeros(1)])
+        return float(weights[target.where(is_counted, -1)].sum())
+
+    def _cpu_weight(self) -> Tensor:
+        """Return the class weights on the CPU. Those on a GPU are copied again only after the task has changed them."""
+        weight: Tensor = self.options["weight"].detach()
+        if weight.is_cpu:
+            return weight
+
+        version = weight._version  # pyright: ignore[reportPrivateUsage]: it has no public name
+        if self._weight_copy is None or self._weight_copy[0] != version:
+            self._weight_copy = version, weight.to(CPU)
+        return self._weight_copy[1]
 
     def same_options(self, other: KnownLoss) -> bool:
         """Return whether both are the same loss with the same class weights and other options."""

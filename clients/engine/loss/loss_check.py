@@ -13,21 +13,23 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 
 from ..data.sources import spread_rows
-from ..devices import OnCpu, move, widened_on_cpu
+from ..devices import move, widened_on_cpu
 from ..loaded_task import LoadedTask
 from ..model.interface import Model
+from ..model.side_effects import restoring_attributes
 from ..parallel.mesh import Mesh
 from ..training.optimizer_step import Precision, autocast
 from ..trees import change_tensors, leaves_of, tensors_of, with_leaves
 from .criterion import recognize_torch_loss
 from .objective import Objective
+from .on_cpu import OnCpu
 from .whole_batch import Pair
 
 log = logging.getLogger(__name__)
@@ -58,6 +60,7 @@ def check_loss(
         OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
     """
     objective = task.objective
+    on_gpu = mesh.ranks.device.type != "cpu"
     adds_up = True
     model.train(False)
     for rows in spread_rows(dataset, PROBE_EXAMPLES):
@@ -67,7 +70,8 @@ def check_loss(
 
         output, target = pair
         select_rows = _row_selector(output, target, size)
-        with torch.no_grad(), OnCpu() if mesh.ranks.device.type != "cpu" else nullcontext():
+        # What the loss caches in these calls would be on the wrong device afterwards.
+        with torch.no_grad(), restoring_attributes(_owners_of_loss(objective) if on_gpu else []):
             _refuse_broadcast(objective, output, target)
             # The task has a `loss`, which must be a sum, instead of a `criterion`, which is a mean.
             if objective.criterion is None:
@@ -139,6 +143,12 @@ def _try_as_in_training(objective: Objective, output: Any, target: Any) -> None:
         log.debug("the loss failed in evaluation mode", extra={"why": str(error)})
 
 
+def _owners_of_loss(objective: Objective) -> list[Any]:
+    """Return the objects in whose attributes the loss may keep something: the task, and the loss with its modules."""
+    function = objective.total if objective.criterion is None else objective.criterion
+    return [objective.task, *(function.modules() if isinstance(function, nn.Module) else [function])]
+
+
 def _append_rows(sample: Pair, size: int, piece: Pair, piece_size: int) -> Pair | None:
     """Return the sample with a piece's examples added, or None if their structures or shapes differ.
 
@@ -187,7 +197,9 @@ def _probe_loss(objective: Objective, select_rows: RowSelector, rows: Tensor) ->
     if objective.on_probe:
         objective.on_probe()
     try:
-        return float(objective.loss(*select_rows(rows)))
+        output, target = select_rows(rows)
+        with OnCpu() if torch.cuda.is_initialized() else nullcontext():
+            return float(objective.loss(output, target))
     except Exception:  # it does not support a part of a batch
         return math.nan
 

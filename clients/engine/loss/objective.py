@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from murmur.protocol.errors import OperatorError
 
 from ...task import Task, member, optional
-from ..devices import CPU, ModuleOnDevice, move
+from ..devices import CPU, lend, move
 from ..trees import tensors_of
 from .criterion import KnownLoss, criterion_of, recognize_torch_loss
 
@@ -44,7 +44,6 @@ class Objective:
         self.needs_whole_batch = self.criterion is not None and self.known_loss is None and not self.undecided
         self.advice = ""
         self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
-        self._module_by_device: dict[torch.device, ModuleOnDevice] = {}  # if the criterion or loss is a module
 
     def call_criterion(self) -> None:
         """Call the criterion with whole batches, because its step differs from that of torch's own sum."""
@@ -73,7 +72,7 @@ class Objective:
             if self.criterion is not None and self.known_loss is None:
                 loss: Any = self._mean_times_count(output, target, denominator)
             else:
-                loss = self._call_on_device(self.total, output, target)
+                loss = _call_on_device(self.total, output, target)
         except (AttributeError, TypeError) as error:
             if isinstance(output, list) and not torch.is_grad_enabled():
                 error.add_note(
@@ -97,22 +96,7 @@ class Objective:
 
     def mean(self, output: Any, target: Any) -> Any:
         """Call the task's criterion."""
-        return self._call_on_device(self.criterion, output, target)
-
-    def changed_copies(self) -> list[str]:
-        """Return the names of the criterion's buffers whose copies on another device have changed."""
-        return [name for module in self._module_by_device.values() for name in module.changed()]
-
-    def _call_on_device(self, function: Any, output: Any, target: Any) -> Any:
-        """Call the criterion or the loss. A module gets its buffers, such as class weights, on the output's device."""
-        tensors = tensors_of((output, target)) if isinstance(function, nn.Module) else []
-        if not tensors:
-            return function(output, target)
-
-        device = tensors[0].device
-        if device not in self._module_by_device:
-            self._module_by_device[device] = ModuleOnDevice(function, device)
-        return self._module_by_device[device](output, target)
+        return _call_on_device(self.criterion, output, target)
 
     def _mean_times_count(self, output: Any, target: Any, count: float | None = None) -> Tensor:
         """Return the sum over the batch for a criterion that only gives the mean."""
@@ -165,6 +149,13 @@ class Objective:
         if self.known_loss is not None:
             return self.known_loss
         return recognize_torch_loss(self.total) if self.criterion is None else None
+
+
+def _call_on_device(function: Any, output: Any, target: Any) -> Any:
+    """Call the criterion or the loss. A module, which may have class weights, goes to the device of the output."""
+    if isinstance(function, nn.Module) and (tensors := tensors_of((output, target))):
+        lend(function, tensors[0].device)
+    return function(output, target)
 
 
 def examples_of(target: Any) -> int:

@@ -89,7 +89,7 @@ def check_step(
                 model=module,
                 unwrapped=module,
                 buffers=(),
-                loss=lambda output, target: objective.loss(output, target) / count,
+                loss=lambda output, target: objective.loss(output, target, count) / count,
                 differentiate=Tensor.backward,
                 exchange=lambda _: nullcontext(),
                 ranks=Ranks.alone(str(device)),
@@ -112,7 +112,7 @@ def check_step(
             raise
         log.debug("the step is not compared with a script's", extra={"why": str(error)})
         return
-    if changed := criterion_state.changed() or objective.changed_copies():
+    if changed := criterion_state.changed():
         raise OperatorError(
             f"training changes {changed[0]!r} of the task's criterion, which would be lost: keep it in the model, and "
             "return it with the output"
@@ -145,10 +145,9 @@ def check_step(
 
 
 def _script_loss(objective: Objective, output: Any, target: Any) -> Tensor:
-    """Call the criterion. A function whose class weights are on the CPU, which only the engine moves, runs there."""
-    is_function = not isinstance(objective.criterion, nn.Module)
+    """Call the criterion. A loss of torch runs where its class weights are, since the engine reads them there."""
     options = tensors_of(objective.known_loss.options) if objective.known_loss is not None else []
-    if is_function and options:
+    if options:
         output, target = move((output, target), options[0].device)
     return objective.mean(output, target)
 

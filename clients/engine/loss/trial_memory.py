@@ -50,14 +50,19 @@ def activations_on_cpu(module: nn.Module) -> Generator[None]:
 
 
 @contextmanager
-def skipped_without_memory(check: str) -> Generator[None]:
+def skipped_without_memory(check: str, skipped: list[str]) -> Generator[None]:
     """End the block with a warning if it runs out of memory, which says nothing about the training itself.
 
     The block must not communicate with other ranks, which would wait for this one.
+
+    Args:
+        check: What the block checks.
+        skipped: Gets `check` if the block is skipped.
     """
     try:
         yield
     except (MemoryError, RuntimeError) as error:
         if not out_of_memory(error):
             raise
+        skipped.append(check)
         log.warning("a check before training was skipped", extra={"check": check, "why": "it needs too much memory"})

@@ -102,7 +102,7 @@ def backward(
 
 
 def _detach_as_leaf(tensor: Tensor) -> Tensor:
-    return tensor.detach().requires_grad_(tensor.is_floating_point())
+    return tensor.detach().requires_grad_(tensor.is_floating_point() or tensor.is_complex())
 
 
 def _backward_piece(output: Any, detached_output: Any) -> None:

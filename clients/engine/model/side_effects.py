@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain
@@ -86,7 +86,7 @@ def renormalizes(module: nn.Module) -> bool:
 
 
 @contextmanager
-def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]:
+def restoring(module: nn.Module, *, evaluation: bool = False, always: Iterable[Tensor] = ()) -> Generator[None]:
     """Undo what the block does to buffers, trainable parameters, extra state and attributes of the model's modules.
 
     Tensors are copied, the smallest first, up to SMALL elements in all. Beyond that, buffers are still restored, but
@@ -94,33 +94,25 @@ def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]
 
     Args:
         evaluation: Also don't copy the largest buffers of a large model, and check the tensors without a copy.
+        always: Tensors to copy whatever their size.
 
     Raises:
         OperatorError: With `evaluation`, a tensor without a copy has changed.
     """
-    # Save each module's attributes, and the contents of those that are containers, such as its dict of buffers.
     parts = [*module.modules()]
-    values = [value for part in parts for name, value in vars(part).items() if name not in _NOT_RESTORED]
-    containers: list[Any] = [value for value in values if isinstance(value, dict | list | set)]
-    saved_contents = [(container, _contents(container)) for container in (*map(vars, parts), *containers)]
     saved_extra_state = {name: tensor.clone() for name, tensor in extra_state(module).items()}
 
-    # Save the values of the tensors among them, which the block may change in place.
+    # Save the values of the tensors among the attributes and their members, which the block may change in place.
+    values, containers = _attribute_values(parts)
     members = (container.values() if isinstance(container, dict) else container for container in containers)
-    renormalized_ids = {id(part.weight) for part in parts if renormalizes(part)}
-    copies, checksums = _save_tensors(chain(values, *members), renormalized_ids, evaluation=evaluation)
+    always_copied_ids = {id(part.weight) for part in parts if renormalizes(part)} | {*map(id, always)}
+    copies, checksums = _save_tensors(chain(values, *members), always_copied_ids, evaluation=evaluation)
 
     try:
-        yield
+        with restoring_attributes(parts):
+            yield
     finally:
-        for container, contents in saved_contents:
-            _refill(container, contents)
-        for tensor, saved_values, device in copies:
-            copy = saved_values.to(device)
-            if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
-                tensor.data = copy
-            elif not tensor.equal(copy):
-                tensor.data.copy_(copy)
+        _restore_tensors(copies)
         set_extra_state(module, saved_extra_state)
 
     for tensor, checksum in checksums:
@@ -133,12 +125,49 @@ def restoring(module: nn.Module, *, evaluation: bool = False) -> Generator[None]
             )
 
 
+@contextmanager
+def restoring_attributes(owners: Sequence[Any]) -> Generator[None]:
+    """Undo what the block does to these objects' attributes, and to the contents of those that are containers."""
+    owners = [owner for owner in owners if isinstance(getattr(owner, "__dict__", None), dict)]
+    _, containers = _attribute_values(owners)
+    saved_contents = [(container, _contents(container)) for container in (*map(vars, owners), *containers)]
+    try:
+        yield
+    finally:
+        for container, contents in saved_contents:
+            _refill(container, contents)
+
+
+def _attribute_values(owners: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+    """Return the values of the objects' attributes, and those among them that are containers, such as `_buffers`."""
+    values = [value for owner in owners for name, value in vars(owner).items() if name not in _NOT_RESTORED]
+    return values, [value for value in values if isinstance(value, dict | list | set)]
+
+
 class _Copy(NamedTuple):
     """A tensor, with the values that it had and the device where it was."""
 
     tensor: Tensor
     values: Tensor
     device: torch.device
+
+
+def _restore_tensors(copies: Sequence[_Copy]) -> None:
+    """Give tensors their saved values again. The block may have ended because the GPU's memory is full.
+
+    So the values are written in place, which needs no memory there. Only then are tensors replaced that have another
+    shape, dtype or device.
+    """
+    replaced: list[_Copy] = []
+    for copy in copies:
+        tensor, values, device = copy
+        if (tensor.shape, tensor.dtype, tensor.device) != (values.shape, values.dtype, device):
+            replaced.append(copy)
+        elif not tensor.detach().to(values.device).equal(values):
+            tensor.data.copy_(values)
+
+    for tensor, values, device in replaced:
+        tensor.data = values.to(device)
 
 
 def _contents(container: Any) -> list[Any]:

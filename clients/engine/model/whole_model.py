@@ -20,7 +20,7 @@ from murmur.protocol.tensors import read_layout
 from ...job import Job
 from ...task import Task
 from ..data.sources import first_rows
-from ..devices import move
+from ..devices import CPU, move
 from ..loaded_task import LoadedTask
 from ..parallel.gradient_exchange import ddp_hook
 from ..parallel.ranks import Ranks
@@ -55,6 +55,8 @@ class WholeModel:
         """Build the task's model, and record its initial state, so that each job can start from it."""
         self._ranks = ranks
         self.module = build_model(task, ranks.device).to(ranks.device)
+        if ranks.world > 1 and ranks.device.type == "cuda":
+            _make_embeddings_dense(self.module)
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
                 checkpoint_activations(block)
@@ -259,21 +261,23 @@ class WholeModel:
         Trainable parameters are restored afterwards; other changes remain.
         """
         with seeded(seed=0, device=self._ranks.device), torch.no_grad():
-            saved = [(parameter, parameter.clone()) for parameter in self.parameters]
-            for parameter, _ in saved:  # an EMA copy only moves if it differs from the weights
-                parameter.add_(torch.rand_like(parameter), alpha=0.01)
-            # With empty roles, this watches all tensors of the model for changes.
-            all_tensors = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
+            saved = [(parameter, parameter.to(CPU, copy=True)) for parameter in self.parameters]
+            try:
+                for parameter, _ in saved:  # an EMA copy only moves if it differs from the weights
+                    parameter.add_(torch.rand_like(parameter), alpha=0.01)
+                # With empty roles, this watches all tensors of the model for changes.
+                all_tensors = UnsentTensors(self.module, TensorRoles(travels=(), buffers=frozenset()))
 
-            self.train(False)
-            self.module(move(clone_tensors(inputs), self._ranks.device))
-            self.train()
-            output = self.module(move(clone_tensors(inputs), self._ranks.device))
-            # `renormalizes` finds embeddings with max_norm, which change their weights when they are used.
-            changed = all_tensors.changed() or self.has_leftover_state or any(map(renormalizes, self.module.modules()))
-
-            for parameter, value in saved:
-                parameter.copy_(value)
+                self.train(False)
+                self.module(move(clone_tensors(inputs), self._ranks.device))
+                self.train()
+                output = self.module(move(clone_tensors(inputs), self._ranks.device))
+                # `renormalizes` finds embeddings with max_norm, which change their weights when they are used.
+                changes_weights = any(map(renormalizes, self.module.modules()))
+                changed = all_tensors.changed() or self.has_leftover_state or changes_weights
+            finally:
+                for parameter, value in saved:
+                    parameter.copy_(value)
         return isinstance(output, Tensor) and output.ndim > 0 and not changed
 
     @contextmanager
@@ -296,7 +300,14 @@ class WholeModel:
     def restoring(self) -> Generator[None]:
         """Restore the model (see `side_effects.restoring`) and remove gradients at the end of the block."""
         try:
-            with restoring(self.module):
+            with restoring(self.module, always=self.changing.values()):
                 yield
         finally:
             self.module.zero_grad()
+
+
+def _make_embeddings_dense(module: nn.Module) -> None:
+    """Let embeddings have dense gradients, because NCCL can't exchange sparse ones. The step is the same."""
+    for layer in module.modules():
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+            layer.sparse = False

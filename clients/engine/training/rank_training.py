@@ -370,8 +370,8 @@ class RankTrainingStep(TrainingStep):
             # The pieces have the same scale, except for those of padding, whose scale is 0.
             self.optimizer.backward(loss, max(piece.scale for piece in batch))
 
-        # Other ranks' denominators are not known here, so several ranks count the gathered targets.
-        denominator = sum(piece.denominator or 0 for piece in batch) if self.batch_ranks.world == 1 else None
+        # The sum is what the pieces' scale divides by, also if the task's `count` does not add up over pieces.
+        [denominator] = self.batch_ranks.sum([sum(piece.denominator or 0 for piece in batch)])
 
         def loss(output: Any, target: Any) -> Tensor:
             with autocast(self.optimizer.precision, self.device):
