@@ -1,8 +1,7 @@
-"""Lends the user's modules to a simulation's GPU, and gives them and the GPU's memory back."""
+"""Lends the user's modules to a simulation's GPU, and gives them back."""
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Generator
 from contextlib import contextmanager
 from itertools import chain
@@ -14,13 +13,6 @@ from torch import Tensor, nn
 
 from murmur.clients.engine.cuda_rules import caller_keeps_rules, compute_as_on_cpu
 from murmur.clients.engine.devices import returning_lent_modules
-
-
-def free_gpu_memory() -> None:
-    """Give the GPU's unused memory back, also that which the traceback of a handled error holds in a cycle."""
-    if torch.cuda.is_available():
-        gc.collect()
-        torch.cuda.empty_cache()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,6 +26,11 @@ _lent_modules: ContextVar[dict[nn.Module, torch.device] | None] = ContextVar("le
 def default_device() -> torch.device:
     """Return the device on which a single process computes: the first GPU if there is one."""
     return torch.device("cuda", 0) if torch.cuda.is_available() else CPU
+
+
+def current_device() -> torch.device:
+    """Return the device that "cuda" stands for in this process, which is a rank's own GPU; the CPU without GPUs."""
+    return torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else CPU
 
 
 def move(value: Any, device: torch.device) -> Any:
@@ -50,6 +56,13 @@ def widened_on_cpu(value: Any) -> Any:
 def pinned(batch: Any) -> Any:
     """Return a batch in pinned memory, from which a GPU copies while it computes."""
     return map_leaves(batch, _pin)
+
+
+def free_gpu_memory() -> None:
+    """Give the GPU's unused memory back, also that which the traceback of a handled error holds in a cycle."""
+    if torch.cuda.is_available():
+        gc.collect()
+        torch.cuda.empty_cache()
 
 
 def lend(module: nn.Module, device: torch.device) -> None:

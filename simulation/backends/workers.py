@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from murmur.clients.engine.devices import free_gpu_memory
 from murmur.clients.job import Result
 from murmur.clients.local_state import LocalState
 from murmur.protocol.errors import BadUpdate, ContractViolated, NoTrainingData, OperatorError
@@ -16,7 +17,6 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout
 
 from ..federation import Federation
-from ..placement import free_gpu_memory
 from .base import CohortJob, PartialSum, Unsuited
 from .batched.backend import Vectorized
 from .sequential import Sequential

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.recipe_training import Train
 from tests.docs.examples import ROOT, examples
+from tests.gpu.training import train
 from tests.gpu.usage import using_gpu, without_gpu
 from tests.mock_hub import TASKS, mock_hub
 from tests.tasks.rounds import Outcome, outcome_of
@@ -129,3 +131,17 @@ def test_a_flower_app_gives_the_update_of_the_cpu(tmp_path: Path):
 
     with Trainer(FLOWER_APP, options, processes="auto", workdir=tmp_path) as trainer:
         assert outcome_of(trainer.run(job), "train_loss").error(expected) < 1e-3
+
+
+def test_a_loop_that_converts_the_model_gets_it_back_in_its_own_dtype():
+    """Lightning does that for precision="64-true"."""
+
+    def train_in_float64(context):
+        assert context.model.weight.dtype == torch.float32
+        context.model.double().weight.data += 1
+
+    data = [(torch.ones(1), torch.ones(1))]
+    task = SimpleNamespace(model=lambda: torch.nn.Linear(1, 1), data=lambda split: data, train=train_in_float64)
+    session = Session()
+    for _ in range(2):
+        assert train(task, session).update.sum() == pytest.approx(1)

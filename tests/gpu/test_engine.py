@@ -10,6 +10,7 @@ from torch.utils.data import TensorDataset
 
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.session import Session
+from murmur.clients.engine.state import build_model
 from tests.gpu.training import GPU, assert_alike, counting_waits, memory_limit, train
 
 pytestmark = pytest.mark.gpu
@@ -108,3 +109,16 @@ def test_bf16_with_adamw_clipping_and_fedprox_does_not_wait_either():
 
 def test_fp16_waits_once_to_look_for_an_overflow_as_a_plain_loop_does():
     assert waits_per_step(Images(), precision="fp16") == 1
+
+
+def test_building_a_model_that_sets_a_seed_leaves_the_generator_of_a_ranks_own_gpu_alone():
+    class Seeding(Images):
+        def model(self):
+            torch.manual_seed(5)
+            return super().model()
+
+    last_gpu = torch.cuda.device_count() - 1
+    with torch.cuda.device(last_gpu):
+        torch.cuda.manual_seed(1)
+        build_model(Seeding())
+        assert torch.cuda.initial_seed() == 1

@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 import torch
 
+from murmur import simulate
+from murmur.algorithms.feddyn import FedDyn
 from murmur.clients.engine.parallel.ranks import Ranks
 from murmur.clients.engine.session import Session
 from murmur.clients.trainer.trainer import Trainer
@@ -83,6 +85,17 @@ def test_a_check_that_runs_out_of_memory_leaves_the_weights_as_they_were(room):
 
     assert session.skipped_checks or room > 1.2
     assert_alike(actual, train(FrozenFeatures(), "cpu", steps=1))
+
+
+def test_micro_batches_shrink_for_an_algorithm_with_its_own_work_too():
+    def weights(**train):
+        history = simulate([Deep()], algorithm=FedDyn(), rounds=1, train={"batch_size": 8, "steps": 1, **train})
+        return history.state_dict()
+
+    expected = weights()
+    gc.collect()
+    with memory_limit(5e6):
+        torch.testing.assert_close(weights(micro_batch="auto"), expected)
 
 
 @pytest.mark.parametrize("plan", [Parallel(), Parallel(shard=2)], ids=["ddp", "shard"])

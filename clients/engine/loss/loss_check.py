@@ -30,6 +30,7 @@ from ..trees import change_tensors, leaves_of, tensors_of, with_leaves
 from .criterion import recognize_torch_loss
 from .objective import Objective
 from .on_cpu import OnCpu
+from .weight_reads import WeightReads
 from .whole_batch import Pair
 
 log = logging.getLogger(__name__)
@@ -57,7 +58,8 @@ def check_loss(
         precision: The precision of the forward passes.
 
     Raises:
-        OperatorError: The task's `loss` is a mean, or the loss compares each output with every target.
+        OperatorError: The task's `loss` is a mean, the loss compares each output with every target, or it reads the
+            weights of a split model.
     """
     objective = task.objective
     on_gpu = mesh.ranks.device.type != "cpu"
@@ -80,6 +82,12 @@ def check_loss(
             if precision != "fp32":
                 _warn_about_probabilities(objective, precision)
             adds_up = adds_up and _adds_up(objective, select_rows, size)
+
+    if objective.reads_weights and mesh.splits_model:
+        raise OperatorError(
+            "the task's loss reads the model's weights, which parallel.shard, tensor and pipeline divide among "
+            "processes: compute that part in the model's forward(), or leave these settings at 1"
+        )
 
     if objective.undecided:
         objective.needs_whole_batch = mesh.ranks.minimum(float(adds_up)) == 0  # on any rank, it does not add up
@@ -116,8 +124,10 @@ def _sample_outputs(
             continue
 
         if sample is None:
+            model.train()  # a loss may add a penalty only in training
             with autocast(precision, device):
                 _try_as_in_training(task.objective, outputs[0], move(target, device))
+            model.train(False)
             sample = widened_on_cpu((outputs[0], target))
             size = len(rows)
         elif size < 2 or sum(tensor.nbytes for tensor in tensors_of(sample)) < PROBE_BYTES:
@@ -130,17 +140,20 @@ def _sample_outputs(
 
 
 def _try_as_in_training(objective: Objective, output: Any, target: Any) -> None:
-    """Call the loss once on the model's device, where it may create constants that it keeps.
+    """Call the loss once on the model's device, where it may create constants, and set `reads_weights`.
 
     Raises:
         OperatorError: The loss is not a scalar.
     """
+    weight_reads = WeightReads(output)
     try:
-        objective.loss(output, target)
+        with weight_reads:
+            objective.loss(output, target, denominator=1)  # with a denominator of 0, a criterion is not called
     except OperatorError:
         raise
     except Exception as error:  # training reports it if it matters
-        log.debug("the loss failed in evaluation mode", extra={"why": str(error)})
+        log.debug("the loss failed in a trial", extra={"why": str(error)})
+    objective.reads_weights |= weight_reads.found
 
 
 def _owners_of_loss(objective: Objective) -> list[Any]:

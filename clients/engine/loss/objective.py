@@ -26,6 +26,7 @@ class Objective:
             micro-batches are needed at once.
         undecided: Whether `needs_whole_batch` can only be determined with examples, which `check_loss` does.
         known_loss: The torch loss that the criterion uses, if its sum and denominator replace the criterion.
+        reads_weights: Whether `check_loss` saw the loss read weights that are not part of the model's output.
         advice: A warning for the user, or "".
     """
 
@@ -42,6 +43,7 @@ class Objective:
         )
         self.undecided = self.criterion is not None and self._count is not None
         self.needs_whole_batch = self.criterion is not None and self.known_loss is None and not self.undecided
+        self.reads_weights = False
         self.advice = ""
         self.on_probe: Callable[[], None] | None = None  # called before each trial of the loss in `check_loss`
 

@@ -26,7 +26,7 @@ from ..parallel.gradient_exchange import ddp_hook
 from ..parallel.ranks import Ranks
 from ..parallel.splitting import blocks, checkpoint_activations
 from ..randomness import seeded
-from ..state import build_model, named_tensors, read_model, roles_of
+from ..state import build_model, named_tensors, read_model, roles_of, tied_names
 from ..training.optimizer_step import Precision, autocast, resolve_precision
 from ..trees import clone_tensors
 from .compiled import Graphs
@@ -54,9 +54,8 @@ class WholeModel:
     def __init__(self, task: Task, plan: Parallel, ranks: Ranks) -> None:
         """Build the task's model, and record its initial state, so that each job can start from it."""
         self._ranks = ranks
-        self.module = build_model(task, ranks.device).to(ranks.device)
-        if ranks.world > 1 and ranks.device.type == "cuda":
-            _make_embeddings_dense(self.module)
+        self.module = build_model(task, ranks.device)
+        _move_keeping_ties(self.module, ranks.device)
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
                 checkpoint_activations(block)
@@ -210,6 +209,9 @@ class WholeModel:
         """
         unused = 0
         device = self._ranks.device
+        if device.type == "cuda":
+            _make_embeddings_dense(self.module)
+
         examples = min(TRIAL_EXAMPLES, self._examples_per_pass(task, dataset, job))
         for batch in task.batches(dataset, iter(first_rows(dataset, examples)), seed=0):
             with self._rehearsal():
@@ -304,6 +306,15 @@ class WholeModel:
                 yield
         finally:
             self.module.zero_grad()
+
+
+def _move_keeping_ties(module: nn.Module, device: torch.device) -> None:
+    """Move a module. torch alone would give each name of a shared buffer its own copy."""
+    ties = tied_names(module) if device != CPU else {}
+    module.to(device)
+    tensors = module.state_dict(keep_vars=True) if ties else {}
+    for name, original in ties.items():
+        tensors[name].data = tensors[original].data
 
 
 def _make_embeddings_dense(module: nn.Module) -> None:

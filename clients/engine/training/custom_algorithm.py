@@ -30,6 +30,7 @@ from ..devices import CPU, move
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, read_local_state, write_local_state
 from ..parallel.mesh import Mesh
+from ..parallel.ranks import out_of_memory
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
 from ..session import Session
@@ -297,7 +298,7 @@ class EngineSite:
     @contextmanager
     def own_weights(self) -> Generator[None]:
         """Within the block, give the model the weights that the algorithm's `use` chooses for this site."""
-        with user_code(self._algorithm, "use"):
+        with _site_code(self._algorithm, "use"):
             self._algorithm.use(self)
         try:
             yield
@@ -334,7 +335,7 @@ class EngineSite:
                 "the names and shapes of the model and the algorithm's options alone"
             )
 
-        with user_code(self._algorithm, "work"):
+        with _site_code(self._algorithm, "work"):
             returned = self._algorithm.work(self)
         # Check the result against the declaration, and convert it to the update's dtypes and units.
         update = to_update(custom, returned, self._version, self.algorithm_name)
@@ -402,6 +403,18 @@ class _AlgorithmHook(FedAvg):
             )
         for name, gradient in gradients.items():
             gradient.copy_(changed[name])
+
+
+@contextmanager
+def _site_code(algorithm: Algorithm, function: str) -> Generator[None]:
+    """Blame errors on the algorithm, except for a lack of memory, which a smaller micro-batch may cure."""
+    try:
+        with user_code(algorithm, function):
+            yield
+    except OperatorError as error:
+        if error.__cause__ is not None and out_of_memory(error.__cause__):
+            raise error.__cause__ from None
+        raise
 
 
 def _is_chosen(name: str, only: str | None, but: str | None) -> bool:

@@ -213,11 +213,12 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
 def _lending_model(session: Session) -> Generator[None]:
     """Undo what training libraries leave on the model, which the next job uses again.
 
-    Lightning moves it to the CPU. Accelerate wraps its `forward` in autocast: with one rank, later jobs would keep the
-    first precision, and with several, each round would add a wrapper.
+    Lightning moves it to the CPU, and may change its dtype. Accelerate wraps its `forward` in autocast: with one rank,
+    later jobs would keep the first precision, and with several, each round would add a wrapper.
     """
     attributes = vars(session.module)
     original = {name: attributes[name] for name in ACCELERATE_ATTRIBUTES if name in attributes}
+    dtypes = {name: tensor.dtype for name, tensor in _own_tensors(session.module)}
     try:
         yield
     finally:
@@ -225,6 +226,14 @@ def _lending_model(session: Session) -> Generator[None]:
             attributes.pop(name, None)
         attributes.update(original)
         session.module.to(session.ranks.device)
+        for name, tensor in _own_tensors(session.module):
+            if dtypes.get(name, tensor.dtype) != tensor.dtype:
+                tensor.grad = None
+                tensor.data = tensor.data.to(dtypes[name])
+
+
+def _own_tensors(module: nn.Module) -> list[tuple[str, torch.Tensor]]:
+    return [*module.named_parameters(), *module.named_buffers()]
 
 
 def _has_loss(task: Task) -> bool:

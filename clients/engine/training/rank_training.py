@@ -369,6 +369,13 @@ class RankTrainingStep(TrainingStep):
         def differentiate(loss: Tensor) -> None:
             # The pieces have the same scale, except for those of padding, whose scale is 0.
             self.optimizer.backward(loss, max(piece.scale for piece in batch))
+            # So far, only the outputs should have gradients. Each rank would add the whole of a parameter's.
+            if self.has_whole_batch_loss and any(parameter.grad is not None for parameter in self.optimizer.parameters):
+                raise OperatorError(
+                    "the task's criterion reads the model's weights and needs all examples of a batch together, which "
+                    "several processes can't do: set processes = 1, or if it is a mean over examples, say so by "
+                    "count(target)"
+                )
 
         # The sum is what the pieces' scale divides by, also if the task's `count` does not add up over pieces.
         [denominator] = self.batch_ranks.sum([sum(piece.denominator or 0 for piece in batch)])

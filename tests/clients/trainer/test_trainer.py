@@ -312,8 +312,7 @@ print("imported", __name__, flush=True)
 if __name__ == "__main__":
     import json
     from dataclasses import replace
-    from murmur.clients.gpus import gpu_count, rank_environment
-from murmur.clients.job import Job
+    from murmur.clients.job import Job
 
     task, text, how = sys.argv[1:]
     trainer = Trainer(task, {"fault": "hangs"}, processes=2, workdir=Path.cwd())

@@ -1,0 +1,43 @@
+"""Notices a loss that reads the model's weights through a reference of its own, as a penalty or an ArcFace head does.
+
+Such a loss is only right for the very module that its task built: not for a copy, its shards, or another task's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from ..trees import leaves_of, tensors_of
+
+
+class WeightReads(TorchFunctionMode):
+    """Inside this context, notes whether a function computes from a trained parameter.
+
+    Attributes:
+        found: Whether one did. Asking for a parameter's shape or device does not count.
+    """
+
+    def __init__(self, output: Any) -> None:
+        """Ignore the parameters that the model has handed over in its `output`."""
+        super().__init__()
+        self.found = False
+        modules = [leaf for leaf in leaves_of(output) if isinstance(leaf, nn.Module)]
+        handed_over = [*tensors_of(output), *(parameter for module in modules for parameter in module.parameters())]
+        self._ignored_ids = {*map(id, handed_over)}
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        found_before = self.found
+        self.found = found_before or any(map(self._is_weight, tensors_of((args, kwargs))))  # also if the call fails
+        result = func(*args, **(kwargs or {}))
+        if not tensors_of(result):
+            self.found = found_before
+        return result
+
+    def _is_weight(self, tensor: Tensor) -> bool:
+        return isinstance(tensor, nn.Parameter) and tensor.requires_grad and id(tensor) not in self._ignored_ids
