@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import inspect
 from fnmatch import fnmatchcase
+from types import CodeType
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from murmur.protocol.errors import OperatorError
 
 from .placement import ModuleHomes
 
+_BUILDERS = ("__init__", "model")  # the methods that may hold a model without using it
 Shapes = dict[str, tuple[torch.dtype, tuple[int, ...]]]  # the dtype and shape of each tensor, by name
 
 
@@ -53,7 +55,14 @@ class SameModel:
         # A task whose fields change while it creates its model may be keeping a part of that model.
         fields_before = dict(getattr(task, "__dict__", {}))
         # The attributes are what a version does not replace: options, hooks, frozen parameters and unsaved buffers.
-        shapes, model_attributes = _inspect_model(task, self.homes)
+        module, model_attributes = _inspect_model(task)
+        shapes: Shapes = {}
+        if isinstance(module, nn.Module):
+            self.homes.add(module)
+            shapes = _shared_shapes(module, local_of(task))
+            if _uses_own_model(task, module):
+                self.interchangeable = False
+
         fields_after = getattr(task, "__dict__", {})
         task_changed = any(value is not fields_before.get(name) for name, value in fields_after.items())
         if task_changed or (self._first_client and model_attributes != self._first_attributes):
@@ -97,8 +106,29 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
     return operand if isinstance(operand, tuple) else (operand,)
 
 
-def _inspect_model(task: Task, homes: ModuleHomes) -> tuple[Shapes, list[Any]]:
-    """Create the task's model, if possible without allocating weights, and return its shapes and its attributes."""
+def _uses_own_model(task: Task, module: nn.Module) -> bool:
+    """Return whether the task holds a part of its model in a field that its loss, its metrics or other code names."""
+    part_ids = {*map(id, (*module.modules(), *module.parameters(), *module.buffers()))}
+    fields: dict[str, Any] = getattr(task, "__dict__", {})
+    holding_fields = {name for name, value in fields.items() if id(value) in part_ids}
+    if not holding_fields:
+        return False
+
+    members = [*fields.items(), *(member for base in type(task).__mro__ for member in vars(base).items())]
+    functions = [
+        value.fget if isinstance(value, property) else value for name, value in members if name not in _BUILDERS
+    ]
+    return any(holding_fields & _names_in(function.__code__) for function in functions if inspect.isfunction(function))
+
+
+def _names_in(code: CodeType) -> set[str]:
+    """Return the attributes and globals that a function and its inner functions name."""
+    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*inner)
+
+
+def _inspect_model(task: Task) -> tuple[Any, list[Any]]:
+    """Create the task's model, if possible without allocating weights, and return it with its attributes."""
     device = default_device()
     with task_imports(task), seeded(seed=0, device=device):
         try:
@@ -109,11 +139,7 @@ def _inspect_model(task: Task, homes: ModuleHomes) -> tuple[Shapes, list[Any]]:
             seed_all(seed=0, device=device)
             module = task.model()
             model_attributes = attributes(module, unsent=True) if isinstance(module, nn.Module) else []
-
-    if not isinstance(module, nn.Module):
-        return {}, model_attributes
-    homes.add(module)
-    return _shared_shapes(module, local_of(task)), model_attributes
+    return module, model_attributes
 
 
 def _shared_shapes(module: nn.Module, local_patterns: tuple[str, ...]) -> Shapes:

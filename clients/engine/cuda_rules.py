@@ -22,7 +22,7 @@ _WRONG_DEVICE = re.compile(
 )
 DEVICE_ADVICE = (
     "this site computes on a GPU. Create tensors with device=output.device, register constants as buffers of the model "
-    "or the criterion, and call .cpu() before NumPy: see docs/gpu.md"
+    "or the criterion, and call .float().cpu() before NumPy: see docs/gpu.md"
 )
 _FAILED_ASSERTION = re.compile("device-side assert")
 ASSERTION_ADVICE = (

@@ -65,12 +65,16 @@ def free_gpu_memory() -> None:
         torch.cuda.empty_cache()
 
 
+def device_of(module: nn.Module) -> torch.device:
+    """Return the device of a module's first tensor, or the CPU if it has none."""
+    return next((tensor.device for tensor in chain(module.parameters(), module.buffers())), CPU)
+
+
 def lend(module: nn.Module, device: torch.device) -> None:
     """Move a user's module, such as a criterion, to the device until `returning_lent_modules` ends."""
     homes = _lent_modules.get()
     if homes is not None and module not in homes:
-        tensors = chain(module.parameters(), module.buffers())
-        homes[module] = next((tensor.device for tensor in tensors), CPU)
+        homes[module] = device_of(module)
     module.to(device)
 
 

@@ -147,8 +147,16 @@ def test_numpy_in_metrics_is_explained_and_the_remedy_works():
         train(Task(Penalized(), metrics=lambda output, target: {"score": (output.numpy().sum(), len(target))}))
     assert raised.value.__notes__ == [DEVICE_ADVICE]
 
-    task = Task(Penalized(), metrics=lambda output, target: {"score": (output.cpu().numpy().sum(), len(target))})
+    task = Task(
+        Penalized(), metrics=lambda output, target: {"score": (output.float().cpu().numpy().sum(), len(target))}
+    )
     assert_alike(train(task), train(task, "cpu"))
+    assert "score" in train(task, precision="bf16").metrics
+
+
+def test_a_criterion_in_half_precision_may_be_a_mean_over_many_values():
+    task = Task(lambda output, target: (output - 5).abs().mean(), count=lambda target: 100_000 * len(target))
+    assert_alike(train(task, precision="fp16"), train(task, "cpu"), within=0.01)
 
 
 def test_a_class_out_of_range_is_explained_and_the_cpu_names_it(tmp_path):

@@ -126,7 +126,7 @@ def _sample_outputs(
         if sample is None:
             model.train()  # a loss may add a penalty only in training
             with autocast(precision, device):
-                _try_as_in_training(task.objective, outputs[0], move(target, device))
+                _try_as_in_training(task.objective, model, outputs[0], move(target, device))
             model.train(False)
             sample = widened_on_cpu((outputs[0], target))
             size = len(rows)
@@ -139,13 +139,13 @@ def _sample_outputs(
     return sample, size
 
 
-def _try_as_in_training(objective: Objective, output: Any, target: Any) -> None:
+def _try_as_in_training(objective: Objective, model: Model, output: Any, target: Any) -> None:
     """Call the loss once on the model's device, where it may create constants, and set `reads_weights`.
 
     Raises:
         OperatorError: The loss is not a scalar.
     """
-    weight_reads = WeightReads(output)
+    weight_reads = WeightReads(model.module.parameters(), output)
     try:
         with weight_reads:
             objective.loss(output, target, denominator=1)  # with a denominator of 0, a criterion is not called

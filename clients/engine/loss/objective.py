@@ -112,6 +112,8 @@ class Objective:
             raise OperatorError(
                 f"the task's criterion gave {_describe_value(mean)}; it must be the mean of the batch, a scalar"
             )
+        if mean.dtype == torch.float16:  # the sum over many pixels would overflow
+            mean = mean.float()
         return mean * count
 
     def count(self, target: Any, examples: int) -> float:

@@ -5,7 +5,7 @@ Such a loss is only right for the very module that its task built: not for a cop
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -15,19 +15,19 @@ from ..trees import leaves_of, tensors_of
 
 
 class WeightReads(TorchFunctionMode):
-    """Inside this context, notes whether a function computes from a trained parameter.
+    """Inside this context, notes whether a function computes from a trained parameter of the model.
 
     Attributes:
         found: Whether one did. Asking for a parameter's shape or device does not count.
     """
 
-    def __init__(self, output: Any) -> None:
-        """Ignore the parameters that the model has handed over in its `output`."""
+    def __init__(self, weights: Iterable[nn.Parameter], output: Any) -> None:
+        """Watch these weights, except those that the model has handed over in its `output`."""
         super().__init__()
         self.found = False
         modules = [leaf for leaf in leaves_of(output) if isinstance(leaf, nn.Module)]
         handed_over = [*tensors_of(output), *(parameter for module in modules for parameter in module.parameters())]
-        self._ignored_ids = {*map(id, handed_over)}
+        self._weight_ids = {*map(id, weights)} - {*map(id, handed_over)}
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -40,4 +40,5 @@ class WeightReads(TorchFunctionMode):
         return result
 
     def _is_weight(self, tensor: Tensor) -> bool:
-        return isinstance(tensor, nn.Parameter) and tensor.requires_grad and id(tensor) not in self._ignored_ids
+        # A task whose model was split may hold the weights without values from which its parts were built.
+        return id(tensor) in self._weight_ids or (isinstance(tensor, nn.Parameter) and tensor.is_meta)

@@ -20,7 +20,7 @@ from murmur.protocol.tensors import read_layout
 from ...job import Job
 from ...task import Task
 from ..data.sources import first_rows
-from ..devices import CPU, move
+from ..devices import CPU, device_of, move
 from ..loaded_task import LoadedTask
 from ..parallel.gradient_exchange import ddp_hook
 from ..parallel.ranks import Ranks
@@ -55,6 +55,7 @@ class WholeModel:
         """Build the task's model, and record its initial state, so that each job can start from it."""
         self._ranks = ranks
         self.module = build_model(task, ranks.device)
+        self._home = device_of(self.module)
         _move_keeping_ties(self.module, ranks.device)
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
@@ -115,6 +116,10 @@ class WholeModel:
             for name, buffer in self.module.named_buffers()
             if name in persistent_names and buffer.is_floating_point()
         ]
+
+    def release(self) -> None:
+        """Move the module back to where `model()` created it, because its task may still hold it."""
+        _move_keeping_ties(self.module, self._home)
 
     def load(self, job: Job) -> None:
         """Reset the tensors that are not sent, then load the round's version and the site's local parts."""
@@ -310,11 +315,15 @@ class WholeModel:
 
 def _move_keeping_ties(module: nn.Module, device: torch.device) -> None:
     """Move a module. torch alone would give each name of a shared buffer its own copy."""
-    ties = tied_names(module) if device != CPU else {}
+    ties = tied_names(module) if device != device_of(module) else {}
     module.to(device)
     tensors = module.state_dict(keep_vars=True) if ties else {}
     for name, original in ties.items():
-        tensors[name].data = tensors[original].data
+        if isinstance(tensors[name], nn.Parameter):
+            tensors[name].data = tensors[original].data
+        else:
+            path, _, buffer_name = name.rpartition(".")
+            setattr(module.get_submodule(path), buffer_name, tensors[original])
 
 
 def _make_embeddings_dense(module: nn.Module) -> None:

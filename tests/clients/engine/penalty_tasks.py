@@ -37,3 +37,25 @@ class BuiltInModel(Counted):
 class AsksForTheDevice(Penalty):
     def criterion(self, output, target):
         return F.cross_entropy(output, target) + torch.zeros((), device=self.net[0].weight.device)
+
+
+class Taught(BuiltInModel):
+    """Its criterion reads the weights of another network."""
+
+    def __init__(self):
+        super().__init__()
+        self.teacher = self.net[1]
+        del self.net
+
+    def model(self):
+        return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+
+    def criterion(self, output, target):
+        return F.cross_entropy(output * self.teacher.bias.detach().to(output.device), target)
+
+
+class MeasuresWeights(Penalty):
+    criterion = nn.CrossEntropyLoss()
+
+    def metrics(self, output, target):
+        return {"size": (self.net[0].weight.norm(), 1)}

@@ -20,7 +20,7 @@ from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_training import Parallel
 from tests.clients.engine import penalty_tasks
-from tests.clients.engine.penalty_tasks import AsksForTheDevice, Penalty
+from tests.clients.engine.penalty_tasks import AsksForTheDevice, BuiltInModel, MeasuresWeights, Penalty, Taught
 from tests.gpu.training import make_job, train
 
 pytestmark = pytest.mark.also_on_gpu
@@ -61,9 +61,22 @@ def test_each_simulated_client_penalizes_the_weights_that_it_trains(backend):
     torch.testing.assert_close(history.state_dict(), penalized_weights(steps=2))
 
 
-def test_asking_for_the_device_of_a_weight_is_no_penalty():
+def test_the_metrics_of_each_simulated_client_read_the_weights_of_the_version():
+    history = simulate([MeasuresWeights() for _ in range(3)], rounds=2, train={"lr": 1.0})
+    assert history.final["size"] == pytest.approx(float(history.state_dict()["0.weight"].norm()))
+
+
+@pytest.mark.parametrize("make_task", [Penalty, BuiltInModel])
+def test_models_that_simulated_clients_hold_are_on_the_cpu_afterwards(make_task):
+    tasks = [make_task() for _ in range(3)]
+    simulate(tasks, rounds=1)
+    assert all(parameter.is_cpu for task in tasks for parameter in task.net.parameters())
+
+
+@pytest.mark.parametrize("make_task", [AsksForTheDevice, Taught])
+def test_the_device_of_a_weight_and_the_weights_of_other_networks_are_no_penalty(make_task):
     session = Session()
-    train(AsksForTheDevice(), session)
+    train(make_task(), session)
     assert not session.loss_reads_weights
 
 
@@ -94,14 +107,12 @@ def test_the_remedies_for_a_penalty_give_the_step_of_a_plain_loop(task, processe
 
 
 def test_a_buffer_that_two_layers_share_stays_one():
-    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
-    scale = torch.ones(3)
-    for layer in model:
-        layer.register_buffer("scale", scale)
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.BatchNorm1d(4))
+    model[1].running_mean = model[0].running_mean
 
     task = SimpleNamespace(model=lambda: model, data=Penalty().data, criterion=nn.CrossEntropyLoss())
     assert train(task, Session()).update.norm() > 0
-    assert model[0].scale.data_ptr() == model[1].scale.data_ptr()
+    assert model[0].running_mean is model[1].running_mean
 
 
 def test_a_count_that_does_not_add_up_over_micro_batches_gives_the_mean():
