@@ -14,6 +14,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn import functional as F
 
+from murmur.clients.engine.cuda_rules import _lenient_kernels
+
 pytestmark = [pytest.mark.gpu, pytest.mark.stand_in_gpu]
 
 ON_GPU = Path(__file__).parents[1] / "on_gpu.py"
@@ -63,6 +65,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_fails_as_on_a_gpu(name):
+    _lenient_kernels.cache_clear()  # an earlier test may have trained, which relaxes a rule of autocast
     make_mistake, message = MISTAKES[name]
     with pytest.raises((RuntimeError, TypeError), match=message):
         make_mistake()
