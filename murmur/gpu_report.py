@@ -48,7 +48,7 @@ class GpuReport:
         versions: The version of each piece of software, by its name.
         gpus: Those that torch can use, from cuda:0 on.
         outcome: How the trial ended, in a few words.
-        measurements: Its result in each precision, if it came to an end.
+        measurements: Its result in each precision, if it finished.
     """
 
     versions: dict[str, str]

@@ -58,7 +58,9 @@ def check_examples(
         OperatorError: The gradients differ, or Opacus can't compute them correctly.
     """
     size: int = len(dataset)  # pyright: ignore[reportArgumentType]: data() has checked it
-    second, third = 1 % size, 2 % size
+    # A data set with fewer than three examples repeats its first.
+    second = 1 % size
+    third = 2 % size
     examples_are_alone = piece == 1 or size == 1
     # An example that is alone in its pass can still depend on earlier passes.
     batches = [[0], [second], [0]] if examples_are_alone else [[0, second], [0, third]]
