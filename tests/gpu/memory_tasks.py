@@ -56,8 +56,11 @@ class Upsampled(nn.Module):
         self.head = nn.Linear(64, 1500)
 
     def forward(self, tokens):
-        large = tokens[:, :, None].float().repeat(1, 1, 4000)
-        return self.head((large / 1000).mean(2))
+        # Many small tensors fill the memory completely before it runs out, and the error's traceback holds them.
+        features = []
+        for _ in range(80):
+            features.append(tokens[:, :, None].float().repeat(1, 1, 100))
+        return self.head(sum(feature.mean(2) for feature in features) / 80_000)
 
 
 class FrozenFeatures(Deep):

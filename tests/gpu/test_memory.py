@@ -75,7 +75,7 @@ def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_f
     ]
 
 
-@pytest.mark.parametrize("room", [1.02, 1.2, 1.4, 1.6])
+@pytest.mark.parametrize("room", [1.02, 1.1, 1.2, 1.4, 1.6])
 def test_a_check_that_runs_out_of_memory_leaves_the_weights_as_they_were(room):
     _, step_bytes = peaks_with_and_without_checks(FrozenFeatures(), micro_batch=1)
     gc.collect()

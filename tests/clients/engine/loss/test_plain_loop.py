@@ -29,7 +29,7 @@ FEATURES = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.tensor([1, 0, 0, 0, 0, 0, 0, 1])
 
 
-def assert_step_equals_a_plain_one(model, criterion, *, count=None, **settings):
+def assert_step_equals_a_plain_one(model, criterion, *, count=None, backend="auto", **settings):
     expected = copy.deepcopy(model)
     criterion(expected(FEATURES), CLASSES).backward()
     torch.optim.SGD(expected.parameters(), lr=0.5).step()
@@ -40,7 +40,7 @@ def assert_step_equals_a_plain_one(model, criterion, *, count=None, **settings):
         criterion=criterion,
         count=count,
     )
-    history = simulate([task], rounds=1, train={"lr": 0.5, "batch_size": 8, **settings})
+    history = simulate([task], rounds=1, backend=backend, train={"lr": 0.5, "batch_size": 8, **settings})
     torch.testing.assert_close(history.state_dict(), dict(expected.state_dict()))
 
 
@@ -115,14 +115,15 @@ def test_a_buffer_that_two_layers_share_stays_one():
     assert model[0].running_mean is model[1].running_mean
 
 
-def test_a_count_that_does_not_add_up_over_micro_batches_gives_the_mean():
+@pytest.mark.parametrize("backend", ["auto", "sequential"])
+def test_a_count_that_does_not_add_up_over_micro_batches_gives_the_mean(backend):
     def count_events(target):
         return max(1, int(target.sum()))
 
     def per_event(output, target):
         return (output[:, 0].logsumexp(0) - output[:, 0] * target).sum() / count_events(target)
 
-    assert_step_equals_a_plain_one(nn.Linear(4, 2), per_event, count=count_events, micro_batch=2)
+    assert_step_equals_a_plain_one(nn.Linear(4, 2), per_event, count=count_events, backend=backend, micro_batch=2)
 
 
 class Spectrum(nn.Linear):
