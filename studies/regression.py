@@ -188,7 +188,7 @@ class Regression(Filtered):
         varying = census.cells["varying"][state["places"]]  # by term: the sites at which it can be estimated
         state["informative"] = int(varying.sites[0])
         state["small_table"] = guards.has_small_table(census)
-        if self.site_effects:
+        if self._has_site_intercepts(MAIN):
             _check_variation_within_sites(design, varying)
 
         server.model |= self._first_model(state, complete, census.cells["missing"])
@@ -708,11 +708,17 @@ def _likelihood_shapes(model: Tensors) -> Shapes:
 
 
 def _check_variation_within_sites(design: Design, varying: Counts) -> None:
-    """Raise OperatorError if site effects would leave a term's estimate to too few sites or people."""
+    """Raise OperatorError if comparing rows within sites would leave a term's estimate to too few sites or people."""
     for index, term in enumerate(design.terms):
-        if varying[index].small(FEWEST_SITES):
-            name = term.name if index else "the outcome"
-            raise OperatorError(f"{name} varies within fewer than {FEWEST_SITES} sites: omit --site-effects")
+        if not varying[index].small(FEWEST_SITES):
+            continue
+
+        name = term.name if index else "the outcome"
+        cause = f"{name} varies within fewer than {FEWEST_SITES} sites"
+        if not design.family.timed:
+            raise OperatorError(f"{cause}: omit --site-effects")
+        remedy = "leave out this term" if index else "add sites that have events"
+        raise OperatorError(f"{cause}, and a Cox regression only compares rows within sites: {remedy}")
 
 
 def _check_sample_size(design: Design, facts: Mapping[str, int], errors: str) -> None:

@@ -22,11 +22,14 @@ LEVEL = 0.95  # of confidence intervals
 NORMAL_CRITICAL_VALUE = (
     1.959963984540054  # the standard errors on each side of such an interval, for a normal distribution
 )
+LARGE_CHANGE = 0.2  # of a coefficient; with many rows, even a trivial change leaves the confidence interval
 
 # A paper states findings. These replace the notes that address the analyst; an empty text leaves a note out.
 PAPER_NOTES = NOTES | {
     "site_warning": "In a sensitivity analysis with site effects, the conclusion changed for {terms}.",
     "to_check": "Not all sites had confirmed the coding of {columns}.",
+    "padded": "To protect privacy, the sites left out a few randomly chosen people (padding), so that no two results "
+    "differ by fewer than {limit} people.",
     "near": "",
     "waiting": "",
 }
@@ -185,13 +188,23 @@ def chi2_p(chi2: float, df: int) -> float:
 
 
 def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]) -> list[str]:
-    """Return the labels of the terms whose interval excludes 0 in one fit only, or on different sides."""
-
-    def conclusion(estimate: Estimate) -> tuple[bool, bool]:
-        return estimate.low > 0, estimate.high < 0
-
+    """Return the labels of the terms whose direction or size depends on whether sites have their own intercepts."""
     pairs = zip(pooled, adjusted, strict=True)
-    return [before.label for before, after in pairs if conclusion(before) != conclusion(after)]
+    return [
+        before.label for before, after in pairs if _changes_direction(before, after) or _changes_size(before, after)
+    ]
+
+
+def _changes_direction(pooled: Estimate, adjusted: Estimate) -> bool:
+    """Return whether the interval excludes 0 in one fit only, or on different sides."""
+    return (pooled.low > 0, pooled.high < 0) != (adjusted.low > 0, adjusted.high < 0)
+
+
+def _changes_size(pooled: Estimate, adjusted: Estimate) -> bool:
+    """Return whether the adjusted coefficient is outside the pooled interval, and differs by a large share."""
+    is_outside = not pooled.low <= adjusted.coefficient <= pooled.high
+    change = abs(adjusted.coefficient - pooled.coefficient)
+    return is_outside and change > LARGE_CHANGE * abs(pooled.coefficient)
 
 
 def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:

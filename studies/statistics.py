@@ -148,6 +148,7 @@ class Statistics(Analysis):
 
         server.state |= {
             "rows": int(all_rows.rows),
+            "people": int(all_rows.people),
             "lines": lines_KC,
             "known": known_K,
             "lacking": lacking,
@@ -316,12 +317,14 @@ class Statistics(Analysis):
             quartiles=server.model["window"][:, 1],
             neighbours=neighbours,
         )
+        people = {"people": state["people"]} if state["people"] < state["rows"] else {}
         return Summary(
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
             sites=len(server.asked),
             rows=state["rows"],
+            **people,
             columns=summarize_columns(self.parsed_dictionary, published, state["by_outcome"], state["lacking"], BARS),
             quartile_type=7,  # the default of R and NumPy
             quartile_steps=CELLS * PARTS,  # quartiles are exact to the range divided by this

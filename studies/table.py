@@ -82,6 +82,12 @@ class Table(Filtered):
             row_sets |= {part + name: in_part & rows for name, rows in statistics_rows.items()}
         return row_sets
 
+    def groups_of_totals(self) -> dict[str, list[str]]:
+        if not self.by:
+            return {}
+        _everyone, *names = self.statistics.blank().rows
+        return {TOTAL + name: [group + name for group in self.group_codes] for name in names}
+
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return the filter's exclusions, each part's cells, and the people who differ between groups in a column."""
         cells = self.exclusion_cells(data, data.rows[TOTAL + ALL])
@@ -166,6 +172,7 @@ class Table(Filtered):
             dictionary=self.parsed_dictionary.values,
             sites=server.state["sites"],
             rows=overall.rows,
+            **overall.model_dump(include={"people"}, exclude_unset=True),
             **server.state["selection"],
             columns=columns,
             quartile_type=overall.quartile_type,

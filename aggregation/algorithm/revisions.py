@@ -30,10 +30,10 @@ REVISIONS = {
     "server_validation": 1,
     "study.curves": 4,
     "study.network": 4,
-    "study.regression": 4,
-    "study.statistics": 3,
+    "study.regression": 5,
+    "study.statistics": 4,
     "study.survival": 2,
-    "study.table": 2,
+    "study.table": 3,
     "study.trees": 4,
 }
 

@@ -53,6 +53,10 @@ class ColumnSummary(Values):
             return hidden
         return f"{1 - self.known / max(1, rows):.0%}"
 
+    def known_text(self, hidden: str = SUPPRESSED) -> str:
+        """Return the number of values. Padded results show it, because they can't tell how many values are missing."""
+        return hidden if self.known is None else f"{self.known:,}"
+
     @property
     def moment_decimals(self) -> int:
         """The decimals of the mean and the standard deviation, which give the latter three digits."""
@@ -108,6 +112,7 @@ class Summary(Result):
     """The statistics of a study's columns.
 
     Attributes:
+        people: The number of people, if some have several rows; otherwise None. All other counts are of rows.
         columns: The statistics by column.
         quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
         quartile_steps: Quartiles are exact to a column's range divided by this.
@@ -115,6 +120,7 @@ class Summary(Result):
         differences: Each column's standardized difference between the groups; None if it needs a suppressed number.
     """
 
+    people: int | None = None
     columns: dict[str, ColumnSummary]
     quartile_type: int
     quartile_steps: int = 4096
@@ -134,6 +140,8 @@ class Summary(Result):
     def note_values(self) -> Iterator[Note]:
         """Yield each note as its key in NOTES and its values, so that pages can translate it."""
         yield "rows", {"rows": self.rows, "sites": self.sites}
+        if self.people:
+            yield "counts_rows", {"people": self.people}
         if self.by:
             yield "complete", {"columns": self.label(self.by)}
         yield from self._quartile_notes()

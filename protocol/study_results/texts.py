@@ -14,6 +14,7 @@ NOTES = {
     "site_names": "Participating sites: {sites}.",
     "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
     "repeated": "The rows belong to {people} people.",
+    "counts_rows": "The rows belong to {people} people. Counts and statistics are of rows, not of people.",
     "where": "Only rows with {where} were used. Rows that failed each condition: {counts}.",
     "site_effects": "With site effects, each site has its own baseline, so the estimates compare rows within sites.",
     "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",

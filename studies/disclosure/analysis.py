@@ -11,7 +11,7 @@ Sites compare after they remember, so two runs at the same time can't miss each 
 
 A *row set* is a set of rows over which a published number is summed. A *cell* is a group of people that a result could
 single out. *Padding* leaves a few secretly chosen people out of a row set that is too near an earlier one. The *limit*
-is the minimum cell size: the largest `min_people` of the run's sites.
+is the minimum cell size: the largest `min_people` of the run's sites. totals.py describes *totals* and their *groups*.
 
 The verdict is stored in the model, under the prefix `VERDICT`. It contains no count:
 
@@ -24,6 +24,7 @@ The verdict is stored in the model, under the prefix `VERDICT`. It contains no c
     near       (S,) whether it differs from another set by too few people
     salts      (S,) the salt with which sites choose the people that padding leaves out
     padding    (S,) the share of people to leave out
+    joined     (S,) whether the set is a total that loses the same people as its groups
     labels     (S,) the label under which sites remember the set, or 0 if they don't
 """
 
@@ -54,7 +55,7 @@ from murmur.studies.result import read_dictionary, result_tensors
 from murmur.studies.site import StudyTable
 from murmur.tables.study import Study
 
-from . import differences
+from . import differences, totals
 from .cells import MOST, WIDESPREAD_RULE, Counts, SiteData
 
 # N = rows, S = row sets
@@ -213,6 +214,10 @@ class Analysis(Algorithm, ABC):
     def advance(self, server: Server, total: Tensors) -> Result | None:
         """Take a step with the sums of all sites, and return the result when there is one."""
 
+    def groups_of_totals(self) -> Mapping[str, Sequence[str]]:
+        """Return each row set that is the union of other row sets, with these. They are padded together."""
+        return {}
+
     def check_options(self, min_people: int) -> None:
         """Raise OperatorError at a site if an option is below the site's minimum cell size."""
 
@@ -315,7 +320,7 @@ class Analysis(Algorithm, ABC):
         sets = Counts(total["sets"], limit, repeated=int(everyone.rows - everyone.people))
         used, near = differences.find_usable_and_near(total["differences"], sets)
 
-        verdict, needs_padding = _next_verdict(server, total, sets, used=used, near=near)
+        verdict, needs_padding = _next_verdict(server, total, sets, self._totals(), used=used, near=near)
         server.model |= verdict.prefixed(VERDICT)
         server.state["levels"] = server.state["levels"] + needs_padding
         server.state["counts"] += 1
@@ -326,6 +331,12 @@ class Analysis(Algorithm, ABC):
             server.model[COUNTED] = torch.zeros(0)
         elif server.state["counts"] >= MOST_COUNTS:
             raise OperatorError("the rows stay too near those of earlier results, even with padding: use other columns")
+
+    def _totals(self) -> totals.Totals:
+        """Return `groups_of_totals` with the index of each row set instead of its name."""
+        index_of = {name: index for index, name in enumerate(self.blank().rows)}
+        groups_of_totals = self.groups_of_totals().items()
+        return {index_of[total]: [index_of[group] for group in groups] for total, groups in groups_of_totals}
 
     def _census(self, sets: Counts, used_S: Tensor, cell_totals: Tensor) -> Census:
         """Give names to the counts, which sites send in the order of `rows` and `cells`."""
@@ -400,17 +411,22 @@ class Analysis(Algorithm, ABC):
     def _with_row_sets(self, data: SiteData, verdict: Mapping[str, Tensor], memory: Memory | None) -> SiteData:
         """Return the data with the analysis' row sets, from which padding has removed its share of the people."""
         row_sets = {EVERYONE: data.known(), **self.rows(data)}
-        if memory and verdict:
-            for index, name in enumerate(row_sets):
-                if share := float(verdict["padding"][index]):
-                    salt = int(verdict["salts"][index])
-                    person_stays = memory.draw(len(data.people), salt) >= share
-                    row_sets[name] = row_sets[name] & person_stays[data.people]
-        return replace(data, rows=row_sets)
+        if not memory or not verdict or not verdict["padding"].any():
+            return replace(data, rows=row_sets)
+
+        padded_sets = [*row_sets.values()]
+        for index, share in enumerate(verdict["padding"].tolist()):
+            if share:
+                person_stays = memory.draw(len(data.people), int(verdict["salts"][index])) >= share
+                padded_sets[index] = padded_sets[index] & person_stays[data.people]
+
+        if self.groups_of_totals():
+            padded_sets = totals.join(padded_sets, self._totals(), verdict["joined"])
+        return replace(data, rows=dict(zip(row_sets, padded_sets, strict=True)))
 
 
 def _next_verdict(
-    server: Server, total: Tensors, sets: Counts, *, used: Tensor, near: Tensor
+    server: Server, total: Tensors, sets: Counts, groups_of_totals: totals.Totals, *, used: Tensor, near: Tensor
 ) -> tuple[Tensors, Tensor]:
     """Decide whether sites renew their rows, pad some row sets further, or confirm the rows as they are.
 
@@ -418,6 +434,7 @@ def _next_verdict(
         server: Its model has the previous verdict, if any. Its state has each row set's level of padding so far.
         total: The sums of a counting round.
         sets: The counts of the row sets.
+        groups_of_totals: The row sets that are unions of others.
         used: (S,) whether each row set may be used.
         near: (S,) whether it differs from another set by too few people.
 
@@ -434,7 +451,12 @@ def _next_verdict(
     renew = changed_for_release >= sets.limit
     # "pads" is the number of sites that demand padding.
     may_pad = bool(total["pads"]) and not renew
-    needs_padding = near & may_pad
+    joined = totals.find_joined(groups_of_totals, sets, used)
+    next_to_pad = near
+    if groups_of_totals:
+        near_within = differences.find_near_within(total["differences"], sets) & used
+        next_to_pad = totals.choose_for_padding(groups_of_totals, joined, near_S=near, near_within_S=near_within)
+    needs_padding = next_to_pad & may_pad
     confirm = not renew and not needs_padding.any()
 
     if previous:
@@ -457,6 +479,7 @@ def _next_verdict(
         "near": near,
         "salts": salts,
         "padding": differences.padding_shares(levels + 1, sets).where(needs_padding, previous_padding),
+        "joined": joined,
         "labels": fingerprints * used * confirm,
     }
     verdict = Tensors({name: torch.as_tensor(entry, dtype=torch.float64) for name, entry in entries.items()})

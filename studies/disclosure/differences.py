@@ -104,6 +104,14 @@ def find_usable_and_near(differences: Tensor, sets: Counts) -> tuple[Tensor, Ten
     return used[SLOTS:], near[SLOTS:]
 
 
+def find_near_within(differences: Tensor, sets: Counts) -> Tensor:
+    """Return the (S,) mask of the row sets that would be near even if there were no earlier analyses."""
+    within = differences.clone()
+    within[:, :SLOTS] = 0
+    _used, near = find_usable_and_near(within, sets)
+    return near
+
+
 def padding_shares(level: Tensor, sets: Counts) -> Tensor:
     """Return the (S,) share of people to leave out of each row set at its level of padding.
 

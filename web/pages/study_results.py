@@ -203,7 +203,10 @@ def _statistics_tiles(summary: Summary) -> list[Tile]:
                 lines.append(_("Mean {mean}, SD {deviation}", mean=mean, deviation=standard_deviation))
             if column.quartiles:
                 lines.append(_("Quartiles") + " " + ", ".join(column.quartile_texts))
-        lines.append(_("Missing") + " " + column.missing_text(summary.rows, suppressed_text))
+        if summary.padded:
+            lines.append(_("Values analysed") + " " + column.known_text(suppressed_text))
+        else:
+            lines.append(_("Missing") + " " + column.missing_text(summary.rows, suppressed_text))
 
         picture = histogram(bars, label=_("Distribution of {name}", name=heading))
         tiles.append(Tile(name=heading, lines=lines, bars=picture, by_outcome=summary.labelled_by_outcome(name)))

@@ -312,7 +312,8 @@ def _exclusion_lines(result: Result) -> list[str]:
     """Return each reason for excluding rows with its count, wrapped into lines that fit a flow chart's box."""
     reasons = [(_("Not {condition}", condition=exclusion.condition), exclusion.rows) for exclusion in result.exclusions]
     if result.incomplete != 0:  # None is a suppressed count, which is listed too
-        reasons.append((_("Missing values"), result.incomplete))
+        reason = _("Missing values or padding") if result.padded else _("Missing values")
+        reasons.append((reason, result.incomplete))
 
     lines: list[str] = []
     for reason, rows in reasons:

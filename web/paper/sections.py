@@ -151,7 +151,8 @@ def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[
     """Yield a label and cells for each of a column's categories, or for its mean and its median.
 
     The cells are for all rows and then for each group, and are empty if they are suppressed. The missing values come
-    last, unless the column is known to have none.
+    last, unless the column is known to have none. Padding also leaves out people who have a value, so a padded table
+    has the number of values instead.
     """
     groups = [summary, *summary.groups]
     columns = [group.columns[name] for group in groups]
@@ -163,7 +164,9 @@ def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[
         yield _("Mean (SD)"), [*_means_and_sds(columns)]
         yield _("Median (IQR)"), [*_medians_and_iqrs(columns)]
 
-    if summary.columns[name].known != summary.rows:
+    if summary.padded:
+        yield _("Values analysed"), [f"{column.known:,}" if column.known else "" for column in columns]
+    elif summary.columns[name].known != summary.rows:
         yield _("Missing"), [_missing_count(group.columns[name], group.rows) for group in groups]
 
 

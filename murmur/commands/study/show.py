@@ -75,7 +75,7 @@ def _print_statistics(result: StatisticsResult) -> None:
         rows.append([label, *_statistics_cells(result, name)])
     print_table(
         f"{result.rows} rows from {result.sites} sites",
-        ["column", "missing", "mean ± SD, or shares", "quartiles", ""],
+        ["column", "values" if result.padded else "missing", "mean ± SD, or shares", "quartiles", ""],
         rows,
     )
     _print_counts_by_outcome(result)
@@ -97,23 +97,23 @@ def _print_counts_by_outcome(result: StatisticsResult) -> None:
 
 
 def _statistics_cells(result: StatisticsResult, name: str) -> list[str]:
-    """Return a column's four cells: its missing share, its mean and SD or its shares, quartiles, and histogram."""
+    """Return a column's four cells: how complete it is, its mean and SD or its shares, quartiles, and histogram."""
     column = result.columns[name]
     if column.hidden:  # the reason why the whole column is suppressed
         return ["", column.hidden, "", ""]
 
-    missing = column.missing_text(result.rows, SUPPRESSED)
+    completeness = column.known_text() if result.padded else column.missing_text(result.rows)
     if column.counts:  # a column with categories
         shares = [
             f"{result.label(name, code)} {column.count_text(count, SUPPRESSED)}"
             for code, count in column.counts.items()
         ]
-        return [missing, ", ".join(shares), "", ""]
+        return [completeness, ", ".join(shares), "", ""]
 
     histogram = _draw_histogram(column.histogram)
     quartiles = ", ".join(column.quartile_texts)
     mean_and_sd = SUPPRESSED if column.mean is None else " ± ".join(column.moment_texts)
-    return [missing, mean_and_sd, quartiles, histogram]
+    return [completeness, mean_and_sd, quartiles, histogram]
 
 
 def _draw_histogram(counts: Sequence[int | None]) -> str:
