@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import reduce
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any
 
 import numpy as np
@@ -61,6 +61,8 @@ _FUNCTIONS = {
     "is.na": "x",
     "spline": "x knots",
     "offset": "x",
+    "code": "x",
+    "label": "x",
 }
 
 
@@ -207,10 +209,10 @@ def _compile(node: Node, study: Study) -> Variable:
         return _column_variable(node.value, study)
     if operation == "number":
         return _constant(node.value, float(node.value), Column())
-    if operation in ("text", "list", "~", ":", "spline", "offset"):
+    if operation in ("text", "list", "~", ":", "spline", "offset", "code", "label"):
         raise OperatorError(f"{node.source} can't be used here: a column, a number or a condition is needed")
 
-    if operation in COMPARISONS and operands[0].kind in ("text", "number"):
+    if operation in COMPARISONS and (operands[0].kind in ("text", "number") or _is_code_or_label(operands[0])):
         # Put the literal on the right: 60 < age becomes age > 60.
         operation = operation.translate(str.maketrans("<>", "><"))
         operands = operands[::-1]
@@ -391,28 +393,87 @@ def _category_index(variable: Variable, node: Node) -> int:
     """Return the position, from 0, of the variable's category that a node names.
 
     A category can be named by its code, or by a label that no other category has. A condition also accepts the usual
-    spellings of yes and no.
+    spellings of yes and no. `code(x)` is only read as a code, and `label(x)` only as a label.
 
     Raises:
-        OperatorError: The variable has no such category.
+        OperatorError: The variable has no such category, or the value is the code of one and the label of another.
     """
-    categories = variable.column.categories
-    if not categories:
+    column = variable.column
+    if not column.categories:
         raise OperatorError(f"{variable.name} has no categories: use cut() or factor()")
+    if _is_code_or_label(node):
+        return column.categories.index(_explicit_category(variable, node))
 
-    code_by_alias: dict[str, str] = {}
-    if categories == CONDITION.categories:
-        code_by_alias = {**YES_NO, "TRUE": "yes", "FALSE": "no"}
-    labels = [*variable.column.labels.values()]
-    code_by_alias |= {label: code for code, label in variable.column.labels.items() if labels.count(label) == 1}
+    text = _category_text(node)
+    _check_one_reading(variable, text)
+    if text in column.categories:
+        return column.categories.index(text)
 
-    text = node.source if node.parts else node.value  # a code such as -1 is parsed as an operator with an operand
-    if text in categories:
-        return categories.index(text)
+    code_by_alias = YES_NO if column.categories == CONDITION.categories else {}
+    labels = [*column.labels.values()]
+    code_by_alias = code_by_alias | {label: code for code, label in column.labels.items() if labels.count(label) == 1}
     code = code_by_alias.get(text) or code_by_alias.get(text.lower())
-    if code not in categories:
-        raise OperatorError(f"{variable.name} has no category {text!r}; it has {', '.join(categories)}")
-    return categories.index(code)
+    if code not in column.categories:
+        raise OperatorError(f"{variable.name} has no category {text!r}; it has {', '.join(column.categories)}")
+    return column.categories.index(code)
+
+
+def _is_code_or_label(node: Node) -> bool:
+    return node.kind == "call" and node.value in ("code", "label")
+
+
+def _category_text(node: Node) -> str:
+    return node.source if node.parts else node.value  # a code such as -1 is parsed as an operator with an operand
+
+
+def _explicit_category(variable: Variable, call: Node) -> str:
+    """Return the code of the one category that `code(x)` or `label(x)` names, or raise OperatorError."""
+    column = variable.column
+    text = _category_text(bind_arguments(call)["x"])
+    labels = column.labels if call.value == "label" else {}
+    name_by_code = {
+        code: labels.get(code, code) for code in column.categories
+    }  # results show a code if it has no label
+
+    codes = [code for code, name in name_by_code.items() if name == text]
+    if not codes:
+        raise OperatorError(f"{variable.name} has no {call.value} {text!r}; it has {', '.join(name_by_code.values())}")
+    if len(codes) > 1:
+        choices = " or ".join(f"code({_in_quotes(code)})" for code in codes)
+        raise OperatorError(f"several categories of {variable.name} have the label {text!r}: write {choices}")
+    return codes[0]
+
+
+def _check_one_reading(variable: Variable, text: str) -> None:
+    """Raise OperatorError, with both readings, if a value is the code of one category and the label of another."""
+    column = variable.column
+    code_text = text
+    if column.categories == CONDITION.categories:
+        code_text = YES_NO.get(text.lower(), text)
+
+    as_code = [code for code in column.categories if _is_same_value(code, code_text)]
+    as_label = [code for code in column.categories if _is_same_value(column.labels.get(code, ""), text)]
+    for code, other_code in product(as_code, as_label):
+        if code == other_code or other_code not in column.labels:
+            continue
+        label = _in_quotes(column.labels.get(code, code))
+        other_label = _in_quotes(column.labels[other_code])
+        raise OperatorError(
+            f"{text} could mean two categories of {variable.name}: as a code, the one labelled {label}; as a label, "
+            f"the one with the code {other_code}. Write code({_in_quotes(code)}) or label({other_label})"
+        )
+
+
+def _is_same_value(left: str, right: str) -> bool:
+    """Return whether two texts are equal, or spell the same number, as 1 and 1.0 do."""
+    try:
+        return left == right or float(left) == float(right)
+    except ValueError:
+        return False
+
+
+def _in_quotes(text: str) -> str:
+    return f"'{text}'" if '"' in text else f'"{text}"'
 
 
 def _comparison_sides(node: Node, left: Variable, right_node: Node, study: Study) -> list[Variable]:

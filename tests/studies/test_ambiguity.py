@@ -18,6 +18,10 @@ STUDY = Study.model_validate(
             "arm": {"categories": ["a", "b"]},
             "sex": {"categories": [0, 1], "labels": {"1": "male"}},
             "male": {"categories": [0, 1]},
+            "mrs": {"categories": [1, 2, 3, 4], "labels": {"1": "0", "2": "1", "3": "2", "4": "3"}},
+            "dose": {"categories": [1, 2, 3], "labels": {"1": "0.5", "2": "1.0", "3": "3"}},
+            "twins": {"type": "yes/no", "labels": {"no": "1", "yes": "2"}},
+            "ward": {"categories": ["a", "b", "c"], "labels": {"b": "a", "c": "a"}},
         },
     }
 )
@@ -74,3 +78,60 @@ def test_a_label_that_is_also_a_column_needs_quotes():
         parse_variable("sex == male", STUDY)
     assert parse_variable("sex == 'male'", STUDY).values(rows).tolist() == [0, 1]
     assert parse_variable("male == sex", STUDY).values(rows).tolist() == [1, 0]
+
+
+def test_a_value_that_is_a_code_and_a_label_is_refused_with_both_readings():
+    with pytest.raises(OperatorError) as refusal:
+        plan.regression(STUDY, "I(mrs in [0, 1, 2]) ~ arm")
+    assert str(refusal.value) == (
+        '1 could mean two categories of mrs: as a code, the one labelled "0"; as a label, the one with the code 2. '
+        'Write code("1") or label("1")'
+    )
+
+
+@pytest.mark.parametrize("condition", ["mrs == '1'", "2 != mrs", "dose == 1", "twins == 1", "ward == a"])
+def test_a_code_that_is_also_a_label_is_refused_in_every_part_of_a_question(condition: str):
+    with pytest.raises(OperatorError, match="could mean two categories"):
+        plan.regression(STUDY, "y ~ arm", where=condition)
+    with pytest.raises(OperatorError, match="could mean two categories"):
+        plan.regression(STUDY, "y ~ arm", weights=f"1 + ({condition})")
+    with pytest.raises(OperatorError, match="could mean two categories"):
+        plan.statistics(STUDY, by=condition)
+    with pytest.raises(OperatorError, match="could mean two categories"):
+        plan.survival(STUDY, f"Surv(days, {condition}) ~ arm")
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        ('mrs == code("1")', [1, 0, 0, 0]),
+        ('mrs == label("1")', [0, 1, 0, 0]),
+        ("label(1) != mrs", [1, 0, 1, 1]),
+        ("mrs in [label(0), label(1), label(2)]", [1, 1, 1, 0]),
+        ("mrs in [code(1), code(2), code(3)]", [1, 1, 1, 0]),
+        ("mrs == 0", [1, 0, 0, 0]),
+        ('dose == label("1.0")', [0, 1, 0, 0]),
+        ("dose == 3", [0, 0, 1, 1]),
+        ('twins == code("yes")', [0, 1, 0, 1]),
+        ('twins == label("1")', [1, 0, 1, 0]),
+        ('ward == code("b")', [0, 1, 0, 0]),
+    ],
+)
+def test_code_and_label_choose_one_reading(condition: str, expected: list[int]):
+    positions = {"mrs": [0, 1, 2, 3], "dose": [0, 1, 2, 2], "twins": [0, 1, 0, 1], "ward": [0, 1, 2, 2]}
+    rows = {name: np.array(values, float) for name, values in positions.items()}
+    assert parse_variable(condition, STUDY).values(rows).tolist() == expected
+
+
+@pytest.mark.parametrize(
+    ("condition", "message"),
+    [
+        ("mrs == code(0)", "no code '0'; it has 1, 2, 3, 4"),
+        ("mrs == label(4)", "no label '4'; it has 0, 1, 2, 3"),
+        ("ward == label(a)", 'or code."b".'),
+        ("age == code(1)", "can't be used here"),
+    ],
+)
+def test_code_and_label_must_name_one_category(condition: str, message: str):
+    with pytest.raises(OperatorError, match=message):
+        parse_variable(condition, STUDY)
