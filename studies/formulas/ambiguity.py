@@ -30,7 +30,11 @@ def check_formula(formula: Formula, study: Study) -> None:
 
 
 def check_variable(variable: Variable, study: Study) -> None:
-    """Raise OperatorError if a computed variable has the name of a column. Results and reports know it only by name."""
+    """Raise OperatorError if R reads a variable differently, or if a computed one has the name of a column."""
+    if variable.misreading:
+        raise OperatorError(variable.misreading)
+
+    # Results and reports know a variable only by its name.
     if variable.derived and variable.name in study.columns:
         raise OperatorError(
             f"{variable.name} is both a column and an expression: write {quoted(variable.name)} for the column, or "

@@ -78,6 +78,8 @@ class Variable:
         bounded: Whether all values are within the range. If x can be 0, the range of log(x) is only typical.
         inner: The intermediate variables of a computed number, which disclosure control also checks.
         reference: The reference category. If it is empty, the first category is the reference.
+        misreading: Why a new question can't use it: R reads its text differently. It is empty if R agrees. Stored
+            models keep the meaning that they were fitted with, so the variable can still be computed.
     """
 
     name: str
@@ -87,6 +89,7 @@ class Variable:
     bounded: bool = True
     inner: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     reference: str = ""
+    misreading: str = field(default="", compare=False, repr=False)
 
     @property
     def derived(self) -> bool:
@@ -222,8 +225,7 @@ def _compile(node: Node, study: Study) -> Variable:
         case "I":  # as in R, it only keeps a formula from reading arithmetic as terms
             return first
         case "relevel":
-            reference = first.column.categories[_category_index(first, operands[1])]
-            return replace(first, reference=reference)
+            return _relevel(node, first, operands[1])
         case "factor":
             return first if first.column.categories else _factor(node, first)
         case "cut":
@@ -362,7 +364,8 @@ def _derive(
 
     needed_columns = tuple(dict.fromkeys(name for operand in operands for name in operand.columns))
     bounded = bool(column.categories) or all(operand.bounded for operand in operands)
-    return Variable(node.source, column, needed_columns, compute, bounded)
+    misreading = next((operand.misreading for operand in operands if operand.misreading), "")
+    return Variable(node.source, column, needed_columns, compute, bounded, misreading=misreading)
 
 
 def _column_variable(name: str, study: Study) -> Variable:
@@ -512,6 +515,27 @@ def _comparison_sides(node: Node, left: Variable, right_node: Node, study: Study
     return [left, right]
 
 
+def _relevel(node: Node, variable: Variable, reference_node: Node) -> Variable:
+    """Return the variable with another reference category. R reads a number without quotes as a position instead."""
+    reference = variable.column.categories[_category_index(variable, reference_node)]
+    relevelled = replace(variable, reference=reference)
+
+    levels = sorted(variable.column.categories, key=lambda code: code != variable.reference)
+    is_position = reference_node.kind == "number" and 1 <= float(reference_node.value) < len(levels) + 1
+    if not is_position:
+        return relevelled
+
+    reference_in_r = levels[int(float(reference_node.value)) - 1]
+    if reference_in_r == reference:
+        return relevelled
+    misreading = (
+        f"{node.source}: R reads {reference_node.value} as a position, which is the category {reference_in_r}. "
+        f"Write ref = code({_in_quotes(reference_in_r)}) for that, or ref = code({_in_quotes(reference)}) for the "
+        f"category {reference}"
+    )
+    return replace(relevelled, misreading=misreading)
+
+
 def _factor(node: Node, variable: Variable) -> Variable:
     """Return a whole number as categories, one for each value in its range, or raise OperatorError."""
     low, high = variable.column.range or (0, MOST_CATEGORIES)  # without a range, there are too many values
@@ -551,7 +575,25 @@ def _cut(node: Node, variable: Variable, arguments: Mapping[str, Node]) -> Varia
 
     column = Column(categories=_interval_names(breaks, includes_upper_end))
     side = "left" if includes_upper_end else "right"  # with "left", a value on a break is in the lower interval
-    return _derive(node, column, lambda values: np.searchsorted(breaks, values, side), [variable])
+    intervals = _derive(node, column, lambda values: np.searchsorted(breaks, values, side), [variable])
+    return replace(intervals, misreading=intervals.misreading or _cut_misreading(node, arguments))
+
+
+def _cut_misreading(node: Node, arguments: Mapping[str, Node]) -> str:
+    """Return the refusal for a call of `cut` that has another meaning in R, or an empty text."""
+    breaks = arguments["breaks"]
+    points = rising_numbers(breaks, fewest=1)
+    has_square_brackets = breaks.kind == "list" and breaks.value != "c"
+    if len(points) == 1 and points[0] >= 2 and not has_square_brackets:  # R itself refuses fewer than 2 intervals
+        point = repr(points[0]).removesuffix(".0")
+        return (
+            f"{node.source}: R reads {point} as the number of intervals, whose breaks would depend on the data. List "
+            f"the breaks in square brackets, as in cut({arguments['x'].source}, [{point}]) for one break at {point}"
+        )
+
+    if "right" in arguments and not arguments["right"].key:
+        return f"{node.source}: R reads the third argument as labels. Write right = {arguments['right'].source}"
+    return ""
 
 
 def _interval_names(breaks: Sequence[float], includes_upper_end: bool) -> tuple[str, ...]:

@@ -5,6 +5,8 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.studies import plan
+from murmur.studies.design import parse_design
+from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import parse_variable
 from murmur.tables.study import Study
 
@@ -18,6 +20,7 @@ STUDY = Study.model_validate(
             "arm": {"categories": ["a", "b"]},
             "sex": {"categories": [0, 1], "labels": {"1": "male"}},
             "male": {"categories": [0, 1]},
+            "week": {"type": "whole", "range": [0, 2]},
             "mrs": {"categories": [1, 2, 3, 4], "labels": {"1": "0", "2": "1", "3": "2", "4": "3"}},
             "dose": {"categories": [1, 2, 3], "labels": {"1": "0.5", "2": "1.0", "3": "3"}},
             "twins": {"type": "yes/no", "labels": {"no": "1", "yes": "2"}},
@@ -135,3 +138,41 @@ def test_code_and_label_choose_one_reading(condition: str, expected: list[int]):
 def test_code_and_label_must_name_one_category(condition: str, message: str):
     with pytest.raises(OperatorError, match=message):
         parse_variable(condition, STUDY)
+
+
+@pytest.mark.parametrize(
+    ("term", "message"),
+    [
+        ("cut(age, 3)", r"number of intervals.* cut\(age, \[3\]\)"),
+        ("cut(age, breaks = c(3))", "number of intervals"),
+        ("is.na(cut(age, 3))", "number of intervals"),
+        ("cut(age, [3], FALSE)", "Write right = FALSE"),
+        ("relevel(factor(week), ref = 2)", r'ref = code\("1"\) for that, or ref = code\("2"\)'),
+        ("relevel(ill, 1)", "which is the category no"),
+    ],
+)
+def test_a_term_that_r_reads_differently_is_refused(term: str, message: str):
+    with pytest.raises(OperatorError, match=message):
+        plan.regression(STUDY, f"y ~ {term}")
+    with pytest.raises(OperatorError, match=message):
+        plan.statistics(STUDY, by=term)
+
+
+@pytest.mark.parametrize(
+    ("term", "reference"),
+    [
+        ("cut(age, [3])", "≤ 3"),
+        ("cut(age, [3], right = FALSE)", "< 3"),
+        ('relevel(factor(week), ref = code("1"))', "1"),
+        ('relevel(factor(week), ref = code("2"))', "2"),
+        ('relevel(factor(week), ref = "2")', "2"),
+        ("relevel(dose, ref = 3)", "3"),
+    ],
+)
+def test_the_remedies_for_r_syntax_give_the_named_reference(term: str, reference: str):
+    assert [*plan.regression(STUDY, f"y ~ {term}").design.references.values()] == [reference]
+
+
+def test_a_stored_model_keeps_the_meaning_that_it_was_fitted_with():
+    design = parse_design("y ~ cut(age, 3) + relevel(factor(week), ref = 2)", STUDY, family_named("linear"))
+    assert design.references == {"cut(age, 3)": "≤ 3", "factor(week)": "2"}
