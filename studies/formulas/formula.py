@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import product
 
 from murmur.protocol.errors import OperatorError
@@ -13,6 +13,7 @@ from murmur.tables.study import Study
 from .expressions import Variable, bind_arguments, require_number, rising_numbers, variable_of
 
 MOST_TERMS = 200  # coefficients of a model
+TIME_DECIMALS = 9  # of a computed time: coarser than the errors of arithmetic, and finer than any measured time
 
 Effect = tuple[Variable, ...]  # one variable, an interaction of several, or none for the intercept
 
@@ -76,6 +77,11 @@ def parse_formula(text: str, study: Study) -> Formula:
 
     time = require_number(variable_of(parts.time, study)) if parts.time else None
     entry = require_number(variable_of(parts.entry, study)) if parts.entry else None
+    if time and (time.derived or (entry and entry.derived)):
+        # Both are rounded, so that an entry and a time that are equal stay equal.
+        time = _rounded_time(time)
+        entry = _rounded_time(entry) if entry else None
+
     outcome = variable_of(parts.outcome, study)
     if time and len(outcome.column.categories) != 2:
         raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
@@ -92,6 +98,14 @@ def parse_formula(text: str, study: Study) -> Formula:
     variables = filter(None, (*formula.variables, time, entry, outcome))
     _check_distinct([variable.name for variable in variables], text)
     return formula
+
+
+def _rounded_time(time: Variable) -> Variable:
+    """Return a time without the errors of arithmetic, which would break ties: 32.3 - 30.3 is not exactly 2.
+
+    R's survival package merges such times too (`timefix`).
+    """
+    return replace(time, compute=lambda columns: time.values(columns).round(TIME_DECIMALS))
 
 
 def _check_distinct(names: list[str], formula: str) -> None:

@@ -92,6 +92,22 @@ def test_plain_formulas_need_no_backticks_and_surv_names_its_times():
     ]
 
 
+def test_computed_times_that_are_equal_stay_tied():
+    columns = {"a": np.array([32.3, 22.0, NA]), "b": np.array([30.3, 20.0, 1.0])}
+    assert 32.3 - 30.3 != 2
+    time = parse_formula("Surv(a - b, ill) ~ g", STUDY).time
+    assert time
+    np.testing.assert_array_equal(time.values(columns), [2, 2, NA])
+
+
+def test_a_computed_entry_stays_equal_to_a_time_from_a_column():
+    columns = {"a": np.array([1.0]), "b": np.array([1 / 3])}
+    formula = parse_formula("Surv(a / 3, b, ill) ~ g", STUDY)
+    assert formula.entry
+    assert formula.time
+    assert formula.entry.values(columns) == formula.time.values(columns)
+
+
 @pytest.mark.parametrize(
     ("right", "cause"),
     [
