@@ -52,9 +52,11 @@ _COMPARE = dict(
 # The parameters of each function. A question mark makes one optional.
 _FUNCTIONS = {
     **{name: "x" if count == 1 else "x y" for name, count in _ARITHMETIC if name.isalnum()},
+    "log": "x base?",
     "I": "x",
     "cut": "x breaks right?",
     "factor": "x",
+    "as.factor": "x",
     "relevel": "x ref",
     "days": "start end",
     "ifelse": "test yes no",
@@ -226,7 +228,7 @@ def _compile(node: Node, study: Study) -> Variable:
             return first
         case "relevel":
             return _relevel(node, first, operands[1])
-        case "factor":
+        case "factor" | "as.factor":
             return first if first.column.categories else _factor(node, first)
         case "cut":
             return _cut(node, require_number(first), arguments)
@@ -283,7 +285,7 @@ def _and_or(node: Node, operation: str, operands: Sequence[Variable]) -> Variabl
 
 
 def _arithmetic(node: Node, operation: str, operands: Sequence[Variable]) -> Variable:
-    """Return the number that `ifelse` or an entry of `_ARITHMETIC` computes from the operands.
+    """Return the number that `ifelse`, `log` with a base, or an entry of `_ARITHMETIC` computes from the operands.
 
     Sites scale a number by its range, which must not depend on their data. So the range is found by trying the
     function on a grid over the operands' ranges. If a trial is not finite, as for log(0), the result is not `bounded`.
@@ -291,6 +293,8 @@ def _arithmetic(node: Node, operation: str, operands: Sequence[Variable]) -> Var
     if operation == "ifelse":
         require_condition(operands[0])
         function = _if_else
+    elif operation == "log" and len(operands) == 2:
+        function = _log_with_base
     else:
         function = _ARITHMETIC[operation, len(operands)]
 
@@ -327,6 +331,11 @@ def _inner_variables(node: Node, operation: str, operands: Sequence[Variable]) -
 def _if_else(test: Array, yes: Array, no: Array) -> Array:
     """Choose `yes` or `no` for each row. The result is missing where the test is."""
     return np.where(test == 1, yes, np.where(test == 0, no, np.nan))
+
+
+def _log_with_base(values: Array, base: Array) -> Array:
+    """Return the logarithm to a base. As in R, it is exact for powers of the bases 2 and 10."""
+    return np.where(base == 10, np.log10(values), np.log2(values) / np.log2(base))
 
 
 def _grid(variable: Variable) -> Array:
