@@ -13,6 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 from .columns import Column, Source, means_not_known
+from .dates import suspect_dates
 from .grid import clean, find
 from .read import Table, read_table
 from .study import Mapping, Study, column_values, read_columns
@@ -183,6 +184,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
         table.doubts.get(name, ""),
         _labelled_numbers_doubt(column, source, table.labels.get(name, {}), cells, values),
         _missing_or_category_doubt(column, source, cells, values),
+        _placeholder_date_doubt(column, source, values),
         _mostly_missing_doubt(source, values) or _unit_doubt(name, column, source, table, values),
     )
     private_doubt = _absent_values_doubt(column, source, values)
@@ -332,6 +334,19 @@ def _missing_or_category_doubt(column: Column, source: Source, cells: Sequence[s
     if has_undeclared_na and all(re.fullmatch("[A-Z]{2,5}", category) for category in column.categories):
         return 'NA is read as missing: set missing = ["NA"] if that is right, or add it to the study\'s categories'
     return ""
+
+
+def _placeholder_date_doubt(column: Column, source: Source, values: Sequence[Value]) -> str:
+    """Return a warning if an unconfirmed column has dates that are possible but may be placeholders. Otherwise ""."""
+    if source.confirmed or column.type != "date":
+        return ""
+    suspects = suspect_dates([value for value in values if isinstance(value, str)])
+    if not suspects:
+        return ""
+    return (
+        f"{', '.join(suspects)} may stand for an unknown date: set missing = {toml.value(suspects)} if so, or confirm "
+        "the column"
+    )
 
 
 def _mostly_missing_doubt(source: Source, values: Sequence[Value]) -> str:

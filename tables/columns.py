@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import date
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
@@ -27,8 +28,8 @@ def means_not_known(label: str) -> bool:
 
 
 def _code_as_text(value: Any) -> Any:
-    """Turn a number into text, because codes are compared as text, whether a file writes 1 or "1"."""
-    return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else value
+    """Turn a number or a date into text, because codes are compared as text, whether a file writes 1 or "1"."""
+    return str(value) if isinstance(value, int | float | date) and not isinstance(value, bool) else value
 
 
 Code = Annotated[str, BeforeValidator(_code_as_text)]

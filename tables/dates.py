@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime
 from typing import NoReturn
 
@@ -27,6 +28,18 @@ _ORDERS = {
 }
 _SHORT_YEAR_ORDERS = {"DD/MM/YY": "%d/%m/%y", "MM/DD/YY": "%m/%d/%y", "DD.MM.YY": "%d.%m.%y", "DD-MM-YY": "%d-%m-%y"}
 _TIME = re.compile(r"(?<=\d)[T ]\d{1,2}:\d{2}(:\d{2}(\.\d+)?)?( ?[AP]M)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?$", re.IGNORECASE)
+
+# What people and programs enter for "not known" or "not yet": day zero of spreadsheets, and the limits of databases.
+PLACEHOLDER_DATES = (
+    "0001-01-01", "1753-01-01", "1800-01-01", "1899-12-30", "1899-12-31", "1900-01-01", "2999-12-31", "9999-12-31",
+)  # fmt: skip
+# Wide enough for historical cohorts, and for dates that were shifted into the future to protect patients.
+_EARLIEST_DATE = "1700-01-01"
+_LATEST_DATE = "2299-12-31"
+_ZERO_DATES = ("1904-01-01", "1960-01-01", "1970-01-01")  # day zero of Excel for Mac, of SAS and Stata, and of Unix
+_ROUND_DAYS = ("01-01", "12-31", "09-09", "11-11")  # month and day of dates that people make up
+_FAR_DAYS = 3650  # a date is far from the others only if the gap is longer than this
+_FREQUENT_RATIO = 4  # a date is frequent if it occurs more than this many times as often as any other
 
 
 def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str], OperatorError]) -> dict[str, str]:
@@ -61,6 +74,50 @@ def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str]
         choices = " or ".join(dates_by_order)
         raise refuse(ambiguous_cell, f'{ambiguous_cell} may have the day or the month first: set date = "{choices}"')
     return readings[0]
+
+
+def dates_among(codes: Iterable[str]) -> set[str]:
+    """Return the codes that are dates, as YYYY-MM-DD. Those with an ambiguous order of day and month are left out."""
+    dates = set[str]()
+    for code in codes:
+        day_text = _TIME.sub("", code.strip())
+        readings = {_parse_day(day_text, pattern) for pattern in _ORDERS.values()}
+        days = {day.isoformat() for day in readings if day}
+        if len(days) == 1:
+            dates |= days
+    return dates
+
+
+def is_placeholder(day: str) -> bool:
+    """Return whether a date, given as YYYY-MM-DD, is a usual placeholder or lies centuries from today."""
+    return day in PLACEHOLDER_DATES or not _EARLIEST_DATE <= day <= _LATEST_DATE
+
+
+def suspect_dates(days: Sequence[str]) -> list[str]:
+    """Return the dates of a column that could be real, but stand out like placeholders. All are YYYY-MM-DD.
+
+    These are round dates such as 2099-12-31 that are far from the others, and a program's day zero, such as
+    1970-01-01, if it is much more frequent than any other date.
+    """
+    counts = Counter(days)
+    round_dates = [day for day in counts if day.endswith(_ROUND_DAYS)]
+    other_dates = [day for day in counts if not day.endswith(_ROUND_DAYS)]
+    if not other_dates:
+        return []
+
+    first = date.fromisoformat(min(other_dates))
+    last = date.fromisoformat(max(other_dates))
+    far_days = max(_FAR_DAYS, (last - first).days / 4)
+    highest_count = max((count for day, count in counts.items() if day not in _ZERO_DATES))
+
+    suspects = list[str]()
+    for day in sorted(round_dates):
+        round_date = date.fromisoformat(day)
+        gap_days = max((first - round_date).days, (round_date - last).days)
+        is_frequent_zero = day in _ZERO_DATES and counts[day] > _FREQUENT_RATIO * highest_count
+        if gap_days > far_days or is_frequent_zero:
+            suspects.append(day)
+    return suspects
 
 
 def _refuse_misfit(

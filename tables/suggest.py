@@ -16,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 
 from .check import CLEAR_UNITS, conversion_examples, other_units
 from .columns import Column, Source
+from .dates import PLACEHOLDER_DATES
 from .files.database import is_database
 from .grid import clean, find, fold_name
 from .read import Table, read_table, sheet_names
@@ -374,7 +375,8 @@ def _has_fitting_type(column: Column, cells: Sequence[str], rows: Sequence[int])
 
     unlimited_column = column.model_copy(update={"range": None, "usual": None})
     try:
-        convert("", unlimited_column, cells[:200], rows[:200], Source(missing=(*DASHES, *MISSING_CODES)))
+        lenient_source = Source(missing=(*DASHES, *MISSING_CODES, *PLACEHOLDER_DATES))
+        convert("", unlimited_column, cells[:200], rows[:200], lenient_source)
     except OperatorError as error:
         return "set date" in error.detail or "set decimal" in error.detail  # only the notation is in doubt
     return True

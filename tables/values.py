@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 from .columns import YES_NO, Column, Source
-from .dates import read_dates
+from .dates import dates_among, is_placeholder, read_dates
 from .grid import Written, clean
 from .units import Conversion, find_conversion
 
@@ -347,8 +347,26 @@ def _read_categories(
 def _read_dates(
     name: str, column: Column, source: Source, texts: Mapping[str, str], as_written: bool, refuse: Refuse
 ) -> dict[str, Value]:
+    """Return each cell's date as YYYY-MM-DD. Cells whose date is a missing code, in any format, are left out.
+
+    Raises the error of `refuse` for a placeholder such as 1900-01-01, unless the mapping's `values` give that date.
+    """
     cleaned_texts = {cell: clean(text) for cell, text in texts.items()}
-    return dict(read_dates(cleaned_texts, source.date, refuse))
+    dates = read_dates(cleaned_texts, source.date, refuse)
+
+    missing_dates = dates_among((*column.missing, *source.missing))
+    known_dates = {cell: day for cell, day in dates.items() if day not in missing_dates}
+
+    replacements = Codes(source.values)
+    stated_dates = {day for cell, day in known_dates.items() if replacements.get(cell) is not None}
+    for cell, day in known_dates.items():
+        if is_placeholder(day) and day not in stated_dates:
+            quoted = toml.value(cell.strip())
+            remedy = (
+                f'set missing = ["{day}"] if it means not known, or values = {{ {quoted} = {quoted} }} if it is real'
+            )
+            raise refuse(cell, f"{cell!r} is not a plausible date: correct it, or {remedy}")
+    return dict(known_dates)
 
 
 def _read_texts(

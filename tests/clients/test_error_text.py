@@ -113,6 +113,7 @@ def test_tracebacks_have_no_lines_of_markers() -> None:
         (Column(range=(0, 5)), "7.25", "is outside"),
         (Column(), "seven", "is not a number"),
         (Column(type="date"), "seven", "is not a date"),
+        (Column(type="date"), "1699-03-04", "is not a plausible date"),
     ],
 )
 def test_the_coordinator_learns_what_is_wrong_with_a_cell_but_not_its_value(column: Column, cell: str, words: str):
