@@ -20,7 +20,7 @@ from .grid import Written, find, loosen_name
 from .infer import PERSONAL, declared_missing, infer_column, names_identifier, value_notes
 from .read import Table, read_table
 from .redcap_export import STRUCTURE_NAMES
-from .units import stated_unit
+from .units import stated_unit, unit_in_name
 from .values import convert
 
 _HTML = re.compile(r"</?(a|br?|center|div|em|font|h\d|hr|i|img|li|ol|p|small|span|strong|su[bp]|t[dhr]|table|ul?|tbody)"
@@ -243,10 +243,8 @@ def _range_key(low: Any, high: Any) -> dict[str, Any]:
 def _unit_key(*texts: str) -> dict[str, str]:
     """Return a column's key `unit` from the first text that has a unit in brackets or is one, or else no key."""
     for text in texts:
-        bracketed = re.findall(r"[\[(](.*?)[\])]", text)
-        for candidate in (*bracketed, text):
-            if unit := stated_unit(candidate):
-                return {"unit": unit}
+        if unit := unit_in_name(text) or stated_unit(text):
+            return {"unit": unit}
     return {}
 
 

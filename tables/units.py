@@ -52,6 +52,8 @@ _DERIVED = r"\w*hydroxy\w*|\w*(gen|id|at|er|kin)ase|binding|globulin|sul(f|ph)at
 _COMMON_UNITS = ("mg/dL", "mmol/L", "µmol/L", "g/L", "g/dL", "mg/L", "µg/L", "nmol/L", "pmol/L", "kg", "lb", "g", "cm",
                  "m", "in", "mm", "mmHg", "kPa", "years", "months", "days", "%", "1", "°C", "°F",
                  "mmol/mol")  # fmt: skip
+_PLURAL_UNITS = ("minutes", "hours", "hrs", "days", "weeks", "months", "years", "yrs")
+_MEASURED_IN_SECONDS = re.compile(r"(time|duration|latency|interval|delay|period|second|sec|ptt|zeit|dauer|durée)$")
 UREA = 60.06
 UREA_NITROGEN = 28.01
 SUBSTANCES = {  # g/mol, by the whole words of a column's name or label
@@ -172,10 +174,22 @@ def stated_unit(cell: str) -> str:
 
 
 def unit_in_name(name: str) -> str:
-    """Return the unit in a column's name, as in `Cholesterol (mg/dL)`, or "" if it has none."""
-    for bracketed in re.findall(r"[\[(](.*?)[\])]", name):
+    """Return the unit in a column's name, as in `Cholesterol (mg/dL)`, or "" if it has none.
+
+    The "(s)" of a plural, as in `Day(s) in hospital`, is not the unit seconds.
+    """
+    for match in re.finditer(r"([^\W\d_]*)[\[(](.*?)[\])]", name):
+        word, bracketed = match.groups()
+        if bracketed == "s" and _takes_plural_s(word):
+            continue
         if unit := stated_unit(bracketed):
             return unit
+
+    # A plural may itself be the unit.
+    for word in re.findall(r"([^\W\d_]+)\(s\)", name):
+        plural = f"{word.casefold()}s"
+        if plural in _PLURAL_UNITS:
+            return plural
     return ""
 
 
@@ -196,6 +210,14 @@ def alternative_units(unit: str, description: str = "") -> Iterator[tuple[str, C
         conversion = find_conversion(alternative, unit, description)
         if conversion and not conversion.is_identity:
             yield alternative, conversion
+
+
+def _takes_plural_s(word: str) -> bool:
+    """Return whether "(s)" right after this word makes a plural. After `Time` or `aPTT`, it means seconds."""
+    if f"{word.casefold()}s" in _PLURAL_UNITS:
+        return True
+    is_abbreviation = len(word) < 3 or word[-1].isupper()
+    return not is_abbreviation and not _MEASURED_IN_SECONDS.search(word.casefold())
 
 
 def _substance_conversion(before: _Unit, after: _Unit, description: str, header: str) -> Conversion | None:

@@ -7,7 +7,7 @@ import pytest
 from murmur.protocol.errors import OperatorError
 from murmur.tables.columns import Column, Source
 from murmur.tables.grid import Written
-from murmur.tables.units import factor
+from murmur.tables.units import factor, unit_in_name
 from murmur.tables.values import Value, convert, numbers_or_text
 
 
@@ -129,3 +129,21 @@ def test_units_convert_as_laboratories_do(before, after, about, times):
 )
 def test_ratios_and_substances_with_similar_names_are_not_guessed(before: str, after: str, about: str):
     assert factor(before, after, about) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "unit"),
+    [
+        ("Day(s) in hospital", "days"),
+        ("YEAR(s) of smoking", "years"),
+        ("Night(s) in hospital", ""),
+        ("Dose of drug(s) (mg)", "mg"),
+        ("Sleep on weekday(s) [h]", "h"),
+        ("Walk (s)", "s"),
+        ("Reaction time(s)", "s"),
+        ("aPTT(s)", "s"),
+        ("Weight(kg)", "kg"),
+    ],
+)
+def test_the_s_of_a_plural_is_not_seconds(name: str, unit: str):
+    assert unit_in_name(name) == unit
