@@ -245,11 +245,23 @@ def _read_numbers(
 
     marks = _decimal_marks(source, as_written)
     table_unit = source.unit or column.unit
+
+    def read_number(cell: str, mark: str) -> float | None:
+        text = texts[cell]
+        number = _parse_number(text, mark, table_unit)
+        if text == cell or number is not None:
+            return number
+        # A replacement comes from the mapping, which need not have the table's decimal mark.
+        other_mark = "," if mark == "." else "."
+        return _parse_number(text, other_mark, table_unit)
+
     numbers_by_mark = dict[str, dict[str, float | None]]()
     for mark in marks:
-        numbers_by_mark[mark] = {cell: _parse_number(text, mark, table_unit) for cell, text in texts.items()}
+        numbers_by_mark[mark] = {cell: read_number(cell, mark) for cell in texts}
     fitting_marks = [mark for mark in marks if all(map(is_possible, numbers_by_mark[mark].values()))]
 
+    if marks == [","] or fitting_marks == [","]:
+        _check_replacements(texts, refuse)
     if len(fitting_marks) == 2 and numbers_by_mark["."] != numbers_by_mark[","]:
         cell = next(cell for cell in texts if numbers_by_mark["."][cell] != numbers_by_mark[","][cell])
         raise refuse(cell, f'{cell} has a decimal mark or a thousands separator: set decimal = "," or decimal = "."')
@@ -267,6 +279,17 @@ def _read_numbers(
     if number is None and any(numbers_by_mark[mark][cell] is not None for mark in marks):
         raise refuse(cell, f"{cell}: decimal points and decimal commas are mixed in this column")
     _refuse_impossible_number(cell, number, column, table_unit, conversion, refuse)
+
+
+def _check_replacements(texts: Mapping[str, str], refuse: Refuse) -> None:
+    """Refuse a replacement such as 1.125 in a column with decimal commas, where it would be read as 1125.
+
+    TOML never leaves a number with a trailing zero, so 1.000 was written as text, in the table's own notation.
+    """
+    for cell, text in texts.items():
+        if text != cell and re.fullmatch(r"[+-]?[1-9]\d{0,2}\.\d\d[1-9]", text):
+            remedy = f'write "{text.replace(".", ",")}" or "{text.replace(".", "")}" in values'
+            raise refuse(cell, f"the replacement {text} is ambiguous in a column with decimal commas: {remedy}")
 
 
 def _decimal_marks(source: Source, as_written: bool) -> list[str]:

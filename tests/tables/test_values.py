@@ -42,6 +42,11 @@ def read(cells: list[str], column: dict[str, object], **source: object) -> list[
         (["55%"], {"unit": "1"}, {}, [0.55]),
         (["2024-01-26T15:00:00Z", "2024-01-26 23:00:00-05:00"], {"type": "date"}, {}, ["2024-01-26"] * 2),
         (["<5", "7"], {}, {"values": {"<5": "2.5"}}, [2.5, 7]),
+        (["12,5", "<5"], {}, {"values": {"<5": "2.5"}}, [12.5, 2.5]),
+        (["12,5", "<5"], {}, {"values": {"<5": "2,5"}}, [12.5, 2.5]),
+        (["12,5", "<5"], {}, {"decimal": ",", "values": {"<5": 2.5}}, [12.5, 2.5]),
+        (["12,5", ">1.000"], {}, {"values": {">1.000": "1.000"}}, [12.5, 1000]),
+        (["12,5", "999,0", "7,0"], {"missing": [999]}, {}, [12.5, None, 7]),
         (["M", " f "], {"categories": ["f", "m"]}, {}, ["m", "f"]),
         (["1.0", "2"], {"categories": ["f", "m"]}, {"values": {"1": "f", "2": "m"}}, ["f", "m"]),
         (["None", "NA"], {"categories": ["none", "public"]}, {}, ["none", None]),
@@ -76,6 +81,14 @@ def test_text_becomes_values(cells, column, source, values):
 def test_what_is_doubtful_is_refused(cells, column, said):
     with pytest.raises(OperatorError, match=said):
         read(cells, column)
+
+
+def test_a_replacement_that_may_have_a_thousands_separator_is_refused_with_both_readings():
+    cells = ["12,5", "low"]
+    with pytest.raises(OperatorError, match='write "1,125" or "1125" in values'):
+        read(cells, {}, values={"low": 1.125})
+    assert read(cells, {}, values={"low": "1,125"}) == [12.5, 1.125]
+    assert read(cells, {}, values={"low": "1125"}) == [12.5, 1125]
 
 
 def test_an_unknown_column_is_numbers_if_all_of_it_is():
