@@ -12,7 +12,7 @@ from statistics import median
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
-from .columns import Column, Source, means_not_known
+from .columns import Column, Source, contradicts_answer, means_not_known
 from .dates import suspect_dates
 from .grid import clean, find
 from .read import Table, read_table
@@ -181,6 +181,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
     doubts = (
         guess_doubt,
         "" if source.confirmed else _naming_doubt(name, column, source, table),
+        _reversed_answers_doubt(name, column, source, table.labels.get(name, {})),
         table.doubts.get(name, ""),
         _labelled_numbers_doubt(column, source, table.labels.get(name, {}), cells, values),
         _missing_or_category_doubt(column, source, cells, values),
@@ -283,6 +284,26 @@ def _naming_doubt(name: str, column: Column, source: Source, table: Table) -> st
             if category in column.labels and replacements.get(code) is None and categories.get(label) is None:
                 meaning = column.labels[category]
                 return f"{code} is {label!r} in the file and {meaning!r} in the study: set values, or confirm it"
+    return ""
+
+
+def _reversed_answers_doubt(name: str, column: Column, source: Source, labels: dict[str, str]) -> str:
+    """Return a warning if the file's labels suggest that yes and no are reversed, as 1 = Alive does. Otherwise ""."""
+    if source.confirmed or column.type != "yes/no" or column.labels:
+        return ""
+
+    categories = category_codes(column)
+    replacements = Codes(source.values)
+    answers = {code: categories.get(code) for code in labels if replacements.get(code) is None}
+    opposites = {
+        code: "no" if answer == "yes" else "yes" for code, answer in answers.items() if answer in ("no", "yes")
+    }
+    for code in opposites:
+        if contradicts_answer(labels[code], str(answers[code]), name):
+            return (
+                f"{code} is {labels[code]!r} in the file and is read as {answers[code]}: set values = "
+                f"{toml.value(opposites)} if that is reversed, or confirm the column"
+            )
     return ""
 
 

@@ -114,6 +114,23 @@ def event_of(column: Column) -> str | None:
     return None
 
 
+def contradicts_answer(label: str, answer: str, name: str) -> bool:
+    """Return whether a file's label suggests the opposite of the answer, "yes" or "no", in the study's column `name`.
+
+    Yes is expected to be the event, such as Dead, unless the name says otherwise, as `alive` does.
+    """
+    word = label.strip().casefold()
+    if word == name.casefold():
+        return answer == "no"
+    if word not in _EVENTS | _NO_EVENTS:
+        return False
+
+    name_words = set(re.split(r"[\W_\d]+", name.casefold()))
+    yes_is_event = bool(name_words & _EVENTS) or not name_words & _NO_EVENTS
+    expected_answer = "yes" if (word in _EVENTS) == yes_is_event else "no"
+    return answer != expected_answer
+
+
 class Source(BaseModel):
     """Where a site's table has a column, and how its values are written there."""
 
