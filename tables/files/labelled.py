@@ -56,13 +56,24 @@ def _read_file(program: str, reader_name: str, path: Path) -> tuple[dict[str, An
         raise OperatorError(f"reading {program} files needs pyreadstat: pip install pyreadstat") from None
 
     read = getattr(pyreadstat, reader_name)
-    options = {} if reader_name == "read_xport" else {"user_missing": True}
+    options: dict[str, Any] = {} if reader_name == "read_xport" else {"user_missing": True}
     try:
         _, metadata = read(path, metadataonly=True, output_format="dict")
         check_shape(path.name, metadata.number_rows or 0, metadata.number_columns or 0)
+        if reader_name == "read_dta":
+            options |= _stata_date_options(metadata)
         return read(path, output_format="dict", **options)
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
         raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
+
+
+def _stata_date_options(metadata: Any) -> dict[str, list[str]]:
+    """Return the options with which pyreadstat reads dates in any display format, such as %tdDD/NN/CCYY."""
+    formats = {display_format or "" for display_format in metadata.original_variable_types.values()}
+    return {
+        "extra_date_formats": [text for text in formats if text.startswith(("%td", "%-td", "%d", "%-d"))],
+        "extra_datetime_formats": [text for text in formats if text.startswith(("%tc", "%-tc"))],
+    }
 
 
 def _code_labels(metadata: Any, name: str) -> dict[str, str]:
