@@ -32,7 +32,7 @@ REVISIONS = {
     "study.network": 4,
     "study.regression": 5,
     "study.statistics": 4,
-    "study.survival": 2,
+    "study.survival": 3,
     "study.table": 3,
     "study.trees": 4,
 }

@@ -443,9 +443,8 @@ def _explicit_category(variable: Variable, call: Node) -> str:
     column = variable.column
     text = _category_text(bind_arguments(call)["x"])
     labels = column.labels if call.value == "label" else {}
-    name_by_code = {
-        code: labels.get(code, code) for code in column.categories
-    }  # results show a code if it has no label
+    # Results show a code if it has no label.
+    name_by_code = {code: labels.get(code, code) for code in column.categories}
 
     codes = [code for code, name in name_by_code.items() if name == text]
     if not codes:
