@@ -143,8 +143,9 @@ class StatisticsResult(SavedResult, Summary):
 
     def to_csv(self, path: str | Path) -> None:
         """Write the table as a paper prints it, with its notes. `frame` has the numbers with all digits."""
+        from murmur.web.paper.parts import Table
         from murmur.web.paper.report import table_csv
-        from murmur.web.paper.sections import Table, section
+        from murmur.web.paper.sections import section
 
         check_files(self.kind, csv=Path(path))
         report_section = section(self)
@@ -165,7 +166,7 @@ class SurvivalResult(SavedResult, SurvivalCurves):
 
     def plot(self, path: str | Path) -> None:
         """Write the curves with their intervals and the numbers at risk to an `.svg` file."""
-        from murmur.web.paper.figures import survival_plot
+        from murmur.web.paper.survival_plot import survival_plot
 
         check_files(self.kind, plot=Path(path))
         Path(path).write_text(survival_plot(self), encoding="utf-8")

@@ -8,7 +8,7 @@ from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.evaluation.results import RunResults, Scores
 from murmur.web.paper.evaluation import estimate_text, metric_label_of, scores_notes, scores_parts
-from murmur.web.paper.sections import Section, Table
+from murmur.web.paper.parts import Section, Table
 from murmur.web.text import labels
 from murmur.web.text.language import _
 

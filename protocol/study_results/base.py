@@ -75,6 +75,11 @@ class Result(Values):
         return self.model_dump(mode="json", exclude_unset=True)
 
     @property
+    def where_text(self) -> str:
+        """The filter as a reader sees it."""
+        return self.where
+
+    @property
     def notes(self) -> list[str]:
         """Sentences that say what was computed from which rows, and what to check."""
         return [NOTES[key].format(**values) for key, values in self.note_values()]

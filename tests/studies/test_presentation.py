@@ -20,8 +20,9 @@ from murmur.protocol.fit_checks import RiskGroup
 from murmur.protocol.study_results import ColumnSummary, Fit, Result
 from murmur.studies import plan
 from murmur.studies.report import paragraph
+from murmur.web.paper.drawing import COLOURS
 from murmur.web.paper.evaluation import scores_notes, scores_parts
-from murmur.web.paper.figures import COLOURS, SQUARE_BOTTOM, SQUARE_SIDE, calibration_plot
+from murmur.web.paper.figures import SQUARE_BOTTOM, SQUARE_SIDE, calibration_plot
 from murmur.web.paper.report import report_files
 from murmur.web.paper.sections import section
 

@@ -15,7 +15,7 @@ from murmur.protocol.evaluation.comparison import (
 
 from ..text.language import _
 from .evaluation import METRICS, VERDICTS, estimate_text, metric_label_of
-from .sections import Section, Table
+from .parts import Section, Table
 
 MODELS = {ALONE: "alone", FEDERATED: "federated", TUNED: "fine-tuned"}
 HEADLINES = {

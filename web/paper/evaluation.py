@@ -11,7 +11,7 @@ from ..text.labels import number
 from ..text.language import _, many
 from .captions import calibration_caption
 from .figures import calibration_plot, interval_plot, roc_plot
-from .sections import Figure, Section, Table
+from .parts import Figure, Section, Table
 
 # The metrics' names for readers. Of those that an evaluation has, the first is its main metric.
 METRICS = {

@@ -21,8 +21,9 @@ from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, Result, Summary, SurvivalCurves
 
 from ..text.language import ENGLISH, use_language
+from .parts import INDENT, Figure, Section, Table
 from .questions import question_of, questions_text
-from .sections import INDENT, Figure, Section, Table, section
+from .sections import section
 
 TEXT_WIDTH = 620  # pixels between the margins of a Word page
 EMU_PER_PIXEL = 9525  # Word measures in English Metric Units

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
-
-from markupsafe import Markup
 
 from murmur.protocol.families import LINEAR
 from murmur.protocol.fit_checks import JointTest, Performance
@@ -28,53 +23,10 @@ from murmur.protocol.study_results.texts import format_fixed
 from ..charts.forest import forest
 from ..text.language import _
 from . import captions
-from .figures import calibration_plot, flow_chart, survival_plot
-
-INDENT = "  "  # before the first cell of a row that belongs to the one above
-Record = dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class Table:
-    """A table with its caption.
-
-    Attributes:
-        name: The stem of its file's name.
-        caption: The text above it.
-        rows: Its cells as a paper prints them. The first row is the header.
-    """
-
-    name: str
-    caption: str
-    rows: Sequence[Sequence[str]]
-
-
-@dataclass(frozen=True, slots=True)
-class Figure:
-    """A figure with its caption. `name` is the stem of its file's name."""
-
-    name: str
-    caption: str
-    svg: Markup
-
-
-@dataclass(frozen=True, slots=True)
-class Section:
-    """Everything that is shown of one result.
-
-    Attributes:
-        title: The heading.
-        parts: The tables and figures, in the order in which to show them.
-        records: The main table's numbers with all digits, as a dictionary for each row.
-        notes: Sentences that explain the result.
-        warnings: Sentences that a reader must not miss.
-    """
-
-    title: str
-    parts: Sequence[Table | Figure]
-    records: Sequence[Record]
-    notes: Sequence[str]
-    warnings: Sequence[str]
+from .figures import calibration_plot
+from .flow_chart import flow_chart
+from .parts import INDENT, Figure, Record, Section, Table, interval_text, with_minus_signs
+from .survival import survival_parts, survival_records
 
 
 def section(result: Result) -> Section:
@@ -83,8 +35,8 @@ def section(result: Result) -> Section:
         parts = [Table("table", captions.summary_caption(result), [*_characteristics_rows(result)])]
         records = [*_summary_records(result)]
     elif isinstance(result, SurvivalCurves):
-        parts = [*_survival_parts(result)]
-        records = [*_survival_records(result)]
+        parts = [*survival_parts(result)]
+        records = [*survival_records(result)]
     elif isinstance(result, Fit):
         parts = [*_regression_parts(result)]
         records = [estimate.model_dump() for estimate in result.estimates]
@@ -141,7 +93,7 @@ def _characteristics_rows(summary: Summary) -> Iterator[list[str]]:
         yield heading_row
 
         for label, cells in _column_statistics(summary, name):
-            row = [INDENT + label, *(_with_minus_signs(cell) or _("suppressed") for cell in cells)]
+            row = [INDENT + label, *(with_minus_signs(cell) or _("suppressed") for cell in cells)]
             if compares_groups:
                 row.append("")
             yield row
@@ -200,7 +152,7 @@ def _medians_and_iqrs(columns: Sequence[ColumnSummary]) -> Iterator[str]:
     for column in columns:
         if column.quartiles:
             lower, median, upper = (format_fixed(quartile, decimals) for quartile in column.quartiles)
-            yield _interval_text(median, lower, upper)
+            yield interval_text(median, lower, upper)
         else:
             yield ""
 
@@ -234,65 +186,6 @@ def _summary_records(summary: Summary) -> Iterator[Record]:
                     "q3": q3,
                     "difference": summary.differences.get(name),
                 }
-
-
-# Kaplan-Meier curves
-
-
-def _survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
-    """Yield the plot, and a table with a column for each curve: its events, its median, and its values at some times.
-
-    These are the times that were asked for, or else the plot's ticks after time 0. The last column has the largest
-    possible distance of any curve from the exact estimate, because sites only share rounded counts on a grid of times.
-    """
-    caption = captions.survival_caption(result, _("Kaplan-Meier curves for {event}", event=result.outcome_text))
-    caption = _("{subject}. Bands are pointwise 95 % confidence intervals.", subject=caption)
-    yield Figure("curves", caption, survival_plot(result))
-
-    curves = result.curves
-    grouping = result.label(result.by) if result.by else ""
-    event_counts = [f"{curve.events:,} / {curve.rows:,}" for curve in curves]
-    medians = [_median_time_text(*curve.median, result.unit) for curve in curves]
-    rows = [
-        [grouping, *(curve.label for curve in curves), _("Largest error")],
-        [_("Events / people"), *event_counts, ""],
-        [_("Median time"), *medians, ""],
-        [_("Without the event, % (95 % CI)"), *[""] * len(curves), ""],
-    ]
-    rows += [_survival_row(result, time) for time in result.times or result.ticks[1:]]
-    subject = _("Kaplan-Meier estimates for {event}", event=result.outcome_text)
-    yield Table("survival", captions.survival_caption(result, subject), rows)
-
-
-def _survival_row(result: SurvivalCurves, time: float) -> list[str]:
-    """Return each curve's percentage without the event at a time, then the largest error, rounded up."""
-    row = [f"{INDENT}{time:g} {result.unit}".rstrip()]
-    errors: list[float] = []
-    for curve in result.curves:
-        if point := curve.at(time):
-            percentages = [f"{100 * share:.1f}" for share in (point.survival, point.low, point.high)]
-            row.append(_interval_text(*percentages))
-            errors.append(point.error)
-        else:
-            row.append("–")
-
-    row.append(f"{math.ceil(1000 * max(errors)) / 10}" if errors else "–")
-    return row
-
-
-def _median_time_text(low: float, high: float | None, unit: str) -> str:
-    """Return the times between which the median is. If there is no upper one, it is only known to be above `low`."""
-    times = f"> {low:g}" if high is None else _("between {low} and {high}", low=f"{low:g}", high=f"{high:g}")
-    return f"{times} {unit}".rstrip()
-
-
-def _survival_records(result: SurvivalCurves) -> Iterator[Record]:
-    """Yield a record for each point of each curve, with the bounds on the exact estimate."""
-    for curve in result.curves:
-        for point in curve.points:
-            at_least, at_most = point.bounds
-            fields = point.model_dump(exclude={"bounds"})
-            yield {"group": curve.label, **fields, "exact_at_least": at_least, "exact_at_most": at_most}
 
 
 # Regressions and risk models
@@ -338,7 +231,7 @@ def _estimate_rows(fit: Fit) -> list[list[str]]:
 
 
 def _estimate_row(label: str, estimate: Estimate) -> list[str]:
-    effect = _with_minus_signs(_interval_text(*estimate.effect_texts))
+    effect = with_minus_signs(interval_text(*estimate.effect_texts))
     return [label, effect, p_text(estimate.p, named=False)]
 
 
@@ -360,7 +253,7 @@ def _heterogeneity_rows(fit: Fit, term_labels: Mapping[str, str], effect_heading
             f"{heterogeneity.i2:.0%}",
             f"{heterogeneity.tau2:.2g}",
             p_text(heterogeneity.p, named=False),
-            _with_minus_signs(_interval_text(*fit.random_effect_texts(heterogeneity))),
+            with_minus_signs(interval_text(*fit.random_effect_texts(heterogeneity))),
         ]
         rows.append(row)
     return rows
@@ -395,7 +288,7 @@ def _prediction_parts(model: Fit | RiskFit, performances: Mapping[str, Performan
 
     rows = [["", "AUC (95 % CI)", _("Brier score"), _("Observed / expected")]]
     for label, performance in measured.items():
-        auc = _interval_text(*performance.auc_texts.values())
+        auc = interval_text(*performance.auc_texts.values())
         rows.append([label, auc, f"{performance.brier:.3f}", f"{performance.observed_to_expected:.2f}"])
     yield Table("prediction", captions.model_caption(model, _("Predictive performance")), rows)
 
@@ -405,15 +298,3 @@ def _prediction_parts(model: Fit | RiskFit, performances: Mapping[str, Performan
         has_intervals = not model.has_repeated_rows
         caption = captions.calibration_caption(captions.model_caption(model, subject), has_intervals=has_intervals)
         yield Figure("calibration", caption, calibration_plot(groups, intervals=has_intervals))
-
-
-# Numbers as text
-
-
-def _interval_text(value: str, low: str, high: str) -> str:
-    return _("{value} ({low} to {high})", value=value, low=low, high=high)
-
-
-def _with_minus_signs(numbers: str) -> str:
-    """Replace hyphens by true minus signs, which spreadsheets don't take for the start of a formula."""
-    return numbers.replace("-", "−")

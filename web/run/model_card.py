@@ -13,7 +13,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.views.registry import LineageView
 
 from ..paper.evaluation import evaluation_section, select_current_evaluations
-from ..paper.sections import Figure
+from ..paper.parts import Figure
 from ..text import labels
 from ..text.language import ENGLISH, use_language
 

@@ -13,7 +13,7 @@ from murmur.options import Json
 from murmur.output import err, exit_on_error, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
-    from murmur.web.paper.sections import Section
+    from murmur.web.paper.parts import Section
 
 
 def evaluate(
@@ -35,7 +35,7 @@ def evaluate(
 ) -> None:
     """Measure a version or a file on the sites' test data, with intervals. It trains nothing and creates no version."""
     from murmur.web.paper.evaluation import evaluation_section
-    from murmur.web.paper.sections import Figure
+    from murmur.web.paper.parts import Figure
 
     pooled_sites = () if only_external else site  # None lets the coordinator choose
     with exit_on_error(), connected(data) as client:
@@ -57,7 +57,7 @@ def evaluate(
 
 def print_section(section: Section) -> None:
     """Print the title, tables and notes of a report's section, and its warnings in yellow."""
-    from murmur.web.paper.sections import Table
+    from murmur.web.paper.parts import Table
 
     out.print(f"[bold]{plain(section.title)}[/]\n", soft_wrap=True)
     for part in section.parts:

@@ -56,7 +56,8 @@ def show_main_estimates(results: Sequence[StudyResult], formulas: Sequence[str] 
 
 def _print_report_tables(result: StudyResult) -> None:
     """Print the tables that a report has for this result."""
-    from murmur.web.paper.sections import Table, section
+    from murmur.web.paper.parts import Table
+    from murmur.web.paper.sections import section
 
     report_section = section(result)
     title = f"{plain(report_section.title)}: {result.rows} rows from {result.sites} sites"

@@ -1,0 +1,147 @@
+"""The plot of Kaplan-Meier curves."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from markupsafe import Markup
+
+from murmur.protocol.study_results import SurvivalCurves, p_text
+from murmur.protocol.survival import Curve
+
+from ..text.language import _
+from .drawing import (
+    CHARACTER_WIDTH,
+    COLOURS,
+    DASHES,
+    LINE_HEIGHT,
+    WIDTH,
+    polyline,
+    stroke,
+    svg_file,
+    text_at,
+    vertical_text,
+)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _SurvivalAxes:
+    """The position and the scales of a Kaplan-Meier plot.
+
+    Attributes:
+        left: The x of time 0. The groups' names for the numbers at risk must fit to its left.
+        last_time: The time at the right end.
+        lowest_share: The share without the event at the bottom. The top is always 1.
+        share_step: The distance between two ticks of the shares.
+        top: The y of the share 1.
+        bottom: The y of `lowest_share`.
+    """
+
+    left: int
+    last_time: float
+    lowest_share: float
+    share_step: float
+    top: int = 14
+    bottom: int = 314
+
+    def x(self, time: float) -> float:
+        return self.left + (WIDTH - 140) * time / self.last_time
+
+    def y(self, share: float) -> float:
+        return self.bottom - (self.bottom - self.top) * (share - self.lowest_share) / (1 - self.lowest_share)
+
+    def path_through(self, points: Iterable[tuple[float, float]]) -> str:
+        """Return the commands for straight lines through pairs of a time and a share."""
+        return polyline((self.x(time), self.y(share)) for time, share in points)
+
+
+def survival_plot(result: SurvivalCurves) -> Markup:
+    """Draw Kaplan-Meier curves with their 95 % confidence bands, and the numbers at risk below them."""
+    axes = _fit_survival_axes(result)
+    ticks = result.ticks
+    parts = _draw_survival_axes(result, axes, ticks)
+
+    heading = _("Number at risk")
+    # `by` is the column that divides the rows into groups.
+    if result.by:
+        heading += f" ({result.label(result.by)})"
+    parts.append(text_at(8, axes.bottom + 72, heading, bold=True))
+    if result.log_rank:
+        test_text = _("Stratified log-rank test: {p}", p=p_text(result.log_rank.p))
+        parts.append(text_at(axes.x(axes.last_time), axes.top + 14, test_text, "end"))
+
+    for index, curve in enumerate(result.curves):
+        band = _confidence_band(curve, axes, COLOURS[index])
+        parts.insert(0, band)  # behind everything else
+        parts += _draw_curve(curve, index, axes, ticks)
+
+    height = axes.bottom + 88 + LINE_HEIGHT * len(result.curves)
+    return svg_file(result.formula, axes.left + WIDTH - 110, height, parts)
+
+
+def _fit_survival_axes(result: SurvivalCurves) -> _SurvivalAxes:
+    """Return axes that fit the curves. The shares start at 0, unless all confidence bands stay above one half."""
+    last_time = result.grid[-1] or 1.0
+    lowest = min(point.low for curve in result.curves for point in curve.points if point.time <= last_time)
+    if lowest < 0.5:
+        share_step = 0.2
+        lowest_share = 0.0
+    else:
+        share_step = 0.1 if lowest < 0.7 else 0.05
+        lowest_share = min(math.floor(lowest / share_step) * share_step, 0.9)
+
+    longest_label = max(len(curve.label) for curve in result.curves)
+    left = max(110, 56 + CHARACTER_WIDTH * longest_label)
+    return _SurvivalAxes(left=left, last_time=last_time, lowest_share=lowest_share, share_step=share_step)
+
+
+def _draw_survival_axes(result: SurvivalCurves, axes: _SurvivalAxes, time_ticks: Sequence[float]) -> list[Markup]:
+    """Return both axes of a Kaplan-Meier plot with their ticks and titles. They are 8 pixels outside the plot."""
+    axis_x = axes.left - 8
+    axis_y = axes.bottom + 8
+    share_axis = f"M{axis_x} {axes.top}V{axes.bottom}"
+    time_axis = f"M{axes.left} {axis_y}H{axes.x(axes.last_time):.1f}"
+    parts = [stroke(share_axis + time_axis)]
+
+    step_count = round((1 - axes.lowest_share) / axes.share_step)
+    for step in range(step_count + 1):
+        share = axes.lowest_share + step * axes.share_step
+        y = axes.y(share)
+        parts.append(stroke(f"M{axis_x} {y:.1f}h-5"))
+        parts.append(text_at(axis_x - 9, y + 4, f"{100 * share:.0f}", "end"))
+    for time in time_ticks:
+        x = axes.x(time)
+        parts.append(stroke(f"M{x:.1f} {axis_y}v5"))
+        parts.append(text_at(x, axis_y + 20, f"{time:g}", "middle"))
+
+    time_title = result.label(result.time)
+    if result.unit:
+        time_title += f", {result.unit}"
+    parts.append(vertical_text(axis_x - 44, (axes.top + axes.bottom) / 2, _("Without the event, %")))
+    parts.append(text_at(axes.x(axes.last_time / 2), axis_y + 40, time_title, "middle"))
+    return parts
+
+
+def _confidence_band(curve: Curve, axes: _SurvivalAxes, colour: str) -> Markup:
+    points = [point for point in curve.points if point.time <= axes.last_time]
+    upper_edge = [(point.time, point.high) for point in points]
+    lower_edge = [(point.time, point.low) for point in reversed(points)]
+    outline = axes.path_through(upper_edge + lower_edge)
+    return Markup('<path d="{}Z" fill="{}" fill-opacity="0.15"/>').format(outline, colour)
+
+
+def _draw_curve(curve: Curve, index: int, axes: _SurvivalAxes, time_ticks: Sequence[float]) -> list[Markup]:
+    """Return a group's line, and its row below the plot: a sample of the line, its name and its numbers at risk."""
+    points = [point for point in curve.points if point.time <= axes.last_time]
+    row_y = axes.bottom + 76 + LINE_HEIGHT * (index + 1)
+    line = axes.path_through([(0.0, 1.0), *((point.time, point.survival) for point in points)])
+    sample = f"M8 {row_y - 4}h20"
+
+    parts = [stroke(line + sample, COLOURS[index], width=1.8, dashes=DASHES[index % len(DASHES)])]
+    parts.append(text_at(33, row_y, curve.label))
+    for point in points:
+        if point.time in time_ticks:
+            parts.append(text_at(axes.x(point.time), row_y, f"{point.at_risk}", "middle"))
+    return parts
