@@ -46,6 +46,7 @@ class Result(Values):
         min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
+        near_question: The question of that other result; empty if it is the whole table, or is not known.
         waiting: Whether sites have changed rows that wait for a new release.
         to_check: The result's columns that are yellow at a site, with these sites.
         unfit: The columns that were left out because they are red at a site, with these sites.
@@ -65,6 +66,7 @@ class Result(Values):
     min_people: int = MIN_PEOPLE
     padded: bool = False
     near: bool = False
+    near_question: str = ""
     waiting: bool = False
     to_check: dict[str, list[str]] = {}
     unfit: dict[str, list[str]] = {}
@@ -94,7 +96,9 @@ class Result(Values):
 
         if self.padded:
             yield "padded", {"limit": self.min_people}
-        if self.near:
+        if self.near_question:
+            yield "near_question", {"limit": self.min_people, "question": self.near_question}
+        elif self.near:
             yield "near", {"limit": self.min_people}
         if self.waiting:
             yield "waiting", {"limit": self.min_people}

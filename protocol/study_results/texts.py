@@ -67,12 +67,15 @@ NOTES = {
     "padded": "Sites left out a few more people, so that no two results differ by fewer than {limit}.",
     "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
     "reveal their values. Each site has logged this.",
+    "near_question": "This result differs by fewer than {limit} people from the answer to “{question}”. Subtraction may "
+    "reveal their values. Each site has logged this.",
     "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
     "concern {limit} people.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",
     "to_check": "Sites still have to check or confirm these columns: {columns}.",
 }
-WARNINGS = ("site_warning", "hazards", "near", "waiting", "unfit", "to_check")  # notes that need someone's action
+# The notes that need someone's action.
+WARNINGS = ("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check")
 HIDDEN_COLUMNS = {  # why a column has no statistics
     "few": "too few people or sites have a value",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",

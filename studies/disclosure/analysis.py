@@ -22,8 +22,9 @@ The verdict is stored in the model, under the prefix `VERDICT`. It contains no c
     waiting    whether rows have changed that the analysis does not include
     used       (S,) whether each row set may be used
     near       (S,) whether it differs from another set by too few people
+    neighbour  the tag of an earlier set that one of them is near, or 0; see neighbours.py
     salts      (S,) the salt with which sites choose the people that padding leaves out
-    padding    (S,) the share of people to leave out
+    padding    (S,) the share of people to leave out; see padding.py
     joined     (S,) whether the set is a total that loses the same people as its groups
     labels     (S,) the label under which sites remember the set, or 0 if they don't
 """
@@ -55,7 +56,7 @@ from murmur.studies.result import read_dictionary, result_tensors
 from murmur.studies.site import StudyTable
 from murmur.tables.study import Study
 
-from . import differences, totals
+from . import differences, neighbours, padding, totals
 from .cells import MOST, WIDESPREAD_RULE, Counts, SiteData
 
 # N = rows, S = row sets
@@ -183,6 +184,11 @@ class Analysis(Algorithm, ABC):
         return read_dictionary(self.dictionary)
 
     @property
+    def question(self) -> str:
+        """What the analysis asks, as a site's staff read it."""
+        return question_text(ANALYSIS + self.kind, vars(self))
+
+    @property
     @abstractmethod
     def most_sums(self) -> int:
         """An upper bound on the calls of `advance`."""
@@ -278,6 +284,9 @@ class Analysis(Algorithm, ABC):
             "changed": Sent((2,), MOST),  # people whose rows have changed: for a new release, and at all
             "fingerprints": Sent((set_count,), MOST),
             "differences": Sent(differences.shape_for(set_count), MOST),
+            "draws": Sent((set_count, len(padding.SHARES_L)), MOST),  # only while rows are padded
+            "tags": Sent((differences.SLOTS,), MOST),
+            "neighbour": Sent((neighbours.QUESTION_BYTES,), MOST),  # the question with the verdict's tag
         }
 
     def _sum_count(self, site_round: _SiteRound) -> Tensors:
@@ -293,7 +302,8 @@ class Analysis(Algorithm, ABC):
             limits=torch.arange(MOST_MIN_PEOPLE + 1) == table.min_people,
             pads=torch.tensor(table.pads),
         )
-        sums |= _remember_and_compare(site_round)
+        if table.memory:  # without a coordinator, a site has none
+            sums |= _remember_and_compare(site_round, table.memory, self.question)
         if verdict and verdict["confirm"]:
             cells = self.cells(site_round.usable_data())
             sums["cells"] = data.count(chain(*cells.values()))
@@ -308,34 +318,33 @@ class Analysis(Algorithm, ABC):
             OperatorError: The verdict has not settled after `MOST_COUNTS` rounds, or `begin` refuses the analysis.
         """
         previous = server.model.under(VERDICT)
-        # The state has each row set's level of padding, and the number of counting rounds so far ("counts").
         if not previous:  # replace the state: a run that an older Murmur started has one
-            no_padding = torch.zeros(len(total["fingerprints"]), dtype=torch.float64)
-            server.state = {"levels": no_padding, "counts": 0}
+            server.state = {"counts": 0}  # the number of counting rounds so far
 
         # Each site has put a 1 at the index of its minimum cell size, so this is the largest one.
         limit = int(total["limits"].nonzero().max())
         # The first row set is `EVERYONE`. `repeated` is the number of its rows that are not a person's first.
         everyone = Counts(total["sets"][0], limit)
         sets = Counts(total["sets"], limit, repeated=int(everyone.rows - everyone.people))
-        used, near = differences.find_usable_and_near(total["differences"], sets)
 
-        verdict, needs_padding = _next_verdict(server, total, sets, self._totals(), used=used, near=near)
+        verdict = _next_verdict(server, total, sets, self._totals())
         server.model |= verdict.prefixed(VERDICT)
-        server.state["levels"] = server.state["levels"] + needs_padding
         server.state["counts"] += 1
         server.state["repeated"] = sets.repeated
 
         if _confirms(verdict, previous):
-            self.begin(server, self._census(sets, used, total["cells"]))
+            server.state["near_question"] = neighbours.decode_question(total["neighbour"], _site_count(total))
+            self.begin(server, self._census(sets, verdict["used"], total["cells"]))
             server.model[COUNTED] = torch.zeros(0)
         elif server.state["counts"] >= MOST_COUNTS:
             raise OperatorError("the rows stay too near those of earlier results, even with padding: use other columns")
 
     def _totals(self) -> totals.Totals:
         """Return `groups_of_totals` with the index of each row set instead of its name."""
-        index_of = {name: index for index, name in enumerate(self.blank().rows)}
         groups_of_totals = self.groups_of_totals().items()
+        if not groups_of_totals:
+            return {}
+        index_of = {name: index for index, name in enumerate(self.blank().rows)}
         return {index_of[total]: [index_of[group] for group in groups] for total, groups in groups_of_totals}
 
     def _census(self, sets: Counts, used_S: Tensor, cell_totals: Tensor) -> Census:
@@ -358,7 +367,7 @@ class Analysis(Algorithm, ABC):
             _check_remembered(memory, site_round.labels, site_round.members_of_sets())
             # Log a near answer only once, in the first round after the counting.
             if verdict["near"].any() and round_number == verdict["round"] + 1:
-                memory.log_near(question_text(ANALYSIS + self.kind, vars(self)))
+                memory.log_near(self.question, neighbours.question_with_tag(memory, int(verdict["neighbour"])))
         return self.compute(model, site_round.usable_data())
 
     def _step_compute(self, server: Server, total: Tensors) -> None:
@@ -377,8 +386,12 @@ class Analysis(Algorithm, ABC):
             "waiting": verdict["waiting"],
         }
         warnings = {name: True for name, flag in flags.items() if flag.any()}
-        fields = {"min_people": limit_of(server.model)} | warnings
+        fields: dict[str, object] = {"min_people": limit_of(server.model), **warnings}
+        if near_question := server.state["near_question"]:
+            fields["near_question"] = near_question
 
+        # A share hints at how few people the padding hides.
+        server.model[VERDICT + "padding"] = torch.zeros_like(verdict["padding"])
         server.model |= result_tensors(result.model_copy(update=fields))
         server.model[PUBLISHED] = torch.zeros(0)
         server.state.clear()
@@ -414,60 +427,55 @@ class Analysis(Algorithm, ABC):
         if not memory or not verdict or not verdict["padding"].any():
             return replace(data, rows=row_sets)
 
-        padded_sets = [*row_sets.values()]
-        for index, share in enumerate(verdict["padding"].tolist()):
-            if share:
-                person_stays = memory.draw(len(data.people), int(verdict["salts"][index])) >= share
-                padded_sets[index] = padded_sets[index] & person_stays[data.people]
-
-        if self.groups_of_totals():
-            padded_sets = totals.join(padded_sets, self._totals(), verdict["joined"])
+        padded_sets = padding.leave_out(memory, data.people, [*row_sets.values()], verdict["salts"], verdict["padding"])
+        padded_sets = totals.join(padded_sets, self._totals(), verdict["joined"])
         return replace(data, rows=dict(zip(row_sets, padded_sets, strict=True)))
 
 
-def _next_verdict(
-    server: Server, total: Tensors, sets: Counts, groups_of_totals: totals.Totals, *, used: Tensor, near: Tensor
-) -> tuple[Tensors, Tensor]:
+def _next_verdict(server: Server, total: Tensors, sets: Counts, groups_of_totals: totals.Totals) -> Tensors:
     """Decide whether sites renew their rows, pad some row sets further, or confirm the rows as they are.
 
     Args:
-        server: Its model has the previous verdict, if any. Its state has each row set's level of padding so far.
+        server: Its model has the previous verdict, if any.
         total: The sums of a counting round.
         sets: The counts of the row sets.
         groups_of_totals: The row sets that are unions of others.
-        used: (S,) whether each row set may be used.
-        near: (S,) whether it differs from another set by too few people.
 
     Returns:
-        The verdict without its prefix, and an (S,) mask of the row sets whose padding it raises by one level.
+        The verdict without its prefix.
     """
     previous = server.model.under(VERDICT)
-    levels = server.state["levels"]
     # For each row set, the sum of the sites' keyed hashes of its members: the same people give the same number.
     fingerprints = total["fingerprints"]
+    used, near_slots = differences.find_usable_and_near(total["differences"], sets)
+    joined = totals.find_joined(groups_of_totals, sets, used)
 
     # Changed rows enter only if they concern enough people. Padding waits until they have entered.
     changed_for_release, changed_at_all = total["changed"].tolist()
     renew = changed_for_release >= sets.limit
+    waiting = previous["waiting"] if previous else bool(changed_at_all) and not renew
+
+    slots_to_avoid = near_slots
+    if groups_of_totals:
+        near_within = differences.find_near_within(total["differences"], sets) & used[:, None]
+        slots_to_avoid = totals.choose_for_padding(
+            groups_of_totals, joined, near_slots=near_slots, near_within=near_within
+        )
     # "pads" is the number of sites that demand padding.
     may_pad = bool(total["pads"]) and not renew
-    joined = totals.find_joined(groups_of_totals, sets, used)
-    next_to_pad = near
-    if groups_of_totals:
-        near_within = differences.find_near_within(total["differences"], sets) & used
-        next_to_pad = totals.choose_for_padding(groups_of_totals, joined, near_S=near, near_within_S=near_within)
-    needs_padding = next_to_pad & may_pad
-    confirm = not renew and not needs_padding.any()
+    people_to_leave_out = differences.count_people_to_leave_out(total["differences"], slots_to_avoid, sets.limit)
+    people_to_leave_out *= may_pad
+    confirm = not renew and not people_to_leave_out.any()
 
-    if previous:
-        waiting = previous["waiting"]
-        # A padded set keeps the salt from before its padding, so the same rows always lose the same people.
-        salts = torch.where(levels > 0, previous["salts"], fingerprints)
-        previous_padding = previous["padding"]
-    else:
-        waiting = bool(changed_at_all) and not renew
-        salts = fingerprints
-        previous_padding = 0.0
+    # The salts are the fingerprints from before any padding, so the same rows always lose the same people.
+    has_salts = bool(previous) and not previous["renew"]
+    salts = previous["salts"] if has_salts else fingerprints
+    shares = previous["padding"] if previous else torch.zeros_like(fingerprints)
+
+    near_earlier_slots = near_slots[:, : differences.SLOTS].any(0) & confirm
+    neighbour = neighbours.choose_tag(total["tags"], near_earlier_slots, _site_count(total))
+    if previous and previous["confirm"] and confirm:
+        neighbour = int(previous["neighbour"])  # by now, the slots also have this analysis' own sets
 
     entries: dict[str, Tensor | int] = {
         "limit": sets.limit,
@@ -476,14 +484,19 @@ def _next_verdict(
         "confirm": confirm,
         "waiting": waiting,
         "used": used,
-        "near": near,
+        "near": near_slots.any(1),
+        "neighbour": neighbour,
         "salts": salts,
-        "padding": differences.padding_shares(levels + 1, sets).where(needs_padding, previous_padding),
+        "padding": padding.raise_shares(shares, people_to_leave_out, total["draws"]),
         "joined": joined,
         "labels": fingerprints * used * confirm,
     }
-    verdict = Tensors({name: torch.as_tensor(entry, dtype=torch.float64) for name, entry in entries.items()})
-    return verdict, needs_padding
+    return Tensors({name: torch.as_tensor(entry, dtype=torch.float64) for name, entry in entries.items()})
+
+
+def _site_count(total: Tensors) -> int:
+    """Return the number of sites in the sum of a counting round. Each has put a single 1 into "limits"."""
+    return int(total["limits"].sum())
 
 
 def _confirms(verdict: Tensors, previous: Tensors) -> bool:
@@ -493,27 +506,33 @@ def _confirms(verdict: Tensors, previous: Tensors) -> bool:
     return all(previous[name].equal(verdict[name]) for name in ("confirm", "labels", "used"))
 
 
-def _remember_and_compare(site_round: _SiteRound) -> Tensors:
-    """Remember the row sets that have a label, then return the fingerprints and differences of all row sets.
-
-    Without a coordinator, a site has no memory, and nothing is returned.
-    """
+def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str) -> Tensors:
+    """Remember the row sets that have a label, then return the sums of a counting round that need the site's memory."""
     table = site_round.table
-    memory = table.memory
-    if not memory:
-        return Tensors()
+    data = site_round.data
+    verdict = site_round.verdict
 
     sets = site_round.members_of_sets()
-    for label, set_members in zip(site_round.labels, sets, strict=False):
+    for name, label, set_members in zip(data.rows, site_round.labels, sets, strict=False):
         if label:
-            memory.remember(label, set_members)
+            memory.remember(label, set_members, question if name != EVERYONE else "")
 
-    fingerprints = torch.tensor([memory.fingerprint(set_members) for set_members in sets])
     # A site that has agreed to reveal its totals never reports a difference as its totals.
     fewest_for_totals = math.inf if table.totals_agreed else table.min_people
-    return Tensors(
-        fingerprints=fingerprints, differences=differences.compare(sets, memory.remembered_sets(), fewest_for_totals)
+    repeated_rows = len(np.unique(data.people)) < len(data.people)
+    sums = Tensors(
+        fingerprints=torch.tensor([memory.fingerprint(set_members) for set_members in sets]),
+        differences=differences.compare(sets, memory.remembered_sets(), fewest_for_totals, repeated_rows=repeated_rows),
+        tags=neighbours.tags_by_slot(memory),
     )
+    if not verdict or verdict["renew"]:
+        return sums
+
+    if verdict["confirm"]:
+        sums["neighbour"] = neighbours.encode_question(neighbours.question_with_tag(memory, int(verdict["neighbour"])))
+    else:
+        sums["draws"] = padding.count_draws(memory, data.people, [*data.rows.values()], verdict["salts"])
+    return sums
 
 
 def _check_remembered(memory: Memory, labels: Sequence[int], sets: Sequence[Array]) -> None:

@@ -5,7 +5,7 @@ If two results are sums over nearly the same people, subtracting them describes 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -30,6 +30,7 @@ class _Difference(NamedTuple):
     sites: int  # 1 if anyone differs
     emptied_sites: int  # 1 if one set lacks nearly all people of the other, so the difference is the site's totals
     other_people: int  # the people who differ, unless the site is emptied
+    gaining_sites: int  # 1 if the other set has someone whom this one lacks
 
 
 def shape_for(set_count: int) -> tuple[int, int, int]:
@@ -37,94 +38,121 @@ def shape_for(set_count: int) -> tuple[int, int, int]:
     return set_count, SLOTS + set_count, len(_Difference._fields)
 
 
-def compare(sets: Sequence[Array], earlier: Mapping[int, Array], fewest_for_totals: float) -> Tensor:
+def assign_slots(labels: Collection[int]) -> dict[int, int]:
+    """Return the label of the earlier row set in each occupied slot.
+
+    A set takes the first free slot from its label on, so that sites agree even if one has missed a run.
+
+    Raises:
+        OperatorError: The site remembers more sets than there are slots.
+    """
+    if len(labels) > SLOTS:
+        message = f"this site has answered for {SLOTS} different sets of people: publish the study under a new name"
+        # `without_data` marks the message as free of the site's data, so that the coordinator may see it.
+        raise OperatorError(message).without_data()
+
+    labels_by_slot: dict[int, int] = {}
+    for label in sorted(labels):
+        slot = label % SLOTS
+        while slot in labels_by_slot:
+            slot = (slot + 1) % SLOTS
+        labels_by_slot[slot] = label
+    return labels_by_slot
+
+
+def compare(
+    sets: Sequence[Array], earlier: Mapping[int, Array], fewest_for_totals: float, *, repeated_rows: bool
+) -> Tensor:
     """Compare each of a site's row sets with those of earlier analyses, and with the sets before it in this one.
 
     Args:
         sets: The members of each row set of this analysis.
         earlier: The members of the sets that the site has answered for, by label.
         fewest_for_totals: A difference of fewer people than this does not count as the site's totals.
+        repeated_rows: Whether some of the site's people have several rows.
 
     Returns:
-        (S, SLOTS + S, 4): a `_Difference` for each set and slot, or zeros if the slot is not compared.
+        (S, SLOTS + S, 5): a `_Difference` for each set and slot, or zeros if the slot is not compared.
 
     Raises:
         OperatorError: The site remembers more sets than there are slots.
     """
-    if len(earlier) > SLOTS:
-        message = f"this site has answered for {SLOTS} different sets of people: publish the study under a new name"
-        # `without_data` marks the message as free of the site's data, so that the coordinator may see it.
-        raise OperatorError(message).without_data()
-
-    # A set takes the first free slot from its label on, so that sites agree even if one has missed a run.
-    sets_by_slot: dict[int, Array] = {}
-    for label, earlier_set in earlier.items():
-        slot = label % SLOTS
-        while slot in sets_by_slot:
-            slot = (slot + 1) % SLOTS
-        sets_by_slot[slot] = earlier_set
-
+    sets_by_slot = {slot: earlier[label] for slot, label in assign_slots(earlier).items()}
     differences = np.zeros(shape_for(len(sets)))
     for index, row_set in enumerate(sets):
         for slot, other_set in sets_by_slot.items():
-            differences[index, slot] = _difference(row_set, other_set, fewest_for_totals)
+            differences[index, slot] = _difference(row_set, other_set, fewest_for_totals, repeated_rows=repeated_rows)
         sets_by_slot[SLOTS + index] = row_set
     return torch.from_numpy(differences)
 
 
 def find_usable_and_near(differences: Tensor, sets: Counts) -> tuple[Tensor, Tensor]:
-    """Decide which row sets can be used, and which of those differ from another set by too few people.
+    """Decide which row sets can be used, and from which other sets each of those differs by too few people.
 
     A set can't be used if few sites have it, or if its difference to another is the totals of one or two sites. The
     first set is the whole table, which only serves for comparison.
 
     Args:
-        differences: (S, SLOTS + S, 4) the sum of `compare` over all sites.
+        differences: (S, SLOTS + S, 5) the sum of `compare` over all sites.
         sets: The counts of the row sets.
 
     Returns:
-        The (S,) masks of the usable sets and of the near ones.
+        The (S,) mask of the usable sets, and the (S, SLOTS + S) mask of the slots that each of them is near.
     """
-    people, sites, emptied_sites, other_people = differences.unbind(2)
+    people, sites, emptied_sites, other_people, _gaining_sites = differences.unbind(2)
     few_sites_emptied = (emptied_sites > 0) & (emptied_sites < FEWEST_SITES)
     little_else_differs = (sites < FEWEST_SITES) | (other_people < sets.limit)
     reveals_totals = few_sites_emptied & little_else_differs
     differs_by_few = (people > 0) & (people < sets.limit)
 
-    # These masks are by slot. All earlier sets count as used.
+    # These two masks are by slot. All earlier sets count as used.
     set_count, slot_count = people.shape
     used = torch.ones(slot_count, dtype=torch.bool)
-    near = torch.zeros(slot_count, dtype=torch.bool)
+    settled = used.clone()  # padding will change the near sets, so later ones are not compared with them
+    near_slots = torch.zeros_like(differs_by_few)
     for index in range(1, set_count):
         slot = SLOTS + index
         # `widespread`: enough people for a sum, even without those of any two sites.
         used[slot] = sets.widespread[index] & ~(reveals_totals[index] & used).any()
-        settled = used & ~near  # padding will change the near sets, so they are not compared
-        near[slot] = used[slot] & (differs_by_few[index] & settled).any()
-    return used[SLOTS:], near[SLOTS:]
+        near_slots[index] = used[slot] & differs_by_few[index] & settled
+        settled[slot] = used[slot] & ~near_slots[index].any()
+    return used[SLOTS:], near_slots
 
 
 def find_near_within(differences: Tensor, sets: Counts) -> Tensor:
-    """Return the (S,) mask of the row sets that would be near even if there were no earlier analyses."""
+    """Return the (S, SLOTS + S) mask of the slots that each row set would be near without earlier analyses."""
     within = differences.clone()
     within[:, :SLOTS] = 0
-    _used, near = find_usable_and_near(within, sets)
-    return near
+    _used, near_slots = find_usable_and_near(within, sets)
+    return near_slots
 
 
-def padding_shares(level: Tensor, sets: Counts) -> Tensor:
-    """Return the (S,) share of people to leave out of each row set at its level of padding.
+def count_people_to_leave_out(differences: Tensor, near_slots: Tensor, limit: int) -> Tensor:
+    """Return how many more people each row set must lose at least, before it can be near none of these slots.
 
-    Level 1 is expected to leave out `sets.limit` people, and each further level half as many more. Sites receive the
-    share, so it must not reveal the size of the set before padding: the size is rounded to a power of √2.
+    Each person changes a difference by at most one. It may grow to the limit. If the other set is a part of this one,
+    the difference may also shrink to nothing, which is how a repeated question arrives at its first answer.
     """
-    log_size = sets.people.clamp(min=1).log2()
-    rounded_size = 2 ** ((2 * log_size).round() / 2)
-    return (level > 0) * (level + 1) / 2 * sets.limit / rounded_size
+    people, *_, gaining_sites = differences.unbind(2)
+    until_far = limit - people
+    until_far_or_equal = torch.where(gaining_sites > 0, until_far, until_far.minimum(people))
+    return (until_far_or_equal * near_slots).amax(1)
 
 
-def _difference(row_set: Array, other_set: Array, fewest_for_totals: float) -> _Difference:
-    smaller_size, larger_size = sorted((len(row_set), len(other_set)))
-    people = larger_size - len(np.intersect1d(row_set, other_set, assume_unique=True))
-    emptied = smaller_size < min(ENOUGH_PEOPLE, people) and people >= fewest_for_totals
-    return _Difference(people, sites=people > 0, emptied_sites=emptied, other_people=0 if emptied else people)
+def _difference(row_set: Array, other_set: Array, fewest_for_totals: float, *, repeated_rows: bool) -> _Difference:
+    common = len(np.intersect1d(row_set, other_set, assume_unique=True))
+    only_here = len(row_set) - common
+    only_there = len(other_set) - common
+    larger_side = max(only_here, only_there)
+    # A person who is in both sets with different rows counts on both sides.
+    people = larger_side if repeated_rows else only_here + only_there
+
+    smaller_size = min(len(row_set), len(other_set))
+    emptied = smaller_size < min(ENOUGH_PEOPLE, larger_side) and larger_side >= fewest_for_totals
+    return _Difference(
+        people,
+        sites=people > 0,
+        emptied_sites=emptied,
+        other_people=0 if emptied else people,
+        gaining_sites=only_there > 0,
+    )

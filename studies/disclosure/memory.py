@@ -1,9 +1,10 @@
 """What a site keeps for a study, in a folder that only its account can read.
 
-secret          the key of fingerprints and of the choice of padded people
-rows.npz        the study's columns, as they were frozen
-sets/<label>    the members of each row set that the site has answered for
-near.log        the exact answers that were too near an earlier one
+secret              the key of fingerprints and of the choice of padded people
+rows.npz            the study's columns, as they were frozen
+sets/<label>        the members of each row set that the site has answered for
+questions/<label>   the first question that used this set
+near.log            the exact answers that were too near an earlier one
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class Memory:
         self._folder = folder
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         (folder / "sets").mkdir(exist_ok=True)
+        (folder / "questions").mkdir(exist_ok=True)
         if not (folder / "secret").exists():
             self._write("secret", secrets.token_bytes(32))
         self._secret = (folder / "secret").read_bytes()
@@ -57,16 +59,25 @@ class Memory:
             np.savez(file, allow_pickle=False, **rows)
         return rows
 
+    def labels(self) -> list[int]:
+        """Return the labels of all remembered row sets, sorted."""
+        return sorted(int(path.name) for path in self._folder.glob("sets/[0-9]*"))
+
     def remembered_sets(self, labels: Collection[int] | None = None) -> dict[int, Array]:
         """Return the members of all remembered row sets, or of those with these labels, in the order of labels."""
-        paths = {int(path.name): path for path in self._folder.glob("sets/[0-9]*")}
-        selected = [label for label in sorted(paths) if labels is None or label in labels]
-        return {label: np.fromfile(paths[label], np.uint64) for label in selected}
+        selected = [label for label in self.labels() if labels is None or label in labels]
+        return {label: np.fromfile(self._folder / f"sets/{label}", np.uint64) for label in selected}
 
-    def remember(self, label: int, members: Array) -> None:
-        """Store the members of a row set, unless the label is taken."""
+    def questions(self) -> dict[int, str]:
+        """Return the first question that used each row set, by label. Earlier releases did not keep it."""
+        return {int(path.name): path.read_text("utf-8") for path in self._folder.glob("questions/[0-9]*")}
+
+    def remember(self, label: int, members: Array, question: str = "") -> None:
+        """Store the members of a row set and the question that uses it, unless the label already has them."""
         if not (self._folder / f"sets/{label}").exists():
             self._write(f"sets/{label}", members.tobytes())
+        if question and not (self._folder / f"questions/{label}").exists():
+            self._write(f"questions/{label}", question.encode())
 
     def fingerprint(self, members: Array) -> int:
         """Return 40 bits that are the same for the same members, and say nothing else without the secret."""
@@ -77,12 +88,15 @@ class Memory:
         """Return a secret random number from 0 to 1 for each person, the same for the same salt."""
         return np.random.default_rng([int.from_bytes(self._secret), salt]).random(people)
 
-    def log_near(self, question: str) -> None:
-        """Record that the exact answer to this question differs from an earlier one by too few people."""
-        log.warning("an exact answer differs from an earlier one by few people", extra={"question": question})
+    def log_near(self, question: str, other_question: str) -> None:
+        """Record that the exact answer to a question differs by too few people from that to another, if it is known."""
+        facts = {"question": question, "near": other_question}
+        log.warning("an exact answer differs from an earlier one by few people", extra=facts)
+
+        entry = f"{question}; too near: {other_question}" if other_question else question
         with (self._folder / NEAR_LOG).open("a", encoding="utf-8") as file:
             now = datetime.now(UTC).isoformat(timespec="seconds")
-            single_line = " ".join(question.split())
+            single_line = " ".join(entry.split())
             file.write(f"{now} {single_line}\n")
 
     def _write(self, name: str, data: bytes) -> None:

@@ -35,8 +35,8 @@ def find_joined(totals: Totals, sets: Counts, used_S: Tensor) -> Tensor:
     return joined_S
 
 
-def choose_for_padding(totals: Totals, joined_S: Tensor, *, near_S: Tensor, near_within_S: Tensor) -> Tensor:
-    """Return the (S,) mask of the row sets to pad further in this round.
+def choose_for_padding(totals: Totals, joined_S: Tensor, *, near_slots: Tensor, near_within: Tensor) -> Tensor:
+    """Return the part of `near_slots` that padding addresses in this round.
 
     Padding one set changes those that are joined to it, so the order decides who is left out. A repeated question
     meets its own first answer among the earlier results, and should still leave out the same people. So the sets are
@@ -46,16 +46,16 @@ def choose_for_padding(totals: Totals, joined_S: Tensor, *, near_S: Tensor, near
     Args:
         totals: The totals and their groups.
         joined_S: Whether each set is a joined total.
-        near_S: Whether it is near any other set.
-        near_within_S: Whether it is near another set of this analysis, or the whole table.
+        near_slots: For each set, the mask of the other sets that it is near.
+        near_within: The same for only the sets of this analysis, and the whole table.
     """
-    is_first_stage = bool(near_within_S.any())
-    chosen_S = (near_within_S if is_first_stage else near_S).clone()
+    is_first_stage = bool(near_within.any())
+    chosen = (near_within if is_first_stage else near_slots).clone()
     for total, groups in totals.items():
-        if joined_S[total] and chosen_S[total] and chosen_S[[*groups]].any():
+        if joined_S[total] and chosen[total].any() and chosen[[*groups]].any():
             waiting = [total] if is_first_stage else [*groups]
-            chosen_S[waiting] = False
-    return chosen_S
+            chosen[waiting] = False
+    return chosen
 
 
 def join(padded_sets: Sequence[Array], totals: Totals, joined_S: Tensor) -> list[Array]:

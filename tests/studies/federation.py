@@ -10,11 +10,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import torch
 
 from murmur import Server, Tensors
 from murmur.protocol.study_results import read_result
 from murmur.studies import plan
+from murmur.studies.disclosure.analysis import VERDICT
 from murmur.studies.site import StudyTable
 from murmur.tables.study import load_study
 
@@ -22,7 +24,12 @@ Row = dict[str, Any]
 
 
 class Federation:
-    """policies: arguments of `StudyTable` by site. sums: what the server received in the last run."""
+    """Sites with these tables. `policies` has further arguments of `StudyTable` by site.
+
+    Attributes:
+        sums: What the server received in the last run.
+        verdict: The verdict under which the sites computed the last sum.
+    """
 
     def __init__(
         self, folder: Path, dictionary: str, tables: Mapping[str, list[Row]], **policies: Mapping[str, Any]
@@ -31,6 +38,7 @@ class Federation:
         (folder / "study.toml").write_text(dictionary)
         self.folder, self.tables, self.study = folder, tables, load_study(folder / "study.toml")
         self.sites, self.release, self.sums, self.model = dict[str, StudyTable](), 1, list[Tensors](), Tensors()
+        self.verdict = Tensors()
         for name in tables:
             self.write(name)
             (folder / f"{name}.toml").write_text(f'study = "study.toml"\ntable = "{name}.csv"\n')
@@ -66,10 +74,17 @@ class Federation:
         while runs := [(analysis, server) for analysis, server in runs if analysis.ask(server)]:
             for analysis, server in runs:
                 server.round += 1
+                self.verdict = server.model.under(VERDICT)
                 self.sums.append(self._sum(analysis, server))
                 analysis.step(server, self.sums[-1])
         self.model = servers[-1].model
         return [read_result(server.model) for server in servers]
+
+    def row_sets(self, analysis: plan.Analysis) -> dict[str, np.ndarray]:
+        """The row sets of the last run, after padding, as masks of `everyone`."""
+        analysis = replace(analysis, release=self.release)
+        by_site = [analysis._read_table(table, self.verdict, site).usable_data() for site, table in self.sites.items()]
+        return {name: np.concatenate([data.rows[name] for data in by_site]) for name in by_site[0].rows}
 
     def _sum(self, analysis: plan.Analysis, server: Server) -> Tensors:
         total = {name: torch.zeros(sent.shape).double() for name, sent in analysis.sends(server.model).items()}

@@ -44,10 +44,42 @@ def test_near_sets_are_exact_and_logged_unless_a_site_demands_padding(tmp_path: 
     assert not study.fit("ill ~ age").near
     fit = study.fit("ill ~ weight")
     assert (fit.rows, fit.near, fit.padded, fit.missing) == (199, True, False, {"weight": None, "ill": 0})
-    assert (study.folder / "c" / "near.log").read_text().endswith(" Logistic regression of ill on weight\n")
+    other = "Logistic regression of ill on Age (age)"
+    assert fit.near_question == other and f"from the answer to “{other}”" in " ".join(fit.notes)
+    logged = (study.folder / "c" / "near.log").read_text()
+    assert logged.endswith(f" Logistic regression of ill on weight; too near: {other}\n")
     (tmp_path / "other").mkdir()
     fit = made(tmp_path / "other", missing={"weight": [7]}, b={"require_padding": True}).fit("ill ~ weight")
     assert fit.rows <= 195 and fit.padded and not fit.near and "Sites left out a few more people" in " ".join(fit.notes)
+
+
+def test_a_warning_names_no_question_that_a_site_does_not_know(tmp_path: Path):
+    study = made(tmp_path, missing={"weight": [7], "height": [7, 8]})
+    first = study.fit("ill ~ weight")
+    assert first.near and not first.near_question  # only the whole table is near
+
+    for path in (study.folder / "b" / "questions").iterdir():
+        path.unlink()
+    second = study.fit("ill ~ height")
+    assert second.near and not second.near_question
+
+
+@pytest.mark.parametrize("limit", [5, 12])
+def test_padding_leaves_out_no_more_people_than_it_needs(tmp_path: Path, limit: int):
+    surplus: list[int] = []
+    for gaps in (1, 2, 3, 4):
+        (tmp_path / str(gaps)).mkdir()
+        study = made(tmp_path / str(gaps), 'differences = "pad"', {"weight": [*range(gaps)]}, a={"min_people": limit})
+        surplus.append(200 - limit - study.fit("age ~ weight").rows)
+        assert not study.model["verdict/padding"].any()
+    # Now and then, the smallest share that is large enough leaves out two people at once.
+    assert min(surplus) == 0 and max(surplus) <= 1
+
+
+def test_people_on_both_sides_of_a_difference_count(tmp_path: Path):
+    common = [*range(0, 200, 10)]
+    study = made(tmp_path, 'differences = "pad"', {"weight": [*common, 1, 2, 3], "height": [*common, 4, 5]})
+    assert [study.fit(formula).rows for formula in ("age ~ weight", "age ~ height")] == [177, 178]
 
 
 def test_the_same_rows_are_padded_in_the_same_way_in_every_analysis(tmp_path: Path):

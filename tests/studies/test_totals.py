@@ -11,7 +11,6 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.studies import plan
-from murmur.studies.disclosure.analysis import VERDICT
 from murmur.studies.table import Table
 from murmur.web.paper.sections import section
 
@@ -45,9 +44,8 @@ def trial(folder: Path, gaps: dict[str, list[int]]) -> Federation:
 
 def summed_people(study: Federation, analysis: Table, row_set: str) -> np.ndarray:
     """For the total and each group, a line with a 1 for each person in the sum of the last run."""
-    verdict = study.model.under(VERDICT)
-    site_rows = [analysis._read_table(table, verdict, site).usable_data().rows for site, table in study.sites.items()]
-    return np.array([np.concatenate([rows[part + row_set] for rows in site_rows]) for part in analysis.parts], float)
+    row_sets = study.row_sets(analysis)
+    return np.array([row_sets[part + row_set] for part in analysis.parts], float)
 
 
 def isolates_a_few(sums: np.ndarray) -> bool:

@@ -167,3 +167,10 @@ def test_yes_is_the_event_of_an_imported_column_that_lists_it_first(tmp_path: Pa
     (tmp_path / "d.csv").write_text(REDCAP + 'died,radio,Died,"1, Yes | 0, No",,,,,\n')
     died = import_dictionary(tmp_path / "d.csv").columns["died"]
     assert (died.event, died.categories) == ("1", ("0", "1"))
+
+
+@pytest.mark.parametrize(("answers", "chosen"), [("\n\nLog\n", "log"), ("\n\nexact\n\n", "pad"), ("\n\n", "pad")])
+def test_a_new_study_asks_whether_to_pad(folder: Path, answers: str, chosen: str):
+    done = murmur("study", "new", "other.toml", "--from", "redcap.csv", answers=answers)
+    assert done.code == 0 and "data use agreement" in done.out
+    assert load_study(folder / "other.toml").differences == chosen

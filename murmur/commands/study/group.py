@@ -23,6 +23,16 @@ if TYPE_CHECKING:
     from murmur.tables.columns import Column
     from murmur.tables.study import Study
 
+DIFFERENCES_HELP = """
+If two results differ by only a few people, subtracting them reveals these
+people's values. This happens when a column has a few missing values.
+What does your consortium want then?
+
+  pad  Sites leave out a few more people. Results change slightly, and say so.
+  log  Results are exact, and can reveal those people. You get a warning, and
+       each site logs it. Choose this only under a data use agreement.
+"""
+
 study = typer.Typer(help="Studies on tables of several sites.", no_args_is_help=True, suggest_commands=False)
 study.command("try")(try_)
 
@@ -34,7 +44,7 @@ def new(
         Path, typer.Option("--from", help="REDCap data dictionary, Table Schema, SPSS, Stata or SAS file, or a table")
     ],
     outcome: Annotated[str, typer.Option(help="column to predict")] = "",
-    ask: Annotated[bool, typer.Option(help="ask for the unit of each number")] = True,
+    ask: Annotated[bool, typer.Option(help="ask for the unit of each number, and whether to pad")] = True,
 ) -> None:
     """Create a study's dictionary from an existing one, or propose one from a table. Free text is left out."""
     from murmur.tables.dictionaries import import_dictionary
@@ -48,6 +58,8 @@ def new(
         imported = import_dictionary(from_)
         columns = _ask_for_units(imported.columns) if ask else imported.columns
         dictionary = make_study(study_name(file.stem), columns, outcome, imported.person)
+        if ask:
+            dictionary = dictionary.model_copy(update={"differences": _ask_for_differences()})
         file.write_text(study_text(dictionary), encoding="utf-8")
 
     show_imported(imported)
@@ -66,15 +78,32 @@ def _ask_for_units(proposed: dict[str, Column]) -> dict[str, Column]:
     for name, column in proposed.items():
         if column.type in ("number", "whole"):
             title = f"{name} ({column.label})" if column.label else name
-            try:
-                unit = typer.prompt(f"unit of {title}, - for none", default=column.unit or "-", type=str)
-            except typer.Abort:
-                if sys.stdin.isatty():  # a person has cancelled
-                    raise
+            unit = _prompt(f"unit of {title}, - for none", default=column.unit or "-")
+            if unit is None:
                 out.print("\nno answer: the remaining units stay as proposed")
                 break
-            columns[name] = column.model_copy(update={"unit": "" if unit == "-" else unit.strip()})
+            columns[name] = column.model_copy(update={"unit": "" if unit == "-" else unit})
     return columns
+
+
+def _ask_for_differences() -> str:
+    """Explain the two values of the dictionary's key `differences`, and return the chosen one."""
+    out.print(DIFFERENCES_HELP)
+    while answer := _prompt("pad or log", default="pad"):
+        if answer.lower() in ("pad", "log"):
+            return answer.lower()
+    out.print("\nno answer: the study uses pad")
+    return "pad"
+
+
+def _prompt(question: str, default: str) -> str | None:
+    """Return the answer to a question, or None if a script's input has run out."""
+    try:
+        return typer.prompt(question, default=default, type=str).strip()
+    except typer.Abort:
+        if sys.stdin.isatty():  # a person has cancelled
+            raise
+        return None
 
 
 @study.command()
