@@ -1,8 +1,9 @@
 """Regression on all rows of a study, from sums alone.
 
-    start            The first step of Newton's method, with the last counts that disclosure control needs.
+    start            The first step of Newton's method, with further counts that disclosure control needs.
     fit              Further steps of Newton's method, with one masked sum each.
-    check            One sum at the estimate: robust errors, proportional hazards, performance, the sites' own fits.
+    check            One sum at the estimate: robust errors, proportional hazards, performance, the sites' own fits,
+                     and the exceptions to relations between terms.
     random effects   With site effects and enough sites, one more sum for the random-effects estimate.
 
 Each phase has a `_declare_…` for what leaves a site, a `_sum_…` that computes it, and a `_step_…` for the server.
@@ -49,7 +50,7 @@ from murmur.studies.estimable import check_terms, spread
 from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import derived_columns
 from murmur.studies.formulas.selection import Filtered
-from murmur.studies.inference import concordance, guards, performance, sites
+from murmur.studies.inference import concordance, guards, missing_values, performance, relations, sites
 from murmur.studies.inference.covariance import sandwich_covariance, sandwich_meat, small_sample_factor
 from murmur.studies.likelihood import Evaluation, Likelihood, Sample
 from murmur.studies.newton import MOST_STEPS, Newton, Verdict
@@ -72,6 +73,7 @@ FOR_SITES = "for_sites/"
 USED_TERMS = FOR_SITES + "terms"  # (P,) 1 for each term in the state's `places`
 USES_SANDWICH = FOR_SITES + "sandwich"  # 1 if the standard errors are robust or clustered
 INFORMATION = FOR_SITES + "information"  # (P, P) of the main fit, only if sites validate it
+RELATIONS = FOR_SITES + "relations"  # (P, P) the result of `relations.propose`
 POOLED = FOR_SITES + "pooled"  # (3, P) the lines of `sites.PooledFit`, only with site effects
 
 # Empty tensors in the model mark the end of each phase, because `declare` may only depend on names and shapes.
@@ -148,14 +150,13 @@ class Regression(Filtered):
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return the cells for invalid values, missing values, the terms' groups and the filter's exclusions."""
         complete_rows = data.rows[COMPLETE]
-        missing = self._missing_cells(data)
 
         # A site with an invalid value counts all its rows, so that the count does not single out the invalid ones.
         sample = self._sample(data)
         invalid = {"weights": sample.row_weight <= 0, "times": sample.time < 0, "entries": sample.entry >= sample.time}
         cells: dict[Hashable, list[Array]] = {key: [complete_rows & bool(mask.any())] for key, mask in invalid.items()}
 
-        cells["missing"] = missing
+        cells |= missing_values.cells(self.design, data, self.selected_rows(data), complete_rows)
         cells |= guards.cells(self.design, data, complete_rows)
         cells |= self.exclusion_cells(data, complete_rows)
         return cells
@@ -191,7 +192,10 @@ class Regression(Filtered):
         if self._has_site_intercepts(MAIN):
             _check_variation_within_sites(design, varying)
 
-        server.model |= self._first_model(state, complete, census.cells["missing"])
+        missing_rows = missing_values.published_counts(
+            census, has_flow_chart=bool(self.where), unused_rows=state["selection"].get("incomplete")
+        )
+        server.model |= self._first_model(state, complete, missing_rows)
         has_intercept_and_terms = design.formula.has_intercept and design.formula.effects
         can_adjust = has_intercept_and_terms and (varying.sites >= FEWEST_SITES).all()
         # Adding its coefficients to the model starts the second fit, with site effects.
@@ -201,16 +205,6 @@ class Regression(Filtered):
     def _complete_rows(self, data: SiteData) -> Array:
         has_value = (~np.isnan(variable.values(data.columns)) for variable in self.design.variables)
         return np.logical_and.reduce([self.selected_rows(data), *has_value])
-
-    def _missing_cells(self, data: SiteData) -> list[Array]:
-        """Return the selected rows that lack each column, then those in which each derived variable is not defined."""
-        incomplete_rows = self.selected_rows(data) & ~self._complete_rows(data)
-        cells = [incomplete_rows & ~data.known(name) for name in self.design.columns]
-        for variable in self.design.variables:
-            if variable.derived:
-                undefined = data.known(*variable.columns) & np.isnan(variable.values(data.columns))
-                cells.append(incomplete_rows & undefined)
-        return cells
 
     def _check_values(self, census: Census) -> None:
         """Raise OperatorError if any site has an invalid weight, time or time of entry."""
@@ -236,14 +230,14 @@ class Regression(Filtered):
             return "robust"
         return "model"
 
-    def _first_model(self, state: Mapping[str, Any], complete: Counts, missing: Counts) -> Tensors:
-        """Return the tensors with which the main fit starts. Small counts of missing values are suppressed."""
+    def _first_model(self, state: Mapping[str, Any], complete: Counts, missing_rows: Tensor) -> Tensors:
+        """Return the tensors with which the main fit starts."""
         term_count = len(self.design.terms)
         return Tensors(
             {
                 MAIN: torch.zeros(term_count, dtype=torch.float64),
                 "complete_rows": complete.rows,
-                "missing_rows": missing.rows.masked_fill(missing.small(), -1),
+                "missing_rows": missing_rows,
                 USED_TERMS: torch.zeros(term_count).index_fill(0, torch.tensor(state["places"]), 1),
                 USES_SANDWICH: torch.tensor(float(state["errors"] in SANDWICHES)),
             }
@@ -297,7 +291,7 @@ class Regression(Filtered):
         return precise_sums.declare(shapes, self.most) | counts
 
     def _sum_start(self, model: Tensors, data: SiteData) -> Tensors:
-        """Return a site's totals, its likelihoods at zero coefficients, and the counts for the last two guards."""
+        """Return a site's totals, its likelihoods at zero coefficients, and the counts for two more guards."""
         complete_rows = data.rows[COMPLETE]
         sample = self._sample(data)
         weight_sum = sample.row_weight.sum()
@@ -312,7 +306,7 @@ class Regression(Filtered):
         return precise_sums.split(totals=totals, **self._likelihood_sums(model, sample)) | counts
 
     def _step_start(self, server: Server, total: Tensors, design: Design) -> None:
-        """Apply the last guards, then take the first step of each fit."""
+        """Apply the guards of this phase, then take the first step of each fit."""
         state = server.state
         guards.check_crossed(design, self.blank(), self.counts(server, total, "crossed"))
         guards.check_distances(design, self.blank(), total["distances"], limit_of(server.model))
@@ -420,6 +414,7 @@ class Regression(Filtered):
         state = server.state
         terms = self._estimated_terms(state, MAIN)
         information = state[MAIN]["information"]
+        model[RELATIONS] = relations.propose(self.design, terms, information)
 
         if self.site_effects:
             variances = torch.linalg.inv(information).diagonal() * state[MAIN]["scale"]
@@ -448,6 +443,7 @@ class Regression(Filtered):
             shapes[f"{fit}/pearson"] = ()
 
         declaration = precise_sums.declare(shapes, self.most)
+        declaration["exceptions"] = relations.declare(self.design, self.blank())
         for field, field_sums in self._performance_fields(model).items():
             declaration |= {f"{field}/{name}": sent for name, sent in field_sums.items()}
         return declaration
@@ -473,14 +469,23 @@ class Regression(Filtered):
                 shares = torch.from_numpy(data.shares(data.rows[COMPLETE]))
                 performance_sums = self._performance_sums(model, sample, evaluation, shares)
 
+        exceptions = relations.count_exceptions(self.design, data, data.rows[COMPLETE], model[RELATIONS])
         # `split` sends each value as a whole part and a fraction: under the large bound `most`, one masked number would
         # keep too few digits. The performance sums are not split, because they are declared with a much smaller bound,
         # `performance.MOST`, which leaves enough digits.
-        return precise_sums.split(**sums) | performance_sums
+        return precise_sums.split(**sums) | performance_sums | Tensors(exceptions=exceptions)
 
     def _step_check(self, server: Server, total: Tensors, design: Design) -> Fit | None:
         """Return the result, unless enough sites have their own fit: then send them tau² for one more sum."""
         model = server.model
+        relations.check_exceptions(
+            self.design,
+            model[RELATIONS],
+            self.counts(server, total, "exceptions"),
+            rows=server.state["facts"]["rows"],
+            within_sites=self._has_site_intercepts(MAIN),
+        )
+
         server.state["checks"] = {**total}
         model[CHECKED] = torch.zeros(0)
         if not self.site_effects:

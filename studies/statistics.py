@@ -30,7 +30,7 @@ from murmur.studies.bins import cell_borders, count_cells
 from murmur.studies.describe import summarize_columns
 from murmur.studies.design import Array, scale_column
 from murmur.studies.disclosure.analysis import Analysis, Census
-from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_dominated, pairs
+from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pairs
 
 # N = rows, K = columns, C = categories or cells of a column, O = categories of the outcome, Q = quartiles
 
@@ -100,8 +100,8 @@ class Statistics(Analysis):
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return each column's lines under its name, and the other groups that `begin` checks.
 
-        These are the rows without one of the site's most common values ("varied"), the people who differ between two
-        categories ("apart"), and a number's rows by their distance from the site's median ("far").
+        These are the rows outside the site's one, two or `BARS` most common values ("varied"), the people who differ
+        between two categories ("apart"), and a number's rows by their distance from the site's median ("far").
         """
         cells: dict[Hashable, list[Array]] = {}
         for name, column in self.parsed_dictionary.columns.items():
@@ -111,7 +111,7 @@ class Statistics(Analysis):
             missing_rows = known_rows ^ data.rows[ALL]
 
             cells[name] = [*lines, missing_rows]
-            cells["varied", name] = [data.unusual(name, known_rows, BARS)]
+            cells["varied", name] = [data.unusual(name, known_rows, usual) for usual in (1, 2, BARS)]
             if column.categories:
                 cells["apart", name] = data.differing(lines)
             else:
@@ -367,7 +367,7 @@ def _lines_to_suppress(census: Census, name: str, category_count: int) -> Tensor
     small = lines.small()
     if category_count and lines.repeated:
         compared_pairs = torch.tensor(pairs(category_count), dtype=torch.int64).reshape(-1, 2)
-        too_similar = census.cells["apart", name].small(ONE_SITE)
+        too_similar = census.cells["apart", name].small()
         small[compared_pairs[too_similar]] = True
     return lines.with_complements(small)
 
@@ -376,7 +376,10 @@ def _may_publish_moments(census: Census, name: str, hidden_lines: Tensor) -> boo
     """Return whether a number's mean and standard deviation reveal neither a suppressed count nor a few extremes."""
     varied = census.cells["varied", name]
     # With few different values, the mean and the standard deviation are equations for the suppressed counts.
-    if hidden_lines.any() and varied.people < varied.limit:
+    if hidden_lines.any() and varied.people[-1] < varied.limit:
+        return False
+    # If nearly everyone has one of two values, they give a sum over the others.
+    if varied[:-1].small().any():
         return False
     return not is_dominated(census.cells["far", name].people, varied.limit)
 
@@ -401,10 +404,10 @@ def _without_small_lines(table: Counts, published_C: Tensor) -> Tensor:
         table: (C + 1, O + 1) the counts, with a last line and column for the rest of the published totals.
         published_C: Whether each category's own count is published.
     """
-    has_small_cell = table[:-1].small(ONE_SITE).any(1)
+    has_small_cell = table[:-1].small().any(1)
     rest_is_hidden = torch.tensor([True])
     hidden = torch.cat([~published_C | has_small_cell, rest_is_hidden])
-    hidden = table.with_complements(hidden, ONE_SITE)
+    hidden = table.with_complements(hidden)
     return table.rows.masked_fill(hidden[:, None], HIDDEN)[:-1, :-1]
 
 

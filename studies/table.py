@@ -19,7 +19,7 @@ from murmur import Sent, Server, Tensors
 from murmur.protocol.study_results import HIDDEN_COLUMNS, ColumnSummary, Group, Summary
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census
-from murmur.studies.disclosure.cells import ONE_SITE, SiteData
+from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.result import dictionary_text
@@ -89,8 +89,12 @@ class Table(Filtered):
         return {TOTAL + name: [group + name for group in self.group_codes] for name in names}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
-        """Return the filter's exclusions, each part's cells, and the people who differ between groups in a column."""
+        """Return the filter's exclusions, each part's cells, and the people who differ between two groups.
+
+        People differ if they have more rows in one group ("apart"), or if a column's values differ ("apart", name).
+        """
         cells = self.exclusion_cells(data, data.rows[TOTAL + ALL])
+        cells["apart"] = data.differing([data.rows[part + ALL] for part in self.group_codes])
         for part in self.parts:
             part_cells = self.statistics.cells(_data_of_part(data, part))
             cells |= {(part, key): masks for key, masks in part_cells.items()}
@@ -112,6 +116,10 @@ class Table(Filtered):
         for part, code in self.group_codes.items():
             if part in parts:
                 census.require(part + ALL, f"{self.by} = {code}", "merge groups, or leave this one out with --where")
+        census.cells["apart"].require(
+            f"two groups of {self.by} have nearly the same people. The group of the others",
+            "leave one of these groups out with --where",
+        )
 
         cell_keys = [*self.statistics.cells(_data_of_part(self.blank(), TOTAL))]
         for part, part_server in _part_servers(server, parts):
@@ -237,7 +245,7 @@ def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], na
         for group in groups:
             state[group + "lines"][index, hidden_lines] = HIDDEN
 
-        groups_too_similar = census.cells["apart", name].small(ONE_SITE).any()
+        groups_too_similar = census.cells["apart", name].small().any()
         for key, tensors in (("known", state), ("moments", model), ("window", model)):
             published_in_all = all(tensors[part + key][index].any() for part in parts_with_values)
             if groups_too_similar or not published_in_all:

@@ -67,8 +67,8 @@ NOTES = {
     "padded": "Sites left out a few more people, so that no two results differ by fewer than {limit}.",
     "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
     "reveal their values. Each site has logged this.",
-    "near_question": "This result differs by fewer than {limit} people from the answer to “{question}”. Subtraction may "
-    "reveal their values. Each site has logged this.",
+    "near_question": "This result differs by fewer than {limit} people from the answer to “{question}”. Subtraction "
+    "may reveal their values. Each site has logged this.",
     "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
     "concern {limit} people.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",

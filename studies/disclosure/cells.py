@@ -190,7 +190,7 @@ class Counts:
         where = ", or only one site has them" if sites > 1 else ""
         return OperatorError(f"{group} has fewer than {self.limit} people{where}: {remedy}")
 
-    def with_complements(self, hidden: Tensor, sites: int = CELL_SITES) -> Tensor:
+    def with_complements(self, hidden: Tensor) -> Tensor:
         """Suppress more lines of a table until its totals reveal no small group (complementary suppression).
 
         A total minus the published lines gives the suppressed lines together, so they must not be a small group. The
@@ -199,7 +199,6 @@ class Counts:
 
         Args:
             hidden: (C,) the lines that are suppressed already.
-            sites: The fewest sites that a group must be at.
 
         Returns:
             A new (C,) mask of all lines to suppress.
@@ -216,7 +215,7 @@ class Counts:
             hidden_people = people * hidden[:, None]
             fewest_people = torch.maximum(hidden_people.amax(0), hidden_people.sum(0) - self.repeated)
             fewest_sites = (site_counts * hidden[:, None]).amax(0)
-            exposed_columns = (fewest_people > 0) & ((fewest_people < self.limit) | (fewest_sites < sites))
+            exposed_columns = (fewest_people > 0) & ((fewest_people < self.limit) | (fewest_sites < CELL_SITES))
 
             helpful_lines = ~hidden & (people[:, exposed_columns] > 0).any(1)
             if not helpful_lines.any():

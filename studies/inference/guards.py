@@ -98,15 +98,18 @@ def has_small_table(census: Census) -> bool:
     return False
 
 
+def revealed_outcomes(design: Design, data: SiteData) -> list[Array]:
+    """Return the rows with each outcome whose count in a group the estimates reveal: in a Cox model, only events."""
+    outcomes = _outcome_masks(design, data)
+    return outcomes[:1] if design.family.timed else outcomes
+
+
 def crossed_cells(design: Design, data: SiteData, complete_rows: Array) -> list[CrossedCell]:
     """Return each category by outcome, whose counts an estimate and its standard error reveal.
 
     Sites count these cells only after `check_cells` has found that no category is small.
     """
-    outcomes = _outcome_masks(design, data)
-    if design.family.timed:
-        outcomes = outcomes[:1]  # only the events
-
+    outcomes = revealed_outcomes(design, data)
     by_outcome: list[CrossedCell] = []
     for name, categories in _category_groups(design, data, complete_rows).items():
         for category, rows in categories.items():
@@ -124,8 +127,8 @@ def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
     """
     labels = [(cell.name, cell.category) for cell in crossed_cells(design, blank, blank.known())]
     for index, (name, _) in enumerate(labels):
-        # This raises if the cell has too few people, but not if it is empty. `ONE_SITE` allows all at one site.
-        counts[index].require(f"an outcome in a category of {name}", _remedy(name), ONE_SITE)
+        # This raises if the cell has too few people or is at only one site, but not if it is empty.
+        counts[index].require(f"an outcome in a category of {name}", _remedy(name))
 
     if design.family.timed:  # a Cox regression is not checked for empty cells
         return
@@ -270,14 +273,14 @@ def _check_term_cells(key: Hashable, counts: Counts) -> None:
             counts.require(f"a category of {name}", _remedy(str(name)))
         case ("varied", name):
             group = f"the outcome is nearly constant in a category of {name}. The group with other values"
-            counts.require(group, _remedy(str(name)), ONE_SITE)
+            counts.require(group, _remedy(str(name)))
         case ("apart", name):
             group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
-            counts.require(group, f"leave out {name}", ONE_SITE)
+            counts.require(group, f"leave out {name}")
         case ("knots", name):
             counts.require(f"an interval between or beyond the knots of {name}", "move the knots", ONE_SITE)
         case ("pair", first, second):
-            counts.require(f"the difference between {first} and {second}", "leave out one of them", ONE_SITE)
+            counts.require(f"the difference between {first} and {second}", "leave out one of them")
         case _:
             pass
 

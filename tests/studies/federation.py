@@ -17,6 +17,7 @@ from murmur import Server, Tensors
 from murmur.protocol.study_results import read_result
 from murmur.studies import plan
 from murmur.studies.disclosure.analysis import VERDICT
+from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.site import StudyTable
 from murmur.tables.study import load_study
 
@@ -82,9 +83,22 @@ class Federation:
 
     def row_sets(self, analysis: plan.Analysis) -> dict[str, np.ndarray]:
         """The row sets of the last run, after padding, as masks of `everyone`."""
-        analysis = replace(analysis, release=self.release)
-        by_site = [analysis._read_table(table, self.verdict, site).usable_data() for site, table in self.sites.items()]
+        by_site = [*self._site_data(analysis).values()]
         return {name: np.concatenate([data.rows[name] for data in by_site]) for name in by_site[0].rows}
+
+    def encoded_rows(self, analysis: plan.Analysis) -> tuple[dict[str, np.ndarray], np.ndarray, np.ndarray]:
+        """For `everyone`: the analysis' columns as numbers, the number of each row's person, and its site."""
+        by_site = self._site_data(analysis)
+        names = analysis.parsed_dictionary.columns
+        columns = {name: np.concatenate([data.columns[name] for data in by_site.values()]) for name in names}
+        owners = np.array([(site, person) for site, data in by_site.items() for person in data.people])
+        _, people = np.unique(owners, axis=0, return_inverse=True)
+        return columns, people, owners[:, 0]
+
+    def _site_data(self, analysis: plan.Analysis) -> dict[str, SiteData]:
+        analysis = replace(analysis, release=self.release)
+        sites = self.sites.items()
+        return {site: analysis._read_table(table, self.verdict, site).usable_data() for site, table in sites}
 
     def _sum(self, analysis: plan.Analysis, server: Server) -> Tensors:
         total = {name: torch.zeros(sent.shape).double() for name, sent in analysis.sends(server.model).items()}

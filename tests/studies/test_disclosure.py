@@ -1,35 +1,40 @@
-"""No published number shows fewer people than the limit, alone or minus another result.
+"""No published number shows fewer people than the limit or one site: alone, combined, or minus another result.
 
-Tables are drawn with rare categories, rare missing values and lopsided sites. The checks use only the tables and the
-results, and the last test shows that they notice each guard's absence.
+Tables are drawn with rare categories, rare missing values and lopsided sites. `Reading` tries every combination of a
+result's counts and sums. Further checks cover pairs of results, and numbers that are rounded. The last tests show that
+the checks notice each guard's absence.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import combinations, pairwise
+from functools import partial
+from itertools import chain, combinations, pairwise
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
 from murmur.protocol.errors import OperatorError
-from murmur.studies import curves, plan, statistics, survival, tree_tensors
+from murmur.studies import curves, plan, regression, statistics, survival, tree_tensors
 from murmur.studies import table as table_one
 from murmur.studies.bins import BINS
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
-from murmur.studies.inference import guards
+from murmur.studies.inference import guards, missing_values, relations
 from murmur.studies.network import Network
 from murmur.studies.regression import Regression
 from murmur.studies.risk_model import RiskModel
 
 from .federation import Federation, Row
+from .isolation import isolated_people, isolated_sites
+from .published import Reading
 
 DICTIONARY = """
 name = "made"
@@ -39,31 +44,56 @@ differences = "{differences}"
 [columns]
 id = {{ type = "text" }}
 age = {{ type = "whole", range = [0, 128] }}
+days = {{ type = "whole", range = [0, 100] }}
 weight = {{ range = [0, 160] }}
 height = {{ range = [0, 256] }}
+albumin = {{ range = [0, 80] }}
 grafts = {{ type = "whole", range = [0, 8] }}
+dose = {{ type = "whole", range = [0, 100] }}
+pain = {{ type = "whole", range = [0, 40] }}
+fatigue = {{ type = "whole", range = [0, 40] }}
+score = {{ type = "whole", range = [0, 40] }}
 virus = {{ categories = ["none", "hbv", "hiv"] }}
 stage = {{ categories = ["I", "II", "III"] }}
 robot = {{ type = "yes/no" }}
 smoker = {{ type = "yes/no" }}
 cough = {{ type = "yes/no" }}
+statin = {{ type = "yes/no" }}
 ill = {{ type = "yes/no" }}
 """
-FORMULAS = (
-    *("ill ~ age", "ill ~ age + weight", "ill ~ height", "ill ~ stage"),
-    *("age ~ virus", "age ~ grafts", "age ~ robot", "age ~ smoker + cough"),
+# Each question is a function of `plan` that still needs the study.
+ORDINARY_QUESTIONS = [
+    plan.statistics,
+    partial(plan.statistics, by="ill", columns=["stage", "grafts", "weight", "albumin"]),
+    partial(plan.statistics, by="smoker", where="age < 75 & grafts == 0", columns=["weight", "virus"]),
+    partial(plan.regression, formula="ill ~ age"),
+    partial(plan.regression, formula="ill ~ age + weight"),
+    partial(plan.regression, formula="ill ~ age", where="age < 75 & grafts == 0", site_effects=True),
+    partial(plan.regression, formula="ill ~ albumin + weight", where="age < 70"),
+    partial(plan.regression, formula="Surv(days, ill) ~ smoker + weight"),
+    partial(plan.survival, formula="Surv(days, ill) ~ smoker", where='virus != "hiv"'),
+    *(partial(plan.risk_model, kind=kind, formula="ill ~ age + stage") for kind in ("curves", "trees", "network")),
+]
+RISKY_FORMULAS = (
+    *("ill ~ height", "ill ~ stage", "age ~ virus", "age ~ grafts", "age ~ robot", "age ~ smoker + cough"),
+    *("ill ~ cut(age, [50, 100])", "ill ~ spline(age, knots = [40, 100, 110, 115])", "ill ~ age + pmin(age, 100)"),
+    *("age ~ smoker:cough", "grafts > 0 ~ age", "ill ~ I(2 * (stage == 'III'))", "ill ~ I(1 / (120.01 - age))"),
+    *("age ~ ill + offset(1 / (120.01 - age))", "age ~ pain + fatigue + score", "age ~ smoker + statin"),
 )
-DERIVED: list[tuple[str, dict[str, Any], Callable[[Row], Any]]] = [  # with the groups that an answer would describe
-    ("ill ~ cut(age, [50, 100])", {}, lambda row: row["age"] > 100),
-    ("ill ~ spline(age, knots = [40, 60, 100])", {}, lambda row: row["age"] > 100),
-    ("ill ~ age + pmin(age, 100)", {}, lambda row: row["age"] > 100),
-    ("age ~ smoker:cough", {}, lambda row: (row["smoker"], row["cough"])),
-    ("grafts > 0 ~ age", {}, lambda row: row["grafts"]),
-    ("ill ~ I(2 * (stage == 'III'))", {}, lambda row: (row["stage"] == "III", row["ill"])),
-    ("ill ~ I(1 / (120.01 - age))", {}, lambda row: row["age"] > 100),
-    ("age ~ ill", {"weights": "1 / (120.01 - age)"}, lambda row: row["age"] > 100),
-    ("age ~ ill + offset(1 / (120.01 - age))", {}, lambda row: row["age"] > 100),
-    ("age ~ ill", {"where": "virus == 'hiv'"}, lambda row: row["virus"]),
+RISKY_QUESTIONS = [
+    *(partial(plan.regression, formula=formula) for formula in RISKY_FORMULAS),
+    *(partial(plan.statistics, by=by, columns=["stage", "grafts"]) for by in ("virus", "robot")),
+    *(partial(plan.survival, formula=f"Surv(days, ill) ~ {by}", where='virus != "hiv"') for by in ("stage", "robot")),
+    partial(plan.regression, formula="age ~ ill", weights="1 / (120.01 - age)"),
+    partial(plan.regression, formula="age ~ ill", where="virus == 'hiv'"),
+]
+QUESTIONS_ON_VISITS = [
+    plan.statistics,
+    partial(plan.statistics, by="stage", columns=["age"]),
+    *(
+        partial(plan.regression, formula=formula, family="linear")
+        for formula in ("age ~ stage", "age ~ weight", "grafts ~ smoker")
+    ),
 ]
 RISK_MODELS = {
     "curves": {"rounds": 2},
@@ -88,6 +118,8 @@ def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
 
     few(grafts=1)
     few(weight=None)
+    few(dose=3)
+    few(score=21, pain=9, fatigue=9)
     few(stage="III", ill="yes")
     for row in (row for rows in tables.values() for row in rows[:8]):
         row.update({"stage": "III", "ill": "no"} if row["stage"] != "III" else {})
@@ -98,239 +130,142 @@ def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
         row["robot"] = "yes"
     for row in tables["d"]:
         row["height"] = None
+    for row in chain(*tables.values()):
+        # Statins go with smoking, except at one site.
+        row["statin"] = rng.choice(("no", "yes")) if row["id"][0] == "b" else row["smoker"]
+    for rows in tables.values():
+        for row in rows[10:14]:
+            row["albumin"] = None
     for row in few(virus="hiv", age=120):
         tables[row["id"][0]] += [dict(row), dict(row)]
     dictionary = DICTIONARY.format(differences="pad" if seed % 2 else "log")
     return Federation(folder / str(seed), dictionary, tables, c={"min_people": limit}), limit
 
 
+def drawn_visits(folder: Path, seed: int) -> Federation:
+    """Two visits, which a few people miss. A few have an extreme weight, and a few of the smokers a graft."""
+    rng = random.Random(seed)
+    people = [_person(f"{'abc'[n % 3]}{n}", rng) | {"weight": rng.uniform(60, 61)} for n in range(90)]
+    absent, heavy = (rng.sample(people, rng.randint(1, 4)) for _ in range(2))
+    for row in heavy:
+        row["weight"] = 160
+
+    smokers = [row for row in people if row["smoker"] == "yes"]
+    others = [row for row in people if row["smoker"] == "no"]
+    for row in others[:20] + smokers[:2]:
+        row["grafts"] = rng.randint(1, 3)
+
+    rows = [row | {"stage": visit} for row in people for visit in ("I", "II") if visit == "I" or row not in absent]
+    tables = {site: [row for row in rows if row["id"][0] == site] for site in "abc"}
+    return Federation(folder / "visits", DICTIONARY.format(differences="pad" if seed % 2 else "log"), tables)
+
+
+def drawn_trial(folder: Path, seed: int) -> Federation:
+    """A padded trial whose arms lack a few weights. The dose is high at two sites, and varies at only one."""
+    rng = random.Random(seed)
+    tables = {site: [_person(f"{site}{n}", rng) for n in range(50)] for site in "abcd"}
+    for row in tables["a"] + tables["b"][:25]:
+        row["dose"] = 20
+
+    smokers = [row for row in chain(*tables.values()) if row["smoker"] == "yes"]
+    others = [row for row in chain(*tables.values()) if row["smoker"] == "no"]
+    for row in rng.sample(smokers, 6) + rng.sample(others, rng.randint(1, 4)):
+        row["weight"] = None
+    return Federation(folder / "trial", DICTIONARY.format(differences="pad"), tables)
+
+
 def _person(name: str, rng: random.Random) -> Row:
     smoker = rng.choice(("no", "yes"))
+    pain, fatigue = rng.randint(0, 9), rng.randint(0, 9)
     row = {"id": name, "age": rng.randint(32, 79), "weight": rng.uniform(60, 99), "height": rng.uniform(130, 190)}
+    row |= {"days": rng.randint(1, 90), "albumin": rng.uniform(30, 50), "dose": rng.randint(0, 1)}
+    row |= {"pain": pain, "fatigue": fatigue, "score": pain + fatigue}
     row |= {"grafts": 0, "virus": rng.choice(("none", "none", "hbv")), "stage": rng.choice(("I", "II"))}
-    return row | {"robot": "no", "smoker": smoker, "cough": smoker, "ill": rng.choice(("no", "yes"))}
+    return row | {"robot": "no", "smoker": smoker, "cough": smoker, "statin": smoker, "ill": rng.choice(("no", "yes"))}
 
 
-def faults(folder: Path, seed: int) -> Iterator[str]:
-    """Run every analysis, and yield what its result discloses."""
-    yield from _of_visits(folder / "visits", random.Random(seed))
+def _readings(study: Federation, questions: list[Any], *, may_be_refused: bool) -> Iterator[Reading]:
+    for question in questions:
+        analysis = question(study.study)
+        analysis = replace(analysis, **RISK_MODELS.get(analysis.kind, {}))
+        try:
+            result = study.run(analysis)
+        except OperatorError:
+            if not may_be_refused:
+                raise
+        else:
+            yield Reading(study, analysis, result)
+
+
+def readings(folder: Path, seed: int) -> Iterator[Reading]:
+    """Ask every question on each kind of table."""
+    study, _ = drawn(folder, seed)
+    yield from _readings(study, ORDINARY_QUESTIONS, may_be_refused=False)
+    yield from _readings(study, RISKY_QUESTIONS, may_be_refused=True)
+    yield from _readings(drawn_visits(folder, seed), QUESTIONS_ON_VISITS, may_be_refused=True)
+
+    trial = drawn_trial(folder, seed)
+    yield from _readings(trial, [partial(plan.statistics, by="smoker", columns=["weight"])], may_be_refused=False)
+    yield from _readings(
+        trial, [partial(plan.regression, formula="Surv(days, ill) ~ I(dose > 10)")], may_be_refused=True
+    )
+
+
+def faults_in_one_result(folder: Path, seed: int) -> Iterator[str]:
+    """Yield what any combination of one result's counts and sums discloses."""
+    for reading in readings(folder, seed):
+        yield from reading.disclosures()
+
+
+def other_faults(folder: Path, seed: int) -> Iterator[str]:
+    """Yield what two results disclose together, and what numbers disclose that are no sums."""
     study, limit = drawn(folder, seed)
-    pads, everyone = bool(seed % 2), study.everyone
-    results: list[tuple[Any, list[Row]]] = []
-
-    def too_few(rows: Iterable[Row], sites: int = 1) -> bool:
-        people = {row["id"] for row in rows}
-        return bool(people) and (len(people) < limit or len({person[0] for person in people}) < sites)
-
-    summary = study.stats()
-    sets = _sets_of_statistics(study)
-    yield from _of_statistics(study, summary, sets, too_few)
-    for formula in FORMULAS:
-        with suppress(OperatorError):
-            fit = study.fit(formula)
-            results.append((fit, _rows_of(study, fit)))
-            yield from _of_regression(*results[-1], everyone, too_few)
-    if len(results) < 2:
-        yield "ordinary regressions are refused"
-    published = [(name, summary, rows) for name, rows in sets.items() if rows]
-    published += [(fit.formula, fit, rows) for fit, rows in results]
-    for (one, _, some), (other, later, others) in combinations(published, 2):
-        differing = _differing(some, others)
-        if too_few(differing) and (pads or not later.near):
-            yield f"{one} and {other} differ by too few people"
-        if {row["id"][0] for row in differing} == {"d"} and len(differing) == len(study.tables["d"]):
-            yield f"{one} minus {other} is a site's totals"
+    yield from _of_two_results(study, limit, pads=bool(seed % 2))
     for kind, options in RISK_MODELS.items():
         model = replace(plan.risk_model(study.study, kind, "ill ~ virus + robot + stage", hold_out=False), **options)
         yield from _of_risk_model(study, model, limit)
-    if not pads:
-        yield from _of_tables(study, too_few)
-    yield from _of_survival(study, limit, too_few)
-    yield from _of_derived(study, too_few)
+    yield from _of_survival(study, limit)
+    yield from _of_calibration(study, limit)
+
+    rows_before = study.fit("ill ~ age").rows
     study.tables["b"].append(_person("new", random.Random(0)))
     study.write("b")
     study.release = 2
-    if study.fit(FORMULAS[0]).rows != results[0][0].rows:
+    if study.fit("ill ~ age").rows != rows_before:
         yield "one new row has entered"
 
 
-def _differing(some: Iterable[Row], others: Iterable[Row]) -> list[Row]:
-    one, other = ({id(row): row for row in rows} for rows in (some, others))
-    return [row for key, row in (one | other).items() if (key in one) != (key in other)]
+def _of_two_results(study: Federation, limit: int, *, pads: bool) -> Iterator[str]:
+    formulas = ("ill ~ age", "ill ~ age + weight", "ill ~ height", "ill ~ smoker", "ill ~ smoker + albumin")
+    questions = [plan.statistics, *(partial(plan.regression, formula=formula) for formula in formulas)]
+    row_sets: list[tuple[str, np.ndarray, Reading]] = []
+    for reading in _readings(study, questions, may_be_refused=True):
+        row_sets += [(name, rows, reading) for name, rows in reading.row_sets.items() if rows.any()]
+
+    for (name, rows, _), (other_name, other_rows, later) in combinations(row_sets, 2):
+        differing = rows ^ other_rows
+        if 0 < len(np.unique(later.people[differing])) < limit and (pads or not later.result.near):
+            yield f"{name} and {other_name} differ by too few people"
+        if np.array_equal(differing, later.sites == "d"):
+            yield f"{name} minus {other_name} is a site's totals"
 
 
-def _rows_of(study: Federation, fit: Any) -> list[Row]:
-    rows = _noted(study, 1, fit.missing)
-    assert len(rows) == fit.rows
-    return rows
+def _of_survival(study: Federation, limit: int) -> Iterator[str]:
+    result = study.run(plan.survival(study.study, "Surv(days, ill) ~ smoker", where='virus != "hiv"'))
+    for curve in result.curves:
+        at_risk = [curve.rows, *(point.at_risk for point in curve.points), 0]
+        if any(0 < earlier - later < limit for earlier, later in pairwise(at_risk)):
+            yield "a curve shows a small count"
 
 
-def _sets_of_statistics(study: Federation) -> dict[str, list[Row]]:
-    """The rows behind each column and each table by outcome; none if it is hidden."""
-    names, sets = plan.statistics(study.study).blank().rows, {"all rows": study.everyone}
-    for at, name in enumerate(names):
-        kind, _, column = name.partition(" ")
-        if columns := {"known": [column], "crossed": [column, "ill"]}.get(kind):
-            sets[name] = _noted(study, at, columns) if study.model["verdict/used"][at] else []
-    return sets
-
-
-def _noted(study: Federation, at: int, columns: Collection[str]) -> list[Row]:
-    """The rows with these columns, of the people whom the sites have noted for a row set of the last run."""
-    rows: list[Row] = []
-    label = int(study.model["verdict/labels"][at])
-    for name, table in study.sites.items():
-        frozen, own = table.rows(study.study.part(["age"]), renew=False)[0], study.tables[name]
-        complete = [all(row[column] is not None for column in columns) for row in own]
-        hashes: dict[str, int] = {}
-        for row, row_id, used in zip(own, frozen["row_ids"].tolist(), complete, strict=True):
-            hashes[row["id"]] = (hashes.get(row["id"], 0) + row_id * used) % 2**64
-        members = (
-            {*table.memory.remembered_sets()[label].tolist()} if table.memory and label else {*hashes.values()} - {0}
-        )
-        rows += [row for row, used in zip(own, complete, strict=True) if used and hashes[row["id"]] in members]
-    return rows
-
-
-def _of_statistics(
-    study: Federation, summary: Any, sets: Mapping[str, list[Row]], too_few: Callable[..., bool]
-) -> Iterator[str]:
-    everyone = study.everyone
-    for name, column in summary.columns.items():
-        if column.hidden:
-            continue
-        about = study.study.columns[name]
-        shown = column.counts or dict(enumerate(column.histogram))
-        known = sets[f"known {name}"]
-        lines = {key: [row for row in known if _line(row[name], about) == key] for key in shown}
-        shown, lines[None] = shown | {None: column.known and summary.rows - column.known}, _differing(everyone, known)
-        hidden = [row for key, rows in lines.items() if shown[key] is None for row in rows]
-        for key, rows in lines.items():
-            if shown[key] is not None and (shown[key] != len(rows) or too_few(rows, 2)):
-                yield f"statistics show {name}: {key}"
-        if too_few(hidden, 2):
-            yield f"the total gives the hidden counts of {name}"
-        if hidden and column.mean is not None and len({row[name] for row in known}) <= 3:
-            yield f"the mean gives the hidden counts of {name}"
-        for outcome in ("no", "yes") if column.by_outcome else ():
-            visible = [key for key, row in column.by_outcome.items() if row[outcome] is not None]
-            crossed = [row for row in sets[f"crossed {name}"] if row[name] in visible]
-            groups = [[row for row in crossed if (row[name], row["ill"]) == (key, outcome)] for key in visible]
-            apart = [_differing(lines[key], (row for row in crossed if row[name] == key)) for key in visible]
-            rest = [row for row in _differing(sets["known ill"], crossed) if row["ill"] == outcome]
-            if any(map(too_few, [*groups, *apart, rest])):
-                yield f"statistics show {name} by outcome"
-            assert [column.by_outcome[key][outcome] for key in visible] == [*map(len, groups)]
-
-
-def _of_tables(study: Federation, too_few: Callable[..., bool]) -> Iterator[str]:
-    """Beside the published counts, each group's hidden rest and what the total minus the other group leaves."""
-    for by in ("ill", "virus", "robot"):
-        try:
-            result = study.run(plan.statistics(study.study, by=by, columns=["stage", "grafts"]))
-        except OperatorError:
-            if by == "ill":
-                yield "an ordinary table is refused"
-            continue
-        for group in result.groups:
-            rows = [row for row in study.everyone if row[by] == group.code]
-            others = [part.columns for part in (result, *result.groups) if part is not group]
-            known = [
-                code
-                for code, count in group.columns["stage"].counts.items()
-                if count is not None or all(columns["stage"].counts.get(code) is not None for columns in others)
-            ]
-            cells = [[row for row in rows if row["stage"] == code] for code in known]
-            if too_few(rows, 3) or any(map(too_few, [*cells, [row for row in rows if row["stage"] not in known]])):
-                yield f"the table by {by} shows a small group"
-            if group.columns["grafts"].mean is not None and too_few(row for row in rows if row["grafts"]):
-                yield f"a mean in the table by {by} gives a small count"
-
-
-def _of_survival(study: Federation, limit: int, too_few: Callable[..., bool]) -> Iterator[str]:
-    for by in ("smoker", "stage", "robot"):
-        try:
-            result = study.run(plan.survival(study.study, f"Surv(age - 30, ill) ~ {by}", where='virus != "hiv"'))
-        except OperatorError:
-            if by == "smoker":
-                yield "ordinary curves are refused"
-            continue
-        for curve in result.curves:
-            if too_few((row for row in study.everyone if row[by] == curve.code), 2):
-                yield f"a curve by {by} describes one site's patients"
-            at_risk = [curve.rows, *(point.at_risk for point in curve.points), 0]
-            counts = [curve.events, curve.rows - curve.events, *(some - rest for some, rest in pairwise(at_risk))]
-            if any(0 < count < limit for count in counts):
-                yield f"a curve by {by} shows a small count"
-
-
-def _line(value: Any, column: Any) -> Any:
-    return value if value is None or column.categories else int(value / column.range[1] * 8)
-
-
-def _of_regression(fit: Any, rows: list[Row], everyone: list[Row], too_few: Callable[..., bool]) -> Iterator[str]:
-    names = [name for name in fit.missing if name != fit.outcome]
-    for name in names:
-        if fit.missing[name] and too_few((row for row in everyone if row[name] is None), 2):
-            yield f"{fit.formula} counts the missing {name}"
-    if len(values := {tuple(row[name] for name in names) for row in rows}) > 4:
-        return
-    groups = [[row for row in rows if tuple(row[name] for name in names) == value] for value in values]
-    if len(names) == 2:  # the two terms differ in the small groups together
-        groups = [[row for row in rows if row[names[0]] != row[names[1]]]]
-    if any(too_few(group, 2 if len(names) == 1 else 1) for group in groups):
-        yield f"{fit.formula} describes a small group"
-    if fit.event and any(
-        too_few(row for row in group if row["ill"] == ill) for group in groups for ill in ("no", "yes")
-    ):
-        yield f"{fit.formula} gives a small count of events"
-
-
-def _of_derived(study: Federation, too_few: Callable[..., bool]) -> Iterator[str]:
-    everyone, limit = study.everyone, study.sites["c"].min_people
-    for formula, options, group in DERIVED:
-        with suppress(OperatorError):
-            fit = study.run(plan.regression(study.study, formula, **options))
-            rows = _noted(study, 1, [name for name in fit.missing if name in study.study.columns])
-            if any(too_few(row for row in rows if group(row) == key) for key in {*map(group, rows)}):
-                yield f"{formula} describes a small group"
+def _of_calibration(study: Federation, limit: int) -> Iterator[str]:
     fit = study.run(plan.regression(study.study, "ill ~ age", where="age < 75 & grafts == 0", site_effects=True))
-    if too_few(row for row in everyone if row["age"] < 75 and row["grafts"]) and fit.exclusions[1].rows:
-        yield "an exclusion counts a small group"
     tenths = [total["performance/tenths"][0].sum(0) for total in study.sums if "performance/tenths" in total]
     if tenths[0].std() > 1e-6 or any("performance/cells" in total for total in study.sums):
         yield "risks show the sites' intercepts"
     for one in (*study.fit("ill ~ age").performance.calibration, *fit.performance.calibration):
         if one.rows * min(one.observed, 1 - one.observed) < limit - 0.25:  # tenths have rounded numbers of rows
             yield "the calibration gives a small count of events"
-
-
-def _of_visits(folder: Path, rng: random.Random) -> Iterator[str]:
-    """Two visits, which a few people miss. A few have an extreme weight, and a few of the smokers a graft."""
-    people = [_person(f"{'abc'[n % 3]}{n}", rng) | {"weight": rng.uniform(60, 61)} for n in range(90)]
-    absent, heavy = (rng.sample(people, rng.randint(1, 4)) for _ in range(2))
-    for row in heavy:
-        row["weight"] = 160
-    for row in [row for row in people if row["smoker"] == "no"][:20] + [
-        row for row in people if row["smoker"] == "yes"
-    ][:2]:
-        row["grafts"] = rng.randint(1, 3)
-    rows = [row | {"stage": visit} for row in people for visit in ("I", "II") if visit == "I" or row not in absent]
-    tables = {site: [row for row in rows if row["id"][0] == site] for site in "abc"}
-    study = Federation(folder, DICTIONARY.format(differences="log"), tables)
-    columns = study.stats().columns
-    if columns["weight"].deviation is not None:
-        yield "a deviation gives a few extreme values"
-    if columns["stage"].by_outcome["II"]["yes"] is not None:
-        yield "statistics show those who missed a visit"
-    if any(
-        one.columns["age"].mean for one in study.run(plan.statistics(study.study, by="stage", columns=["age"])).groups
-    ):
-        yield "a table shows those who missed a visit"
-    for formula in ("age ~ stage", "age ~ weight", "grafts ~ smoker"):
-        with suppress(OperatorError):
-            study.fit(formula, "linear")
-            yield f"{formula} gives the values of a few people"
 
 
 def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
@@ -356,9 +291,32 @@ def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
         yield "an option lowers the limit"
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
-def test_no_result_and_no_two_results_show_few_people(tmp_path: Path, seed: int):
-    assert [*faults(tmp_path, seed)] == []
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, *range(2, 16)))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_combination_within_a_result_isolates_a_few_people_or_a_site(tmp_path: Path, seed: int):
+    assert [*faults_in_one_result(tmp_path, seed)] == []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_two_results_and_no_rounded_number_show_a_few_people(tmp_path: Path, seed: int):
+    assert [*other_faults(tmp_path, seed)] == []
+
+
+def test_the_search_finds_what_trying_every_group_finds():
+    rng = np.random.default_rng(0)
+    found: list[bool] = []
+    for _ in range(40):
+        sums = (rng.random((4, 9)) < 0.6).astype(float)
+        rank = np.linalg.matrix_rank(sums)
+        loses_rank = (np.linalg.matrix_rank(np.delete(sums, pair, 1)) < rank for pair in combinations(range(9), 2))
+        found.append(bool(isolated_people(sums, limit=3)))
+        assert found[-1] == any(loses_rank)
+    assert 5 < sum(found) < 35
+
+    total, group = [1, 1, 1, 1, 1, 1], [1, 1, 1, 1, 0, 1]
+    assert isolated_sites(np.array([total, group], float), np.array([*"aabbcc"])) == ["c"]
 
 
 def _only(size: int) -> Callable[..., Any]:
@@ -392,28 +350,49 @@ def _unmerged(self: Network, model: Any, data: SiteData, compute: Any = Network.
     return compute(self, model | {"merged": torch.arange(BINS).expand_as(model["merged"])}, data)
 
 
-GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and what replaces the guard
+def _missing_without_rests(census: Any, published: Any = missing_values.published_counts, **_: Any) -> Any:
+    return published(census, has_flow_chart=False, unused_rows=None)
+
+
+def _varied_only_with_hidden_bars(
+    self: SiteData, name: str, rows: Any, usual: int = 1, own: Any = SiteData.unusual
+) -> Any:
+    return rows if usual == 2 else own(self, name, rows, usual)
+
+
+def _nothing(*_: Any, **__: Any) -> None:
+    return None
+
+
+Guards = dict[str, tuple[int, Any, str, Any]]  # a seed that shows it, and what replaces the guard
+GUARDS_OF_ONE_RESULT: Guards = {
     "limit of people": (0, Counts, "small", _only(0)),
     "limit of sites": (0, Counts, "small", _only(1)),
     "people, not rows": (0, SiteData, "count", _count_rows),
-    "complements": (0, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
-    "refusals": (0, Counts, "require", lambda *_: None),
+    "complements": (0, Counts, "with_complements", lambda self, hidden: hidden),
+    "complements with padding": (1, Counts, "with_complements", lambda self, hidden: hidden),
+    "refusals": (0, Counts, "require", _nothing),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
+    "numbers with nearly two values": (0, SiteData, "unusual", _varied_only_with_hidden_bars),
     "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
     "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
-    "derived numbers": (0, guards, "check_distances", lambda *_: None),
-    "pairs of terms": (0, Regression, "cells", _without("pair")),
+    "derived numbers": (0, guards, "check_distances", _nothing),
+    "relations between terms": (0, relations, "check_exceptions", _nothing),
     "nearly constant outcomes": (0, Regression, "cells", _without("varied")),
     "people at two visits": (0, SiteData, "differing", _nobody_differs),
     "visits in a regression": (0, Regression, "cells", _without("apart")),
     "extreme values": (0, statistics, "is_dominated", lambda *_: False),
+    "hidden in all groups": (0, table_one, "_hide_across_groups", _nothing),
+    "missing values in a flow chart": (0, missing_values, "published_counts", _missing_without_rests),
+    "totals padded with their groups": (0, table_one.Table, "groups_of_totals", lambda self: {}),
+    "variation within sites": (0, regression, "_check_variation_within_sites", _nothing),
+}
+OTHER_GUARDS: Guards = {
     "leaf values": (0, tree_tensors, "blur_log_odds", lambda values, *_: values),
     "curve values": (0, curves, "blur_log_odds", lambda values, *_: values),
     "categories of a network": (0, Network, "compute", _unmerged),
-    "complements with padding": (1, Counts, "with_complements", lambda self, hidden, sites=2: hidden),
-    "hidden in all groups": (0, table_one, "_hide_across_groups", lambda *_: None),
     "rounded counts of curves": (0, survival, "_round_to_limit", lambda counts, limit: counts),
-    "options": (0, RiskModel, "check_options", lambda *_: None),
+    "options": (0, RiskModel, "check_options", _nothing),
     "warning of near sets": (0, differences, "find_usable_and_near", _judge(0)),
     "padding": (1, differences, "find_usable_and_near", _judge(0)),
     "totals of a site": (0, differences, "find_usable_and_near", _judge(1)),
@@ -421,8 +400,17 @@ GUARDS: dict[str, tuple[int, Any, str, Any]] = {  # a seed that shows it, and wh
 }
 
 
-@pytest.mark.parametrize("guard", [pytest.param(name, marks=pytest.mark.integration) for name in GUARDS])
-def test_the_checks_notice_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
-    seed, *replacement = GUARDS[guard]
+@pytest.mark.integration
+@pytest.mark.parametrize("guard", GUARDS_OF_ONE_RESULT)
+def test_the_combinations_show_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
+    seed, *replacement = GUARDS_OF_ONE_RESULT[guard]
     monkeypatch.setattr(*replacement)
-    assert next(faults(tmp_path, seed), None)
+    assert "isolate" in next(faults_in_one_result(tmp_path, seed), "")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("guard", OTHER_GUARDS)
+def test_the_other_checks_notice_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
+    seed, *replacement = OTHER_GUARDS[guard]
+    monkeypatch.setattr(*replacement)
+    assert next(other_faults(tmp_path, seed), None)

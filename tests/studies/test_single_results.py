@@ -71,9 +71,13 @@ def test_tables_and_regressions_by_visit_do_not_show_the_few_who_missed_one(
     visits = [(n, "A") for n in range(60)] + [(n, "B") for n in range(absent, 60)]
     rows = [{"id": n, "group": visit, "cost": 9000 * n + change * n * (visit == "B")} for n, visit in visits]
     study = made(tmp_path, rows)
-    table = study.run(plan.statistics(study.study, by="group", columns=["cost"]))
-    assert [group.columns["cost"].mean is not None for group in table.groups] == [shown, shown]
-    assert table.columns["cost"].mean
+    by_visit = plan.statistics(study.study, by="group", columns=["cost"])
+    if absent >= 5:
+        assert all(group.columns["cost"].mean for group in study.run(by_visit).groups)
+    else:
+        with pytest.raises(OperatorError, match=r"nearly the same people.* with --where"):
+            study.run(by_visit)
+        assert study.run(plan.statistics(study.study, by="group", where="group == 'B'")).rows == 60 - absent
     with nullcontext() if shown else pytest.raises(OperatorError, match="same outcome in two categories of group"):
         study.fit("cost ~ group")
 

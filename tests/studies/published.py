@@ -1,0 +1,222 @@
+"""Every published count and sum of a result, as a linear function of the people, and what its combinations disclose.
+
+Each function is checked against the published number. A number that is neither such a function nor listed in
+`NOT_SUMS` is a fault too, so a new field of a result can't escape the check.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from typing import Any
+
+import numpy as np
+import pytest
+
+from murmur.protocol.study_results import Fit, RiskFit, Summary, SurvivalCurves
+from murmur.studies.formulas.selection import conditions
+from murmur.studies.statistics import BARS
+
+from .federation import Federation
+from .isolation import isolated_people, isolated_sites
+
+# N = rows of all sites
+
+NOT_SUMS = {
+    "settings": "min_people quartile_type quartile_steps times/* depth derived/*",
+    "numbers of sites": "sites empty_sites one_outcome_sites",
+    "ranks": "*/quartiles/* log_rank/* concordance auc",
+    "functions of other published numbers": "differences/*",
+    "functions of the sums of the terms": "estimates/* deviance tests/* proportional_hazards/* heterogeneity/*",
+    "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* importance/*",
+}
+SHARED = "*"  # the topic of the numbers that are combined with those of every other topic
+# A model's terms are not compared with its counts, because the sums of the terms are only assumed to be known. Nor are
+# the people compared with the rows: docs/disclosure.md says that their difference can be small.
+ALONE = ("terms", "people")
+
+
+@dataclass(frozen=True)
+class _Sum:
+    """A number that is the sum of `values` (N,) over the rows. Numbers with the same `topic` are combined."""
+
+    topic: str
+    values: np.ndarray
+
+
+class Reading:
+    """What a reader can compute from the result of a federation's last run."""
+
+    def __init__(self, study: Federation, analysis: Any, result: Any) -> None:
+        self.analysis = analysis
+        self.result = result
+        self.row_sets = study.row_sets(analysis)
+        self.columns, self.people, self.sites = study.encoded_rows(analysis)
+        self.everyone = np.ones(len(self.people), bool)
+
+        self.sums: list[_Sum] = []
+        self.within_sites: list[np.ndarray] = []  # terms of which only the differences within sites count
+        self.unread = dict(_numbers(result.to_dict()))
+        readers = {
+            Summary: self._read_statistics,
+            SurvivalCurves: self._read_curves,
+            Fit: self._read_regression,
+            RiskFit: self._read_risk_model,
+        }
+        readers[type(result)]()
+
+    def disclosures(self) -> Iterator[str]:
+        """Yield each way in which the result describes too few people or one site, and each number without a reading."""
+        patterns = " ".join(NOT_SUMS.values()).split()
+        for path in self.unread:
+            if not any(fnmatch(path, pattern) for pattern in patterns):
+                yield f"{path} is not written as a function of the people"
+
+        lines_by_topic = defaultdict[str, list[np.ndarray]](list)
+        for one in self.sums:
+            lines_by_topic[one.topic].append(one.values)
+        for topic, lines in lines_by_topic.items():
+            combined = lines + lines_by_topic.get(SHARED, []) if topic not in ALONE else lines
+            yield from self._isolated(topic, for_people=combined, for_sites=combined)
+
+        if self.within_sites:
+            in_site = [self.row_sets["complete"] & (self.sites == site) for site in np.unique(self.sites)]
+            centred = [
+                sum(rows * (term - term[rows].mean()) for rows in in_site if rows.any()) for term in self.within_sites
+            ]
+            yield from self._isolated("terms within sites", for_people=self.within_sites + in_site, for_sites=centred)
+
+    def _isolated(self, topic: str, for_people: list[np.ndarray], for_sites: list[Any]) -> Iterator[str]:
+        by_person = np.array([np.bincount(self.people, values) for values in for_people])
+        if people := isolated_people(by_person, self.result.min_people):
+            yield f"{self.analysis.question}: the numbers of {topic} isolate {len(people)} people"
+        if sites := isolated_sites(np.array(for_sites, float), self.sites):
+            yield f"{self.analysis.question}: the numbers of {topic} isolate site {sites[0]}"
+
+    def _count(self, path: str, rows: np.ndarray, *topics: str) -> None:
+        """Read the number at this path as the count of these rows, unless it is suppressed."""
+        if path in self.unread:
+            assert self.unread.pop(path) == pytest.approx(rows.sum()), path
+            self.sums += [_Sum(topic, rows.astype(float)) for topic in topics or [SHARED]]
+
+    def _count_people(self, rows: np.ndarray) -> None:
+        rows_of_person = np.bincount(self.people, rows).clip(min=1)
+        self._count("people", rows / rows_of_person[self.people], "people")
+
+    def _read_flow_chart(self, analysed: np.ndarray) -> np.ndarray:
+        """Read the counts of the filter and of the analysed rows, and return the rows that meet the filter."""
+        self._count("rows", analysed)
+        self._count("screened", self.everyone)
+        remaining = self.everyone
+        for index, condition in enumerate(conditions(self.result.where, self.analysis.parsed_dictionary)):
+            values = condition.values(self.columns)
+            self._count(f"exclusions/{index}/rows", remaining & (values != 1))
+            self._count(f"exclusions/{index}/unknown", remaining & np.isnan(values))
+            remaining = remaining & (values == 1)
+        self._count("incomplete", remaining & ~analysed)
+        return remaining
+
+    def _read_statistics(self) -> None:
+        total = "all/" if self.result.kind == "table" else ""
+        self._read_flow_chart(self.row_sets[total + "all rows"])
+        self._count_people(self.row_sets[total + "all rows"])
+        self._read_columns("", total, self.result.columns)
+
+        for index, group in enumerate(self.result.groups):
+            (part,) = (part for part, code in self.analysis.group_codes.items() if code == group.code)
+            self._count(f"groups/{index}/rows", self.row_sets[part + "all rows"])
+            self._read_columns(f"groups/{index}/", part, group.columns)
+
+    def _read_columns(self, prefix: str, part: str, summaries: Any) -> None:
+        """Read the statistics of one part. A column's numbers are combined with each other, and with the outcome's."""
+        dictionary = self.analysis.parsed_dictionary
+        for name, summary in summaries.items():
+            if summary.hidden:
+                continue
+            path = f"{prefix}columns/{name}"
+            column = dictionary.columns[name]
+            known = self.row_sets[f"{part}known {name}"]
+            values = np.where(known, self.columns[name], 0)
+            by_outcome = [other for other in summaries if name == dictionary.outcome and summaries[other].by_outcome]
+
+            self._count(f"{path}/known", known, name, *by_outcome)
+            for level, code in enumerate(column.categories):
+                self._count(f"{path}/counts/{code}", known & (values == level), name, *by_outcome)
+                for outcome_level, outcome in enumerate(summary.by_outcome.get(code, ())):
+                    rows = (self.columns[name] == level) & (self.columns[dictionary.outcome] == outcome_level)
+                    self._count(f"{path}/by_outcome/{code}/{outcome}", rows & self.row_sets[f"crossed {name}"], name)
+            for bar in range(len(summary.histogram)):
+                low, high = column.range
+                bars = np.minimum((values - low) / (high - low) * BARS, BARS - 1).astype(int)
+                self._count(f"{path}/histogram/{bar}", known & (bars == bar), name)
+
+            if summary.mean is not None:
+                assert self.unread.pop(f"{path}/mean") == pytest.approx(values[known].mean())
+                assert self.unread.pop(f"{path}/deviation") == pytest.approx(values[known].std(ddof=1), abs=1e-6)
+            # Without its denominator, a mean is no sum. docs/disclosure.md says that its digits may give that away.
+            if summary.mean is not None and summary.known is not None:
+                self.sums += [_Sum(name, values), _Sum(name, values**2)]
+
+    def _read_curves(self) -> None:
+        complete = self.row_sets["complete"]
+        formula = self.analysis.parsed
+        events = formula.outcome.values(self.columns) == formula.outcome.column.categories.index(self.result.event)
+        self._read_flow_chart(complete)
+        self._count("events", complete & events)
+
+        (grouping,) = formula.variables
+        for index, curve in enumerate(self.result.curves):
+            rows = complete & (grouping.values(self.columns) == grouping.column.categories.index(curve.code))
+            self._count(f"curves/{index}/rows", rows)
+            self._count(f"curves/{index}/events", rows & events)
+
+    def _read_regression(self) -> None:
+        """Read the counts, and assume the worst of the estimates: that they give the sums from which they come."""
+        complete = self.row_sets["complete"]
+        design = self.analysis.design
+        outcome = np.where(complete, design.outcome.scaled_values(self.columns, len(complete)), 0)
+        selected = self._read_flow_chart(complete)
+        self._count("events", outcome)
+        self._count_people(complete)
+
+        # Without the number of unused rows, nothing relates the missing values of two columns.
+        for name in self.result.missing:
+            self._count(
+                f"missing/{name}", selected & np.isnan(self.columns[name]), SHARED if self.result.where else name
+            )
+
+        terms = [*np.where(complete[:, None], design.inputs(self.columns, len(complete)), 0).T]
+        weights = [
+            variable.values(self.columns) for variable in (design.row_weights, *design.formula.offsets) if variable
+        ]
+        terms += [np.where(complete, values, 0) for values in weights]
+        products = [term * outcome for term in terms]
+        if design.family.timed:  # the estimates give the sums over events, but not those over the censored people
+            self.sums += [_Sum("terms", product) for product in products]
+        else:
+            self.sums += [_Sum("terms", line) for line in terms + products]
+        if design.family.timed or self.result.site_effects:
+            self.within_sites = terms
+
+    def _read_risk_model(self) -> None:
+        dictionary = self.analysis.parsed_dictionary
+        outcome = dictionary.columns[dictionary.outcome]
+        events = self.columns[dictionary.outcome] == outcome.categories.index(self.result.event)
+        training = self.row_sets["training"]
+        self._count("rows", training)
+        self._count("events", training & events)
+        self._count("tested", self.row_sets["test"] & bool(self.result.tested))
+        self._count_people(training)
+        for path in [path for path in self.unread if path.startswith("curves/")]:
+            del self.unread[path]  # rounded, and checked in test_disclosure
+
+
+def _numbers(value: Any, path: str = "") -> Iterator[tuple[str, float]]:
+    """Yield each number of a result's JSON with its path."""
+    if isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _numbers(item, f"{path}/{key}".lstrip("/"))
+    elif isinstance(value, int | float) and not isinstance(value, bool):
+        yield path, value
