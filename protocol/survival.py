@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from pydantic import BaseModel
 
 
@@ -55,3 +57,8 @@ class LogRank(BaseModel, frozen=True):
     chi2: float
     df: int
     p: float
+
+
+def error_text(error: float) -> str:
+    """Return a curve's error in percentage points, rounded up to one decimal."""
+    return f"{math.ceil(1000 * error) / 10:.1f}"

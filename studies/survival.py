@@ -184,7 +184,7 @@ class Survival(Filtered):
         for index, (code, label) in enumerate(self._codes_and_labels()):
             if rows := int(server.state["groups"][index]):
                 events = int(server.state["events"][index])
-                points = _curve_points(self.grid, rounded_G3T[index], rows, limit)
+                points = _curve_points(self.grid, rounded_G3T[index], rows, events, limit)
                 curves.append(Curve(code=code, label=label, rows=rows, events=events, points=points))
         return curves
 
@@ -227,45 +227,53 @@ def _round_to_limit(counts: Array, limit: int) -> Array:
     return (counts + limit // 2) // limit * limit
 
 
-def _curve_points(grid: list[float], counts_3T: Array, rows: int, limit: int) -> list[Point]:
+def _curve_points(grid: list[float], rounded_3T: Array, rows: int, events: int, limit: int) -> list[Point]:
     """Return a group's curve, which ends before fewer than twice `limit` people are at risk.
 
-    It uses no unrounded count except the group's size. People who are censored between two times count as half at
-    risk. A point's `bounds` are the lowest and highest curve that the rounded counts allow. Its confidence interval
-    spans the intervals of these two curves, so it includes the rounding.
+    It uses no unrounded count except the two totals that the result publishes. A point's `bounds` are the lowest and
+    highest curve of all tables with these counts, so narrower bounds would reveal more than the rounded counts do. Its
+    confidence interval spans the intervals of these two curves.
 
     Args:
         grid: The times.
-        counts_3T: The lines of `_GridCounts`, rounded to multiples of `limit`.
+        rounded_3T: The lines of `_GridCounts`, rounded to multiples of `limit`.
         rows: The number of people in the group.
+        events: The number of them with the event.
         limit: The minimum cell size.
     """
-    counts = _GridCounts(*counts_3T)
-    fewest = _GridCounts(*(counts_3T - limit // 2).clip(0))
-    most = _GridCounts(*(counts_3T + (limit - 1) // 2))
+    rounded = _GridCounts(*rounded_3T)
+    likely = _possible_counts(rounded_3T, rows, events)
+    fewest = _possible_counts(rounded_3T - limit // 2, rows, events)
+    most = _possible_counts(rounded_3T + (limit - 1) // 2, rows, events)
 
-    survival = 1.0
     points: list[Point] = []
     for index, time in enumerate(grid):
-        at_risk = int(rows - counts.events_before[index] - counts.censored_before[index])
-        if index > 0 and at_risk < 2 * limit:
+        at_risk = int(rows - rounded.events_before[index] - rounded.censored_before[index])
+        events_at_time = rounded.events_until[index] - rounded.events_before[index]
+        if (index > 0 and at_risk < 2 * limit) or events_at_time >= at_risk:
             break
 
-        earlier_events = counts.events_until[index - 1] if index > 0 else 0
-        events = int(counts.events_until[index] - earlier_events)
-        censored_at_start = counts.censored_before[max(index - 1, 0)]
-        mean_censored = (censored_at_start + counts.censored_before[index]) / 2
-        exposed = float(rows - earlier_events - mean_censored)
-        if events >= exposed:
-            break
-        survival *= 1 - events / exposed
-
+        survival, _, _ = _kaplan_meier(rows, _censored_in_middle_case(likely, index))
         lowest, low, _ = _kaplan_meier(rows, _censored_in_worst_case(fewest, most, index))
         highest, _, high = _kaplan_meier(rows, _censored_in_best_case(fewest, most, index))
         points.append(
             Point(time=time, at_risk=at_risk, survival=survival, low=low, high=high, bounds=(lowest, highest))
         )
     return points
+
+
+def _possible_counts(counts_3T: Array, rows: int, events: int) -> _GridCounts:
+    """Return the nearest counts that a group with these totals can have."""
+    counts = _GridCounts(*counts_3T)
+    possible = _GridCounts(
+        events_until=counts.events_until.clip(0, events),
+        events_before=counts.events_before.clip(0, events),
+        censored_before=counts.censored_before.clip(0, rows - events),
+    )
+    # Nothing happens before time 0.
+    possible.events_before[0] = 0
+    possible.censored_before[0] = 0
+    return possible
 
 
 def _censored_in_worst_case(fewest: _GridCounts, most: _GridCounts, index: int) -> Array:
@@ -282,7 +290,20 @@ def _censored_in_best_case(fewest: _GridCounts, most: _GridCounts, index: int) -
     """Return the same for the highest curve: the events are few, and each follows as few censorings as possible."""
     event_numbers = np.arange(fewest.events_until[index]) + 1
     earliest_times = most.events_until.searchsorted(event_numbers)
-    return fewest.censored_before[(earliest_times - 1).clip(0)]
+    may_be_earlier = event_numbers <= most.events_before[earliest_times]
+    return fewest.censored_before[earliest_times - may_be_earlier]
+
+
+def _censored_in_middle_case(counts: _GridCounts, index: int) -> Array:
+    """Return the same for the published curve.
+
+    An event between two times of the grid follows half of the censorings between them. An event exactly at the later
+    time follows all of them.
+    """
+    event_numbers = np.arange(counts.events_until[index]) + 1
+    times = counts.events_until.searchsorted(event_numbers)
+    is_earlier = event_numbers <= counts.events_before[times]
+    return (counts.censored_before[times - is_earlier] + counts.censored_before[times]) / 2
 
 
 def _kaplan_meier(rows: int, censored: Array) -> tuple[float, float, float]:

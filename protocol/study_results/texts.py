@@ -45,8 +45,13 @@ NOTES = {
     "left_out": "Left out, because too few people or sites have a value: {columns}.",
     "quartiles": "Quartiles are sample quantiles of type {type} (Hyndman and Fan).",
     "coarse_quartiles": "The quartiles of {column} are accurate to {error}.",
-    "grid": "The curves and numbers at risk come from counts on a grid of times, rounded to multiples of {limit}. At "
-    "these times, the curves are within {error} percentage points of the exact Kaplan-Meier estimate.",
+    "grid": "To protect single people, the curves and numbers at risk come from counts on a grid of times, rounded to "
+    "multiples of the minimum cell size of {limit}. The rounding and the grid set the largest error: how far a curve "
+    "can be from the exact Kaplan-Meier estimate, in percentage points. The confidence intervals include it.",
+    "curve_error": "At all times of the grid until {end} where a curve's rounded number at risk is at least {people}, "
+    "the error is at most {error} percentage points.",
+    "curve_ends": "A curve ends before fewer than about {people} people remain at risk, because it would then describe "
+    "single people. There is no value after {ends}.",
     "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, {p}.",
     "complete": "Only rows with a value for {columns} were used.",
     "no_log_rank": "There is no log-rank test, because fewer than three sites can compare the groups.",

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 
-from murmur.protocol.study_results import (
-    SurvivalCurves,
-)
+from murmur.protocol.study_results import SurvivalCurves
+from murmur.protocol.survival import error_text
 
-from ..text.language import _
+from ..text.language import _, many
 from . import captions
 from .parts import INDENT, Figure, Record, Table, interval_text
-from .survival_plot import survival_plot
+from .survival_plot import at_risk_text, survival_plot
 
 
 def survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
-    """Yield the plot, and a table with a column for each curve: its events, its median, and its values at some times.
+    """Yield the plot, and a table with a column for each curve: its events, its median, and its values at stated times.
 
-    These are the times that were asked for, or else the plot's ticks after time 0. The last column has the largest
-    possible distance of any curve from the exact estimate, because sites only share rounded counts on a grid of times.
+    The last column has the largest possible distance of any curve from the exact estimate, because sites only share
+    rounded counts on a grid of times.
     """
     caption = captions.survival_caption(result, _("Kaplan-Meier curves for {event}", event=result.outcome_text))
-    caption = _("{subject}. Bands are pointwise 95 % confidence intervals.", subject=caption)
+    caption = _(
+        "{subject}. Steps are at the times of a fixed grid. Bands are pointwise 95 % confidence intervals, widened for "
+        "the grid and the rounding of counts.",
+        subject=caption,
+    )
     yield Figure("curves", caption, survival_plot(result))
 
     curves = result.curves
@@ -33,16 +35,20 @@ def survival_parts(result: SurvivalCurves) -> Iterator[Table | Figure]:
         [grouping, *(curve.label for curve in curves), _("Largest error")],
         [_("Events / people"), *event_counts, ""],
         [_("Median time"), *medians, ""],
-        [_("Without the event, % (95 % CI)"), *[""] * len(curves), ""],
     ]
-    rows += [_survival_row(result, time) for time in result.times or result.ticks[1:]]
+    if times := result.stated_times:
+        empty_cells = [""] * (len(curves) + 1)
+        rows.append([_("Without the event, % (95 % CI)"), *empty_cells])
+        rows += [_survival_row(result, time) for time in times]
+        rows.append([_("Number at risk"), *empty_cells])
+        rows += [_at_risk_row(result, time) for time in times]
     subject = _("Kaplan-Meier estimates for {event}", event=result.outcome_text)
     yield Table("survival", captions.survival_caption(result, subject), rows)
 
 
 def _survival_row(result: SurvivalCurves, time: float) -> list[str]:
-    """Return each curve's percentage without the event at a time, then the largest error, rounded up."""
-    row = [f"{INDENT}{time:g} {result.unit}".rstrip()]
+    """Return each curve's percentage without the event at a time, then the largest error."""
+    row = [_time_cell(result, time)]
     errors: list[float] = []
     for curve in result.curves:
         if point := curve.at(time):
@@ -50,10 +56,23 @@ def _survival_row(result: SurvivalCurves, time: float) -> list[str]:
             row.append(interval_text(*percentages))
             errors.append(point.error)
         else:
-            row.append("–")
+            row.append(_("too few at risk"))
 
-    row.append(f"{math.ceil(1000 * max(errors)) / 10}" if errors else "–")
+    row.append(error_text(max(errors)) if errors else "–")
     return row
+
+
+def _at_risk_row(result: SurvivalCurves, time: float) -> list[str]:
+    return [_time_cell(result, time), *(at_risk_text(curve, time) for curve in result.curves), ""]
+
+
+def _time_cell(result: SurvivalCurves, time: float) -> str:
+    """Return a row's first cell, such as "90 days". If the plot is in years, whole years read "2 years (730 days)"."""
+    text = result.time_text(time)
+    year = result.year
+    if year and time > 0 and time % year == 0:
+        text = f"{many(int(time / year), 'year')} ({text})"
+    return INDENT + text
 
 
 def _median_time_text(low: float, high: float | None, unit: str) -> str:

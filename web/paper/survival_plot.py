@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 from markupsafe import Markup
 
@@ -58,7 +59,7 @@ class _SurvivalAxes:
 
 
 def survival_plot(result: SurvivalCurves) -> Markup:
-    """Draw Kaplan-Meier curves with their 95 % confidence bands, and the numbers at risk below them."""
+    """Draw Kaplan-Meier curves as steps with their 95 % confidence bands, and the numbers at risk below them."""
     axes = _fit_survival_axes(result)
     ticks = result.ticks
     parts = _draw_survival_axes(result, axes, ticks)
@@ -81,10 +82,17 @@ def survival_plot(result: SurvivalCurves) -> Markup:
     return svg_file(result.formula, axes.left + WIDTH - 110, height, parts)
 
 
+def at_risk_text(curve: Curve, time: float) -> str:
+    """Return a curve's rounded number at risk at a time of the grid; a dash after the curve's end."""
+    point = curve.at(time)
+    return f"{point.at_risk:,}" if point else "–"
+
+
 def _fit_survival_axes(result: SurvivalCurves) -> _SurvivalAxes:
     """Return axes that fit the curves. The shares start at 0, unless all confidence bands stay above one half."""
     last_time = result.grid[-1] or 1.0
-    lowest = min(point.low for curve in result.curves for point in curve.points if point.time <= last_time)
+    points = [point for curve in result.curves for point in curve.points if point.time <= last_time]
+    lowest = min((point.low for point in points), default=0.0)
     if lowest < 0.5:
         share_step = 0.2
         lowest_share = 0.0
@@ -111,37 +119,57 @@ def _draw_survival_axes(result: SurvivalCurves, axes: _SurvivalAxes, time_ticks:
         y = axes.y(share)
         parts.append(stroke(f"M{axis_x} {y:.1f}h-5"))
         parts.append(text_at(axis_x - 9, y + 4, f"{100 * share:.0f}", "end"))
+    tick_unit = result.year or 1
     for time in time_ticks:
         x = axes.x(time)
         parts.append(stroke(f"M{x:.1f} {axis_y}v5"))
-        parts.append(text_at(x, axis_y + 20, f"{time:g}", "middle"))
+        parts.append(text_at(x, axis_y + 20, f"{time / tick_unit:g}", "middle"))
 
-    time_title = result.label(result.time)
-    if result.unit:
-        time_title += f", {result.unit}"
     parts.append(vertical_text(axis_x - 44, (axes.top + axes.bottom) / 2, _("Without the event, %")))
-    parts.append(text_at(axes.x(axes.last_time / 2), axis_y + 40, time_title, "middle"))
+    parts.append(text_at(axes.x(axes.last_time / 2), axis_y + 40, _time_title(result), "middle"))
     return parts
 
 
+def _time_title(result: SurvivalCurves) -> str:
+    """Return the title of the time axis. In years, it omits the column's label, which may name another unit."""
+    if not result.year:
+        return result.heading(result.time)
+    if result.unit == "days":
+        return _("Time, years of {days} days", days=result.year)
+    return _("Time, years")
+
+
 def _confidence_band(curve: Curve, axes: _SurvivalAxes, colour: str) -> Markup:
+    """Return a band of steps that also holds between two times of the grid.
+
+    The exact curve may fall anywhere between them, so the band has the earlier upper and the later lower limit there.
+    """
     points = [point for point in curve.points if point.time <= axes.last_time]
-    upper_edge = [(point.time, point.high) for point in points]
-    lower_edge = [(point.time, point.low) for point in reversed(points)]
+    if not points:
+        return Markup()
+
+    upper_edge = _steps([(point.time, point.high) for point in points])
+    lower_edge = _steps([(point.time, point.low) for point in reversed(points)])
     outline = axes.path_through(upper_edge + lower_edge)
     return Markup('<path d="{}Z" fill="{}" fill-opacity="0.15"/>').format(outline, colour)
 
 
 def _draw_curve(curve: Curve, index: int, axes: _SurvivalAxes, time_ticks: Sequence[float]) -> list[Markup]:
     """Return a group's line, and its row below the plot: a sample of the line, its name and its numbers at risk."""
-    points = [point for point in curve.points if point.time <= axes.last_time]
+    values = [(point.time, point.survival) for point in curve.points if point.time <= axes.last_time]
     row_y = axes.bottom + 76 + LINE_HEIGHT * (index + 1)
-    line = axes.path_through([(0.0, 1.0), *((point.time, point.survival) for point in points)])
+    line = axes.path_through(_steps([(0.0, 1.0), *values]))
     sample = f"M8 {row_y - 4}h20"
 
     parts = [stroke(line + sample, COLOURS[index], width=1.8, dashes=DASHES[index % len(DASHES)])]
     parts.append(text_at(33, row_y, curve.label))
-    for point in points:
-        if point.time in time_ticks:
-            parts.append(text_at(axes.x(point.time), row_y, f"{point.at_risk}", "middle"))
+    parts += [text_at(axes.x(time), row_y, at_risk_text(curve, time), "middle") for time in time_ticks]
     return parts
+
+
+def _steps(values: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return the corners of a line through pairs of a time and a share, which keeps each share until the next time."""
+    corners = [values[0]]
+    for (_time, share), (next_time, next_share) in pairwise(values):
+        corners += [(next_time, share), (next_time, next_share)]
+    return corners
