@@ -17,15 +17,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from murmur.protocol.category_names import in_quotes
 from murmur.protocol.errors import OperatorError
-from murmur.tables.columns import Column
+from murmur.protocol.formula_syntax import quoted
+from murmur.tables.columns import Column, event_of
 from murmur.tables.study import Study
 from murmur.tables.values import Value
 
 from .families import Family
-from .formulas.expressions import Array as Array
-from .formulas.expressions import Columns, Variable, parse_variable, require_number
+from .formulas.expressions import parse_variable
 from .formulas.formula import MOST_TERMS, Effect, Formula, parse_formula
+from .formulas.variables import Array as Array
+from .formulas.variables import Columns, Variable, indicator_as_condition, require_number
 from .likelihood import Sample
 from .result import modelled_event
 
@@ -218,6 +221,8 @@ def parse_design(text: str, study: Study, family: Family, row_weights: str = "")
         OperatorError: The formula is invalid, has nothing to estimate, or does not suit the family.
     """
     formula = parse_formula(text, study)
+    if family.binary:
+        formula = replace(formula, outcome=indicator_as_condition(formula.outcome))
     _check_outcome(formula, family)
     outcome = _outcome_term(formula, study, family)
 
@@ -288,8 +293,27 @@ def _check_outcome(formula: Formula, family: Family) -> None:
     has_wrong_type = family.binary != bool(categories) and not models_rate
     has_unusable_time = formula.time and not family.timed
     if has_wrong_type or has_unusable_time:
-        remedy = "use --family risk-ratio, or an offset" if categories and family.rates else "omit --family"
+        remedy = "omit --family" if has_unusable_time else _remedy_for_outcome(outcome, family)
         raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome.name}: {remedy}")
+
+
+def _remedy_for_outcome(outcome: Variable, family: Family) -> str:
+    """Return what to write if the outcome is a number where the family needs two categories, or the reverse."""
+    if not outcome.column.categories:
+        return f"it is a number. Compare it, as in I({outcome.name} > 0), or omit --family for a linear regression"
+    if family.gaussian:
+        indicator = f"as.numeric({_event_condition(outcome)})"
+        return f"for risk differences, write {indicator} as the outcome and add --errors robust, or omit --family"
+    return "use --family risk-ratio, or an offset" if family.rates else "omit --family"
+
+
+def _event_condition(outcome: Variable) -> str:
+    """Return the condition that an outcome with two categories has its event, as a formula spells it."""
+    if outcome.derived and outcome.column.type == "yes/no":
+        return outcome.name
+    name = outcome.name if outcome.derived else quoted(outcome.name)
+    event = event_of(outcome.column) or outcome.column.categories[1]
+    return f"{name} == code({in_quotes(event)})"
 
 
 def _outcome_term(formula: Formula, study: Study, family: Family) -> Term:

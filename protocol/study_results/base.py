@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -22,11 +22,29 @@ class Exclusion(Values):
 
     Attributes:
         condition: What the rows had to meet.
+        label: The same in the dictionary's labels. Results of earlier releases have none.
+        opposite: What the rows that fail it have, in labels.
         rows: The number of rows that met the earlier conditions, but not this one; None if it is suppressed.
+        unknown: How many of these were excluded because a missing value left the condition undecided. None if `rows`
+            is not divided, because a part is small.
     """
 
     condition: str
+    label: str = ""
+    opposite: str = ""
     rows: int | None
+    unknown: int | None = None
+
+    def reasons(self, words: Callable[..., str] = str.format) -> list[tuple[str, int | None]]:
+        """Return each reason for excluding rows with its count. `words` formats a template, and may translate it."""
+        failure = self.opposite or words(NOTES["not_met"], condition=self.condition)
+        if self.rows is None or self.unknown is None:
+            return [(words(NOTES["failed_or_unknown"], failure=failure), self.rows)]
+
+        reasons: list[tuple[str, int | None]] = [(failure, self.rows - self.unknown)]
+        if self.unknown:
+            reasons.append((words(NOTES["unknown_whether"], condition=self.label), self.unknown))
+        return reasons
 
 
 class Result(Values):
@@ -39,10 +57,12 @@ class Result(Values):
         site_names: The sites that took part, including any without usable rows. A saved file doesn't have them.
         rows: The number of rows that were used.
         where: The condition for rows; empty for all.
+        where_label: The same in the dictionary's labels. Results of earlier releases have none.
         screened: The number of rows before the condition; None without one, or if it is suppressed.
         exclusions: The rows that each part of the condition excluded.
         incomplete: The number of rows that met the condition, but were not used; None if it is suppressed.
-        derived: The categories of each variable that was computed from columns, as in `dictionary`.
+        derived: The label and categories of each variable that was computed from columns, as in `dictionary`. If the
+            analyst chose the label, `meaning` has the definition in the dictionary's labels.
         min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
@@ -59,6 +79,7 @@ class Result(Values):
     site_names: list[str] = []
     rows: int
     where: str = ""
+    where_label: str = ""
     screened: int | None = None
     exclusions: list[Exclusion] = []
     incomplete: int | None = None
@@ -79,7 +100,7 @@ class Result(Values):
     @property
     def where_text(self) -> str:
         """The filter as a reader sees it."""
-        return self.where
+        return self.where_label or self.where
 
     @property
     def notes(self) -> list[str]:
@@ -92,7 +113,10 @@ class Result(Values):
             yield "site_names", {"sites": ", ".join(self.site_names)}
         if self.where:
             counts = "; ".join(map(_exclusion_text, self.exclusions))
-            yield "where", {"where": self.where, "counts": counts}
+            yield "where", {"where": self.where_text, "counts": counts}
+        for definition in self.derived.values():
+            if "meaning" in definition:
+                yield "meaning", {"label": definition["label"], "meaning": definition["meaning"]}
 
         if self.padded:
             yield "padded", {"limit": self.min_people}
@@ -164,7 +188,8 @@ class Result(Values):
 
     def _category_text(self, column: str, category: str) -> str:
         """Return a column and one of its categories by their labels, for example "Sex = Male"."""
-        return f"{self.label(column)} = {self.label(column, category)}"
+        separator = ": " if column in self.derived else " = "  # a derived label or category may be a comparison
+        return self.label(column) + separator + self.label(column, category)
 
 
 class Model(Result):
@@ -188,7 +213,9 @@ class Model(Result):
 
     @property
     def target(self) -> str:
-        """What is modelled, for example "died = Yes"."""
+        """What is modelled, for example "died = Yes", or a derived condition such as "Stay > 7 days"."""
+        if self.outcome in self.derived and self.event == "yes":
+            return self.label(self.outcome)
         return self._category_text(self.outcome, self.event) if self.event else self.heading(self.outcome)
 
     @property
@@ -216,8 +243,7 @@ class Model(Result):
 
 
 def _exclusion_text(exclusion: Exclusion) -> str:
-    count = SUPPRESSED if exclusion.rows is None else exclusion.rows
-    return f"{exclusion.condition}: {count}"
+    return "; ".join(f"{reason}: {SUPPRESSED if rows is None else rows}" for reason, rows in exclusion.reasons())
 
 
 def _columns_with_sites(sites_by_column: dict[str, list[str]]) -> str:

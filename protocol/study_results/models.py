@@ -199,6 +199,8 @@ class Fit(Model):
                 yield "one_outcome", {"sites": self.one_outcome_sites}
             if not self.heterogeneity:
                 yield "no_heterogeneity", {}
+            elif self.heterogeneity[0].sites < self.sites:
+                yield "heterogeneity_sites", {"fitted": self.heterogeneity[0].sites, "sites": self.sites}
         elif self.site_warning:
             yield "site_warning", {"terms": "; ".join(self.site_warning)}
         elif self.site_warning is None and not self.time:  # not compared with site effects, and no Cox regression

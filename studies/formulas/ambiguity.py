@@ -6,8 +6,9 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import quoted
 from murmur.tables.study import Study
 
-from .expressions import Variable
 from .formula import Formula
+from .selection import conditions
+from .variables import Variable
 
 
 def check_formula(formula: Formula, study: Study) -> None:
@@ -27,6 +28,12 @@ def check_formula(formula: Formula, study: Study) -> None:
         name = ":".join(variable.name for variable in effect)
         if len(effect) > 1 and name in formula.columns:
             raise OperatorError(f"{name} is both a column and an interaction: leave out one of them")
+
+
+def check_filter(where: str, study: Study) -> None:
+    """Raise OperatorError if a filter is invalid, or if `check_variable` refuses one of its conditions."""
+    for condition in conditions(where, study):
+        check_variable(condition, study)
 
 
 def check_variable(variable: Variable, study: Study) -> None:

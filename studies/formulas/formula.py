@@ -7,12 +7,15 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.formula_syntax import Node, roles
+from murmur.protocol.formula_syntax import Node, read, roles
 from murmur.tables.study import Study
 
-from .expressions import Variable, bind_arguments, require_number, rising_numbers, variable_of
+from .arguments import bind_arguments, literal_flag, literal_number, rising_numbers
+from .expressions import variable_of
+from .variables import Variable, indicator_as_condition, require_number
 
 MOST_TERMS = 200  # coefficients of a model
+MOST_DEGREE = 5  # of a polynomial
 TIME_DECIMALS = 9  # of a computed time: coarser than the errors of arithmetic, and finer than any measured time
 
 Effect = tuple[Variable, ...]  # one variable, an interaction of several, or none for the intercept
@@ -74,6 +77,7 @@ def parse_formula(text: str, study: Study) -> Formula:
     expansion = _Expansion(study)
     effects = [effect for effect in expansion.effects(right_side) if effect]  # without the intercept
     effects.sort(key=len)
+    expansion.check_powers(effects)
 
     time = require_number(variable_of(parts.time, study)) if parts.time else None
     entry = require_number(variable_of(parts.entry, study)) if parts.entry else None
@@ -83,6 +87,8 @@ def parse_formula(text: str, study: Study) -> Formula:
         entry = _rounded_time(entry) if entry else None
 
     outcome = variable_of(parts.outcome, study)
+    if time:
+        outcome = indicator_as_condition(outcome)
     if time and len(outcome.column.categories) != 2:
         raise OperatorError(f"the event {outcome.name} needs two categories: compare it, as in {outcome.name} == 1")
 
@@ -127,6 +133,7 @@ class _Expansion:
     def __init__(self, study: Study) -> None:
         self._study = study
         self._without_spline = set[str]()  # the names of variables that have occurred outside `spline`
+        self._polynomials = list[set[Variable]]()  # the powers of each
         self.constant = True
         self.offsets = list[Variable]()
         self.knots = dict[str, list[float]]()
@@ -157,6 +164,9 @@ class _Expansion:
                 offset = variable_of(bind_arguments(node)["x"], self._study)
                 self.offsets.append(require_number(offset))
                 return []
+
+            case Node("call", "poly"):
+                return [(power,) for power in self._powers(node)]
 
             case Node("+", parts=(left, right)):
                 left_effects = self.effects(left, is_summand=is_summand)
@@ -201,6 +211,31 @@ class _Expansion:
 
             case _:
                 return [(self._variable(node),)]
+
+    def check_powers(self, effects: list[Effect]) -> None:
+        """Raise OperatorError if the powers of a polynomial interact. In R they are one term, so they never do."""
+        for effect, powers in product(effects, self._polynomials):
+            if len(powers.intersection(effect)) > 1:
+                raise OperatorError("poly() can't interact with itself: list its interactions with * or :")
+
+    def _powers(self, call: Node) -> list[Variable]:
+        """Return the terms of `poly(x, degree, raw = TRUE)`: x, x^2 and so on. Otherwise raise OperatorError."""
+        arguments = bind_arguments(call)
+        x = arguments["x"]
+        degree = literal_number(arguments["degree"])
+        if degree not in range(1, MOST_DEGREE + 1):
+            raise OperatorError(f"{call.source}: use a degree from 1 to {MOST_DEGREE}, or spline()")
+        if not literal_flag(arguments.get("raw"), default=False) or not arguments["raw"].key:
+            raise OperatorError(
+                f"{call.source}: R's orthogonal polynomials depend on the pooled values, which no site has. Write "
+                f"poly({x.source}, {degree:g}, raw = TRUE), which fits the same curve"
+            )
+
+        base = x.source if x.kind in ("name", "call") else f"({x.source})"
+        higher = [read(f"{base}^{exponent}") for exponent in range(2, int(degree) + 1)]
+        powers = [require_number(self._variable(node)) for node in (x, *higher)]
+        self._polynomials.append(set(powers))
+        return powers
 
     def _variable(self, node: Node) -> Variable:
         """Return the variable of a single term. For `spline(x, knots)`, return x and record its knots.

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from typing import Any
+
+import numpy as np
 
 from murmur import Server
 from murmur.protocol.formula_syntax import Node, read
@@ -10,11 +13,16 @@ from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
 from murmur.studies.disclosure.cells import SiteData
 from murmur.tables.study import Study
 
-from .expressions import Array, Variable, require_condition, variable_of
+from .expressions import variable_of, with_strict_lists
+from .variables import Array, Variable, require_condition
+from .wording import negation
 
 # N = rows
 
-EXCLUDED = "excluded"  # the key of the cells with the excluded rows
+# The keys of the cells.
+EXCLUDED = "excluded"  # the rows that a condition excludes
+FAILED = "failed"  # those of them that are known to fail it
+UNDECIDED = "undecided"  # the others, for which a missing value leaves it unknown
 
 
 class Filtered(Analysis):
@@ -39,7 +47,8 @@ class Filtered(Analysis):
 
         Returns:
             Under `EXCLUDED`, a mask of the rows that each condition newly excludes, and a last mask of the rows that
-            are selected but not analysed. Without a filter, there are no cells.
+            are selected but not analysed. `FAILED` and `UNDECIDED` divide the rows of each condition. Without a
+            filter, there are no cells.
         """
         before = self._rows_after_each_condition(data)
         if not self.where:
@@ -47,7 +56,14 @@ class Filtered(Analysis):
 
         final_rows = before[-1] if analysed is None else analysed
         after = [*before[1:], final_rows]
-        return {EXCLUDED: [rows & ~remaining for rows, remaining in zip(before, after, strict=True)]}
+        excluded = [rows & ~remaining for rows, remaining in zip(before, after, strict=True)]
+
+        cells: dict[Hashable, list[Array]] = {EXCLUDED: excluded, FAILED: [], UNDECIDED: []}
+        for condition, rows in zip(_strict_conditions(self.where, self.parsed_dictionary), excluded[:-1], strict=True):
+            is_unknown = np.isnan(condition.values(data.columns))
+            cells[FAILED].append(rows & ~is_unknown)
+            cells[UNDECIDED].append(rows & is_unknown)
+        return cells
 
     def record_exclusions(self, server: Server, census: Census) -> None:
         """Put the result's fields about the filter into `server.state["selection"]`. Subclasses call this in `begin`.
@@ -73,13 +89,39 @@ class Filtered(Analysis):
             fewest_people = max(people.max(), people.sum() - counts.repeated)  # a person can be in several cells
             reveals_small_group = fewest_people < counts.limit
 
-        exclusions = zip(conditions(self.where, self.parsed_dictionary), excluded_rows, strict=True)
+        whole_filter = variable_of(read(self.where), self.parsed_dictionary)
         server.state["selection"] = {
             "where": self.where,
+            "where_label": _condition_label(whole_filter, with_meaning=True),
             "screened": None if reveals_small_group else int(census.rows[EVERYONE].rows),
-            "exclusions": [{"condition": condition.name, "rows": rows} for condition, rows in exclusions],
+            "exclusions": self._exclusions(census, excluded_rows),
             "incomplete": incomplete_rows,
         }
+
+    def _exclusions(self, census: Census, excluded_rows: list[int | None]) -> list[dict[str, Any]]:
+        """Return the fields of each `Exclusion`, given its published number of rows.
+
+        A number is only divided if neither part is small. Both parts are then public and add up to it, so dividing
+        changes no other subtraction, and never suppresses a number that could be shown whole.
+        """
+        study = self.parsed_dictionary
+        undecided = census.cells[UNDECIDED]
+        has_small_part = undecided.small() | census.cells[FAILED].small()
+        steps = zip(conditions(self.where, study), _strict_conditions(self.where, study), excluded_rows, strict=True)
+
+        exclusions: list[dict[str, Any]] = []
+        for index, (condition, strict_condition, rows) in enumerate(steps):
+            is_divided = rows is not None and not has_small_part[index]
+            exclusions.append(
+                {
+                    "condition": condition.name,
+                    "label": _condition_label(condition),
+                    "opposite": negation(strict_condition.value_words).text,
+                    "rows": rows,
+                    "unknown": int(undecided.rows[index]) if is_divided else None,
+                }
+            )
+        return exclusions
 
     def _rows_after_each_condition(self, data: SiteData) -> list[Array]:
         """Return (N,) masks: all rows, then those that remain after each of the filter's conditions in turn."""
@@ -100,6 +142,20 @@ def conditions(where: str, study: Study) -> list[Variable]:
 def where_columns(where: str, study: Study) -> list[str]:
     """Return the study's columns that a filter needs, each once. Raise OperatorError if it is invalid."""
     return [*dict.fromkeys(name for condition in conditions(where, study) for name in condition.columns)]
+
+
+def _strict_conditions(where: str, study: Study) -> list[Variable]:
+    """Return a filter's conditions such that each is missing where a missing value could change it, also with `in`."""
+    return [variable_of(with_strict_lists(node), study) for node in _split_at_and(read(where))]
+
+
+def _condition_label(condition: Variable, *, with_meaning: bool = False) -> str:
+    """Return a condition in labels, or the analyst's own label for it, which its meaning can follow in brackets."""
+    meaning = condition.value_words.text
+    own_label = condition.column.label
+    if not condition.derived or own_label == meaning:
+        return meaning
+    return f"{own_label} ({meaning})" if with_meaning else own_label
 
 
 def _split_at_and(node: Node) -> list[Node]:

@@ -1,8 +1,11 @@
 """A question that could mean two things is refused, and the remedy in the message works."""
 
+import re
+
 import numpy as np
 import pytest
 
+from murmur.protocol.category_names import spell_code
 from murmur.protocol.errors import OperatorError
 from murmur.studies import plan
 from murmur.studies.design import parse_design
@@ -24,6 +27,8 @@ STUDY = Study.model_validate(
             "mrs": {"categories": [1, 2, 3, 4], "labels": {"1": "0", "2": "1", "3": "2", "4": "3"}},
             "dose": {"categories": [1, 2, 3], "labels": {"1": "0.5", "2": "1.0", "3": "3"}},
             "twins": {"type": "yes/no", "labels": {"no": "1", "yes": "2"}},
+            "relapses": {"categories": [1, 2], "labels": {"1": "0", "2": "1"}},
+            "grade": {"categories": [1, 2, 3]},
             "ward": {"categories": ["a", "b", "c"], "labels": {"b": "a", "c": "a"}},
         },
     }
@@ -157,6 +162,16 @@ def test_a_term_that_r_reads_differently_is_refused(term: str, message: str):
     with pytest.raises(OperatorError, match=message):
         plan.statistics(STUDY, by=term)
 
+    condition = f"is.na({term})"
+    with pytest.raises(OperatorError, match=message):
+        plan.regression(STUDY, "y ~ arm", where=condition)
+    with pytest.raises(OperatorError, match=message):
+        plan.regression(STUDY, "y ~ arm", weights=f"1 + {condition}")
+    with pytest.raises(OperatorError, match=message):
+        plan.statistics(STUDY, where=condition)
+    with pytest.raises(OperatorError, match=message):
+        plan.survival(STUDY, "Surv(days, ill) ~ arm", where=condition)
+
 
 @pytest.mark.parametrize(
     ("term", "reference"),
@@ -176,3 +191,24 @@ def test_the_remedies_for_r_syntax_give_the_named_reference(term: str, reference
 def test_a_stored_model_keeps_the_meaning_that_it_was_fitted_with():
     design = parse_design("y ~ cut(age, 3) + relevel(factor(week), ref = 2)", STUDY, family_named("linear"))
     assert design.references == {"cut(age, 3)": "≤ 3", "factor(week)": "2"}
+
+
+def test_an_event_that_is_a_code_and_a_label_is_refused_until_one_is_chosen():
+    def event_code(event: str) -> str:
+        return plan.survival(STUDY, "Surv(days, relapses) ~ arm", event=event).event
+
+    with pytest.raises(OperatorError, match=r'could mean two categories of relapses.*code\("1"\) or label\("1"\)'):
+        event_code("1")
+    assert [*map(event_code, ('code("1")', 'label("1")', "0", "2"))] == ["1", "2", "1", "2"]
+    # A saved question names its event in this way.
+    assert event_code(spell_code("1", STUDY.values["columns"]["relapses"])) == "1"
+
+
+def test_as_numeric_gives_positions_or_names_each_reading():
+    rows = {"mrs": np.array([0.0, 3.0]), "grade": np.array([0.0, 2.0])}
+    assert parse_variable("as.numeric(grade)", STUDY).values(rows).tolist() == [1, 3]
+
+    with pytest.raises(OperatorError) as refusal:
+        parse_variable("as.numeric(mrs)", STUDY)
+    remedies = re.findall(r"write (I\([^.]*\))", str(refusal.value))
+    assert [parse_variable(remedy, STUDY).values(rows).tolist() for remedy in remedies] == [[1, 4], [0, 3]]

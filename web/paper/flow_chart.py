@@ -58,7 +58,7 @@ def flow_chart(result: Result) -> Markup:
 
 def _exclusion_lines(result: Result) -> list[str]:
     """Return each reason for excluding rows with its count, wrapped into lines that fit a flow chart's box."""
-    reasons = [(_("Not {condition}", condition=exclusion.condition), exclusion.rows) for exclusion in result.exclusions]
+    reasons = [reason for exclusion in result.exclusions for reason in exclusion.reasons(_)]
     if result.incomplete != 0:  # None is a suppressed count, which is listed too
         reason = _("Missing values or padding") if result.padded else _("Missing values")
         reasons.append((reason, result.incomplete))

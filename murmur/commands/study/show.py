@@ -175,6 +175,8 @@ def _term_name(fit: RegressionResult, estimate: Estimate) -> str:
 
     if not estimate.column:
         return "intercept"
+    if any(name in estimate.column for name in fit.derived):  # an expression may have codes, so it is shown in labels
+        return estimate.label
 
     # The term of a level is "column: code".
     term = estimate.term
@@ -195,7 +197,7 @@ def _print_effects(fit: RegressionResult) -> None:
     effect_name = fit.effect if any(estimate.ratio is not None for estimate in estimates) else "coefficient"
     title = f"{plain(fit.target)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
     if fit.where:
-        title += f", where {plain(fit.where)}"
+        title += f", where {plain(fit.where_text)}"
     print_table(title, ["term", effect_name, "95 % CI", "p"], rows)
 
 
