@@ -35,6 +35,7 @@ from murmur.protocol.errors import (
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
+from murmur.protocol.result_names import choose_run
 from murmur.protocol.studies import StudyView
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.views import (
@@ -505,7 +506,8 @@ class Client(Transport):
 
         Raises:
             NotFound: There is no such version or alias.
-            OperatorError: Several runs have a `NAME@N`, or all runs with the `NAME` ended before they trained.
+            OperatorError: Several runs have a `NAME@N`, all runs with the `NAME` ended before they trained, or the
+                `NAME` is that of a study's results for different questions.
         """
         name, _, suffix = wanted.partition("@")
         number = suffix  # empty for the newest version
@@ -550,7 +552,8 @@ class Client(Transport):
                 raise OperatorError(f"several runs have the name {name!r}: choose one of {choices}")
         else:
             # `run.version` is the number of its newest version, which is 0 until it has trained.
-            run_ids = [run.id for run in runs if run.version or run.state == "finished"]
+            trained_runs = [run for run in runs if run.version or run.state == "finished"]
+            run_ids = [choose_run(name, trained_runs).id] if trained_runs else []
             if not run_ids:  # the model's first run may have only just started
                 run_ids = [run.id for run in runs if not run.over]
             if runs and not run_ids:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import tempfile
+import warnings
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -14,6 +15,8 @@ from pydantic import PrivateAttr
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import formula_of
 from murmur.protocol.study_results import (
+    HISTORY_WARNINGS,
+    NOTES,
     RISK_TITLES,
     Estimate,
     Fit,
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from murmur import Client
+    from murmur.studies.predict import Predictions
 
 
 class SavedResult(Result):
@@ -38,7 +42,7 @@ class SavedResult(Result):
     _tensors: dict[str, Tensor] = PrivateAttr()
 
     def save(self, path: str | Path) -> None:
-        """Write the result with its model and dictionary.
+        """Write the result with its model, its dictionary and its warnings.
 
         Args:
             path: A `.safetensors` file for `load_result` and `murmur predict`, or for trees and curves a `.json` file
@@ -48,6 +52,7 @@ class SavedResult(Result):
             OperatorError: This kind of result has no such format.
         """
         from murmur.aggregation.algorithm.files import write_tensors
+        from murmur.studies.result import with_result_fields
         from murmur.studies.xgboost_file import xgboost_json
 
         path = Path(path)
@@ -55,7 +60,10 @@ class SavedResult(Result):
         if path.suffix == ".json":
             path.write_text(xgboost_json(self._tensors), encoding="utf-8")
         else:
-            write_tensors(path, self._tensors)
+            # A version lacks these warnings, because the coordinator keeps them with its run.
+            fields = {"to_check", "unfit", "outdated", "unrecorded"}
+            warning_fields = {name: value for name, value in self.to_dict().items() if name in fields}
+            write_tensors(path, with_result_fields(self._tensors, warning_fields))
 
     def frame(self) -> Any:
         """Return the statistics, the points of the curves, the estimates or the importances as a `pandas.DataFrame`.
@@ -84,11 +92,19 @@ class SavedModel(SavedResult, Model):
     def specification(self) -> str:
         """The kind of model and its formula, as in "logistic regression ill ~ age + sex"."""
 
+    @property
+    def population(self) -> str:
+        """The rows that the model was fitted to, as in "212 rows from 3 sites with age >= 65"."""
+        selection = f" with {self.where_text}" if self.where else ", without a filter"
+        return f"{self.rows} rows from {self.sites} sites{selection}"
+
     def predict(self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None) -> tuple[int, int]:
         """Copy a table's rows to a CSV file, with two more columns: the prediction, and the names of missing values.
 
         The prediction is the risk of the modelled event, such as "died = Yes", or else the outcome's expected value.
         A regression gives none for a row that lacks one of its inputs, or that doesn't meet its filter.
+        Python's `warnings` report such rows outside the `population`, a filter that the table lacks the columns for,
+        and a model that is outdated.
 
         Args:
             table: The table with new rows. It stays on this machine.
@@ -102,6 +118,15 @@ class SavedModel(SavedResult, Model):
             OperatorError: The table doesn't fit the dictionary, `out` is the table or names another format, or the
                 model can't predict, as with a Cox regression or site effects.
         """
+        predictions = self.write_predictions(table, out, mapping=mapping)
+        for warning in self.prediction_warnings(predictions):
+            warnings.warn(f"{self.specification}: {warning}", stacklevel=2)
+        return predictions.rows, predictions.unpredicted
+
+    def write_predictions(
+        self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None
+    ) -> Predictions:
+        """Write the file of `predict`, and return its counts for `prediction_warnings` instead of warning."""
         from murmur.studies.predict import load_model, write_predictions
         from murmur.tables.study import Mapping, load_mapping
 
@@ -114,9 +139,24 @@ class SavedModel(SavedResult, Model):
         with whole_file(out) as file:
             text_file = io.TextIOWrapper(file, encoding="utf-8", newline="")
             column_mapping = load_mapping(Path(mapping)) if mapping else Mapping()
-            counts = write_predictions(model, study, table, column_mapping, text_file)
+            predictions = write_predictions(model, study, table, column_mapping, text_file)
             text_file.detach()  # flushes, and leaves the file open for `whole_file`
-        return counts
+        return predictions
+
+    def prediction_warnings(self, predictions: Predictions) -> list[str]:
+        """Return the reasons to doubt a table's predictions: those of the model, then those of the rows."""
+        texts = [NOTES[key].format(**values) for key, values in self.note_values() if key in HISTORY_WARNINGS]
+        if predictions.outside:
+            texts.append(
+                f"Rows outside the model's population ({self.where_text}) have no prediction: "
+                f"{predictions.outside} of {predictions.rows}."
+            )
+        if predictions.absent_columns:
+            texts.append(
+                f"The predictions only hold for rows with {self.where_text}. This was not checked, because the table "
+                f"lacks {', '.join(predictions.absent_columns)}: add it, or name its column in a map."
+            )
+        return texts
 
     def _write_csv(
         self, path: str | Path, header: Sequence[str], rows: Iterable[Sequence[Any]], *extra_attributes: str

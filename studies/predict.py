@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol, TextIO
 
@@ -16,8 +16,9 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
-from murmur.tables.blocks import Blocks, RowBlock, open_mapped
+from murmur.tables.blocks import Blocks, RowBlock, open_blocks, open_mapped
 from murmur.tables.columns import Column, Source
+from murmur.tables.grid import find
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, check_labels, check_units, read_study
 from murmur.tables.values import Value, convert
@@ -26,7 +27,7 @@ from .bins import assign_bins
 from .design import Array, Design, encode_column, parse_design
 from .families import family_named
 from .formulas.expressions import Variable
-from .formulas.selection import conditions, where_columns
+from .formulas.selection import conditions
 from .plan import RISK_MODELS
 from .result import dictionary_text
 
@@ -63,15 +64,28 @@ class FittedModel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RegressionModel:
-    """A regression as a `FittedModel`. Its `weights` are the coefficients of the design's scaled terms."""
+    """A regression as a `FittedModel`.
+
+    Its `inputs` are the columns of its terms and offsets, and its `weights` the coefficients of the scaled terms.
+    """
 
     name: str
-    columns: tuple[str, ...]
+    inputs: tuple[str, ...]
     unused: Mapping[str, Sequence[str]]
     design: Design
     inverse_link: Callable[[Tensor], Tensor]
     weights: Tensor
     conditions: Sequence[Variable] = ()
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        filter_columns = (name for condition in self.conditions for name in condition.columns)
+        return tuple(dict.fromkeys((*self.inputs, *filter_columns)))
+
+    def without(self, unchecked: Sequence[Variable]) -> RegressionModel:
+        """Return the model without these conditions of its filter."""
+        names = {condition.name for condition in unchecked}
+        return replace(self, conditions=[condition for condition in self.conditions if condition.name not in names])
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         design = self.design
@@ -105,6 +119,23 @@ class BinnedModel:
         return self.analysis.log_odds(self.version, bins).sigmoid().numpy()
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Predictions:
+    """How the rows of a table fared.
+
+    Attributes:
+        rows: The number of rows.
+        unpredicted: The number of rows without a prediction.
+        outside: The number of those that don't meet the model's filter.
+        absent_columns: The filter's columns that the table lacks. Conditions with them were not checked.
+    """
+
+    rows: int
+    unpredicted: int
+    outside: int
+    absent_columns: Sequence[str]
+
+
 def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     """Return the model in the last version of a study's run, and the dictionary of its columns.
 
@@ -121,9 +152,7 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     raise OperatorError(f"this version has {result.kind}, which can't predict: use one from murmur study fit")
 
 
-def write_predictions(
-    model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO
-) -> tuple[int, int]:
+def write_predictions(model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO) -> Predictions:
     """Copy a table's rows to a CSV file, each with its prediction and the names of its missing values.
 
     The separator and the decimal mark follow the table's, so that the same spreadsheet program opens the file. Only
@@ -136,14 +165,19 @@ def write_predictions(
         mapping: How that table names and writes the study's columns.
         file: Where to write.
 
-    Returns:
-        The number of rows, and the number of those without a prediction.
-
     Raises:
         OperatorError: The table has a mistake that `murmur table check` would refuse too.
     """
+    absent_columns: list[str] = []
+    unchecked: list[Variable] = []
+    if isinstance(model, RegressionModel):
+        absent_columns = _absent_filter_columns(model, path, mapping)
+        unchecked = [condition for condition in model.conditions if {*condition.columns} & {*absent_columns}]
+        model = model.without(unchecked)
+
     row_count = 0
     unpredicted_count = 0
+    outside_count = 0
     decimal_mark = "."
     with open_mapped(path, study.part(model.columns), mapping) as table:
         separator = ";" if table.separator == ";" else ","
@@ -169,13 +203,20 @@ def write_predictions(
                 write_rows(file, [header], separator)
 
             predictions = model(columns)
-            write_rows(file, _output_rows(predictions, _gaps(model, columns), block, decimal_mark), separator)
+            gaps = _gaps(model, columns)
+            for condition in unchecked:
+                gaps[f"filter not checked: {condition.name}"] = [True] * len(predictions)
+            write_rows(file, _output_rows(predictions, gaps, block, decimal_mark), separator)
+
             row_count += len(predictions)
             unpredicted_count += int(np.isnan(predictions).sum())
+            outside_count += _count_outside(model, columns)
 
     if not row_count:
         write_rows(file, [header], separator)
-    return row_count, unpredicted_count
+    return Predictions(
+        rows=row_count, unpredicted=unpredicted_count, outside=outside_count, absent_columns=absent_columns
+    )
 
 
 def _load_risk_model(result: RiskFit, study: Study, version: Mapping[str, Tensor]) -> BinnedModel:
@@ -205,7 +246,7 @@ def _load_regression(result: Fit, study: Study, version: Mapping[str, Tensor]) -
 
     return RegressionModel(
         name=family.prediction,
-        columns=tuple(dict.fromkeys((*needed_columns, *where_columns(result.where, study)))),
+        inputs=needed_columns,
         unused=result.unused,
         design=design,
         inverse_link=family.inverse_link,
@@ -220,6 +261,23 @@ def _upgrade_trees(version: Mapping[str, Tensor], analysis: RiskModel) -> dict[s
     low, high = ranges_K2.T[:, :, None]
     edges = low + (version["edges"] + 1) / 2 * (high - low)
     return {**version, "edges": edges.float(), "used": torch.ones(len(low))}
+
+
+def _absent_filter_columns(model: RegressionModel, path: Path, mapping: TableMapping) -> list[str]:
+    """Return the columns that only the model's filter needs, and that the table lacks."""
+    filter_columns = [name for name in model.columns if name not in model.inputs]
+    if not filter_columns:
+        return []
+
+    input_names = [*dict.fromkeys(map(mapping.name_in_table, model.inputs))]
+    with open_blocks(path, input_names, mapping.format) as table:
+        return [name for name in filter_columns if not find(table.header, mapping.name_in_table(name))]
+
+
+def _count_outside(model: FittedModel, columns: Mapping[str, Array]) -> int:
+    """Return the number of rows that fail a condition of the model's filter."""
+    failures = [condition.values(columns) == 0 for condition in model.conditions]
+    return int(np.any(failures, axis=0).sum())
 
 
 def _check_units_and_labels(table: Blocks, study: Study, sources: Mapping[str, Source]) -> None:

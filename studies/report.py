@@ -32,6 +32,7 @@ PAPER_NOTES = NOTES | {
     "differ by fewer than {limit} people.",
     "near": "",
     "waiting": "",
+    "unrecorded": "",
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -46,6 +47,14 @@ def outcome_fields(study: Study, outcome: str) -> dict[str, Any]:
 def result_tensors(result: Result) -> dict[str, Tensor]:
     """Return a result and its dictionary as the tensors that `read_result` reads."""
     return {RESULT: _json_tensor(result.to_dict()), DICTIONARY: _json_tensor(result.dictionary)}
+
+
+def with_result_fields(version: Mapping[str, Tensor], fields: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a version's tensors with more fields in its result. Without any, they are unchanged."""
+    if not fields:
+        return {**version}
+    stored = json.loads(version[RESULT].numpy().tobytes())
+    return {**version, RESULT: _json_tensor({**stored, **fields})}
 
 
 def _json_tensor(value: object) -> Tensor:

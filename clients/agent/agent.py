@@ -130,6 +130,7 @@ class Agent:
             name: make_trainer(name, entry) for name, entry in settings.tasks.items()
         }
         self._info = agent_info(settings)
+        self._reports_mappings = bool(self.settings.studies)  # whether polls carry the digests of the mappings
         self._reports_code = True  # whether polls carry the hashes of the tasks' code
         port = settings.site.port
         self.page = SitePage(self._site, port) if port != "off" else None
@@ -264,6 +265,9 @@ class Agent:
             return REFUSED_S
         except MurmurError as error:
             # An older coordinator rejects fields that it does not know, so omit them one after the other.
+            if isinstance(error, BadRequest) and self._reports_mappings:
+                self._reports_mappings = False
+                return MIN_POLL_PAUSE_S
             if isinstance(error, BadRequest) and self._reports_code:
                 self._reports_code = False
                 return MIN_POLL_PAUSE_S
@@ -296,9 +300,10 @@ class Agent:
     def _current_info(self) -> AgentInfo:
         """Return the agent's description for a poll, with the current state of its studies and its tasks' code."""
         studies = self._site.studies.summaries()
+        mappings = self._site.studies.mappings() if self._reports_mappings else {}
         tasks = self.settings.tasks if self._reports_code else {}
         codes = {name: code for name, entry in tasks.items() if (code := task_code(entry.reference))}
-        return self._info.model_copy(update={"studies": studies, "code": codes})
+        return self._info.model_copy(update={"studies": studies, "mappings": mappings, "code": codes})
 
     def _start_conversation(self, assignment: Assignment) -> None:
         """Start a conversation about an assignment in a new thread, unless it already has one.

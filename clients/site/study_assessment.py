@@ -69,7 +69,10 @@ def _describe_disclosure(settings: Settings) -> str:
     )
     if not settings.policy.require_secure:
         text += " This site also accepts runs without masks, which show its own sums."
-    return text + " Also whether each column fits the dictionary. No rows and no identifiers."
+    return text + (
+        " Also whether each column fits the dictionary, and whether its mapping has changed. "
+        "No rows and no identifiers."
+    )
 
 
 def _describe_recipients(settings: Settings) -> str:

@@ -8,6 +8,7 @@ from murmur.protocol.algorithms import header_entry
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import Reason, Why
+from murmur.protocol.run_kinds import RunKind
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -19,6 +20,9 @@ from .rounds import State
 LATER = frozenset({Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING})
 # What a site lacks for a run. The coordinator sees this without a report.
 LACKS = frozenset({Why.TASK_MISSING, Why.TASK_DIFFERS, Why.AGENT_TOO_OLD, Why.NO_TRAINING_DATA, Why.UPGRADE_NEEDED})
+# An analysis counts people for at least two rounds before it computes. By then each site has polled again, so its
+# report is of the mapping that the run uses. A change after this round outdates the result.
+FIRST_COMPUTING_ROUND = 3
 
 
 def before_round(
@@ -30,7 +34,7 @@ def before_round(
         store: The coordinator's database.
         attempt: An attempt whose cohort is not chosen yet.
         sites: The sites to consider. Those that the recipe or the algorithm's plan excludes are left out.
-        record: Whether to also store which sites have other code for the task than most.
+        record: Whether to also store which sites have other code for the task than most, and an analysis' columns.
     """
     cohort = attempt.recipe.cohort
     named_by_recipe = set(cohort.clients)  # empty: any site
@@ -38,6 +42,8 @@ def before_round(
     held_out = set(cohort.hold_out)
     # The sites that have other task code than the recipe pins, or no training data for a round that trains.
     unfit = store.run_sites.review(attempt.key.run, attempt.recipe, trains=attempt.kind == Kind.TRAIN, record=record)
+    if record and attempt.recipe.run_kind is RunKind.ANALYSIS and attempt.key.round <= FIRST_COMPUTING_ROUND:
+        store.run_sites.record_columns(attempt.key.run, attempt.recipe)
 
     sites = list(sites)
     obstacles: dict[str, Reason | None] = {}

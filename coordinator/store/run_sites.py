@@ -1,7 +1,8 @@
-"""The sites that differ from the others in a run: by their code, their data's names, or a lack of training data."""
+"""What a run records about its sites: their code, their data's names and columns, or a lack of training data."""
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -12,11 +13,13 @@ from murmur.protocol.data_names import FoundNames, name_differences
 from murmur.protocol.messages import TASK_TERMS
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.studies import reported_columns
 
 from .sql.database import Database, Transaction
 from .tables import client, run
 
 # A run's `task_code` may also have "names": each `FoundNames` that was reported, with the sites that have it.
+# That of an analysis has "site_columns", as in `RunView`.
 _NOTHING_RECORDED: dict[str, Any] = {"code": "", "other_code": {}}
 
 
@@ -63,6 +66,25 @@ class RunSites:
             reasons[name] = Why.TASK_DIFFERS() if code else Why.AGENT_TOO_OLD()
         return reasons
 
+    def record_columns(self, run_id: str, recipe: Recipe) -> None:
+        """Record what an analysis' sites now report about their columns, with the mappings of those that it uses."""
+        used_columns = _used_columns(recipe)
+        with self._db.read() as connection:
+            recorded = connection.scalar(select(run.c.task_code).where(run.c.id == run_id)) or {}
+            sites = connection.execute(select(client.c.id, client.c.info).where(client.c.id.in_(recipe.cohort.clients)))
+            reports = {name: reported_columns(info, recipe.task) for name, info in sites}
+
+        site_columns: dict[str, Any] = {}
+        for name, report in reports.items():
+            if report:
+                mappings = {column: digest for column, digest in report.mappings.items() if column in used_columns}
+                site_columns[name] = report.model_dump(mode="json") | {"mappings": mappings}
+
+        if site_columns != recorded.get("site_columns", {}):
+            with self._db.write() as transaction:
+                task_code = _lock_task_code(transaction, run_id) | {"site_columns": site_columns}
+                transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+
     def add_test_only(self, run_id: str, name: str) -> None:
         """Leave a site out of the run's next training rounds."""
         with self._db.write() as transaction:
@@ -101,7 +123,16 @@ def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
         "other_code": recorded["other_code"],
         "other_names": other_names,
         "lost_state": recorded.get("lost_state", {}),
+        "site_columns": recorded.get("site_columns", {}),
     }
+
+
+def _used_columns(recipe: Recipe) -> set[str]:
+    """Return the columns in an analysis' part of the dictionary; none if it is invalid, which the sites refuse."""
+    try:
+        return {*json.loads(str(recipe.strategy.options["dictionary"]))["columns"]}
+    except (LookupError, TypeError, ValueError):
+        return set()
 
 
 def _sites_by_names(task_code: Mapping[str, Any]) -> dict[FoundNames, set[str]]:

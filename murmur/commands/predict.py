@@ -56,21 +56,21 @@ def predict(
         if not isinstance(model, SavedModel):
             fail("this version has statistics, which can't predict: use one from murmur study fit")
         _show_model(source, model)
-        row_count, unpredicted_count = model.predict(table, to, mapping=map_)
+        predictions = model.write_predictions(table, to, mapping=map_)
 
-    summary = f"[bold]{plain(to)}[/] has {row_count} rows"
-    if unpredicted_count:
-        summary += f", {unpredicted_count} of them without a prediction: see the column missing"
+    for warning in model.prediction_warnings(predictions):
+        out.print(plain(warning), style="yellow", soft_wrap=True)
+    summary = f"[bold]{plain(to)}[/] has {predictions.rows} rows"
+    if predictions.unpredicted:
+        summary += f", {predictions.unpredicted} of them without a prediction: see the column missing"
     out.print(summary, soft_wrap=True)
     if map_:
         show_how_to_confirm(map_, load_mapping(map_))
 
 
 def _show_model(source: str, model: SavedModel) -> None:
-    """Print which model predicts: its run or file, its formula and its filter. A name alone changes with each fit."""
+    """Print which model predicts: its run or file, its formula and its population."""
     out.print(f"Model: [bold]{plain(source)}[/], {plain(model.specification)}", soft_wrap=True)
     risk_of = "the risk of " if model.event else ""  # `event`: the modelled category; None for a numeric outcome
     out.print(f"It predicts {risk_of}{plain(model.target)}.", soft_wrap=True)
-    if model.where:
-        filter_note = f"It was fitted to rows with {plain(model.where)}. Other rows get no prediction."
-        out.print(filter_note, style="yellow", soft_wrap=True)
+    out.print(f"It was fitted to {plain(model.population)}.", style="yellow" if model.where else None, soft_wrap=True)

@@ -13,12 +13,14 @@ from ..families import FAMILY_DESCRIPTIONS
 from .base import Exclusion, Model, Result
 from .curves import SurvivalCurves
 from .models import FEW_ROWS, RISK_TITLES, Estimate, Fit, ReferenceLevel, RiskFit, RiskKind
+from .outdated import Outdated
 from .summary import ColumnSummary, Group, Summary
-from .texts import HIDDEN_COLUMNS, NOTES, WARNINGS, Note, p_text
+from .texts import HIDDEN_COLUMNS, HISTORY_WARNINGS, NOTES, WARNINGS, Note, p_text
 
 __all__ = [
     "FEW_ROWS",
     "HIDDEN_COLUMNS",
+    "HISTORY_WARNINGS",
     "NOTES",
     "RISK_TITLES",
     "WARNINGS",
@@ -29,6 +31,7 @@ __all__ = [
     "Group",
     "Model",
     "Note",
+    "Outdated",
     "ReferenceLevel",
     "Result",
     "RiskFit",

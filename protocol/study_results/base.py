@@ -8,6 +8,7 @@ from typing import Any, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..studies import MIN_PEOPLE, SiteStatus
+from .outdated import Outdated
 from .texts import NOTES, SUPPRESSED, Note
 
 
@@ -68,8 +69,10 @@ class Result(Values):
         near: Whether it differs from another result by fewer people than `min_people`.
         near_question: The question of that other result; empty if it is the whole table, or is not known.
         waiting: Whether sites have changed rows that wait for a new release.
-        to_check: The result's columns that are yellow at a site, with these sites.
-        unfit: The columns that were left out because they are red at a site, with these sites.
+        to_check: The result's columns that were yellow at a site when it was computed, with these sites.
+        unfit: The columns that were left out because they were red at a site, with these sites.
+        outdated: The later changes to its columns or its release; None if there are none, or without a coordinator.
+        unrecorded: The sites whose mappings were not recorded with it, so that `outdated` can't show their changes.
         dictionary: The part of the dictionary (study.toml) that the run used, as JSON.
     """
 
@@ -91,6 +94,8 @@ class Result(Values):
     waiting: bool = False
     to_check: dict[str, list[str]] = {}
     unfit: dict[str, list[str]] = {}
+    outdated: Outdated | None = None
+    unrecorded: list[str] = []
     dictionary: dict[str, Any] = Field(exclude=True, repr=False)
 
     def to_dict(self) -> dict[str, Any]:
@@ -109,6 +114,15 @@ class Result(Values):
 
     def note_values(self) -> Iterator[Note]:
         """Yield each note as its key in NOTES and its values, so that pages can translate it."""
+        if self.outdated and self.outdated.remapped:
+            yield "remapped", {"columns": _columns_with_sites(self.outdated.remapped)}
+        if self.outdated and self.outdated.redefined:
+            yield "redefined", {"columns": ", ".join(self.outdated.redefined)}
+        if self.outdated and self.outdated.release:
+            yield "earlier_release", {"release": self.outdated.release}
+        if self.unrecorded:
+            yield "unrecorded", {"sites": ", ".join(self.unrecorded)}
+
         if self.site_names:
             yield "site_names", {"sites": ", ".join(self.site_names)}
         if self.where:
@@ -138,7 +152,7 @@ class Result(Values):
         A column is yellow at a site that should check it, and red at a site where it is missing or doesn't fit.
 
         Args:
-            sites: The current status of the result's sites.
+            sites: The status of the result's sites when it was computed.
             names: The names of all sites that took part, even if they have left.
         """
         used_columns = self.dictionary["columns"]

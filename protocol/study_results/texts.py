@@ -83,10 +83,18 @@ NOTES = {
     "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
     "concern {limit} people.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",
-    "to_check": "Sites still have to check or confirm these columns: {columns}.",
+    "to_check": "When this result was computed, sites had yet to check or confirm these columns: {columns}.",
+    "remapped": "This result is outdated: sites have since changed the mapping of {columns}. Ask the question again.",
+    "redefined": "This result is outdated: the dictionary has since changed the definition of {columns}. Ask the "
+    "question again.",
+    "earlier_release": "This result is outdated: the study has since moved to release {release}. Ask the question "
+    "again.",
+    "unrecorded": "The mappings of {sites} were not recorded with this result, so it can't show whether they were "
+    "corrected later. Ask the question again, with up-to-date agents.",
 }
+HISTORY_WARNINGS = ("remapped", "redefined", "earlier_release", "unrecorded")  # predictions repeat these
 # The notes that need someone's action.
-WARNINGS = ("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check")
+WARNINGS = ("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", *HISTORY_WARNINGS)
 HIDDEN_COLUMNS = {  # why a column has no statistics
     "few": "too few people or sites have a value",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",

@@ -15,6 +15,7 @@ from .runs import (
     RunEstimate,
     RunView,
     SimulationView,
+    SiteColumns,
     SiteReport,
     VersionView,
 )
@@ -39,6 +40,7 @@ __all__ = [
     "RunEstimate",
     "RunView",
     "SimulationView",
+    "SiteColumns",
     "SiteReport",
     "SiteWait",
     "Track",

@@ -108,6 +108,20 @@ class NameDifference(View):
     usual_sites: tuple[str, ...]
 
 
+class SiteColumns(View):
+    """What a site reports about its columns of a study.
+
+    Attributes:
+        red: The columns that its table lacks or that don't fit.
+        yellow: The columns that someone at the site should check or confirm.
+        mappings: By column, a digest that changes with the site's mapping. Agents of earlier releases report none.
+    """
+
+    red: tuple[str, ...] = ()
+    yellow: tuple[str, ...] = ()
+    mappings: dict[str, str] = {}
+
+
 class RunView(Explained):
     """A run as a row of a list.
 
@@ -126,6 +140,7 @@ class RunView(Explained):
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.
         test_only: The sites that training rounds leave out.
+        site_columns: In a study's analysis, what each site reported about its columns when the computation began.
     """
 
     id: str
@@ -149,6 +164,7 @@ class RunView(Explained):
     other_names: tuple[NameDifference, ...] = ()
     lost_state: dict[str, int] = {}
     test_only: tuple[str, ...] = ()
+    site_columns: dict[str, SiteColumns] = {}
     privacy: PrivacyView | None = None
     simulation: SimulationView | None = None
     description: str = ""

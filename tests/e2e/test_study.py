@@ -15,6 +15,7 @@ import pytest
 
 from murmur.client import Client, find_access
 from murmur.protocol.tensors import Layout, write_file
+from murmur.tables.study import change_mapping, load_mapping
 
 from ..command import murmur
 from .sites import Sites, begun
@@ -118,6 +119,38 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
 
         predicted = murmur("predict", "heart", "va.csv", "--map", "tried/va.toml", "--out", "r.csv", *fit[-2:])
         assert f"Model: {command[2]}, logistic regression ill ~ age + sex + rate" in predicted.out
+        assert "without a filter" in predicted.out and "outdated" not in predicted.out
+
+        # Someone's subgroup does not take over the name.
+        model = command[2]
+        subgroup = ("study", "fit", "heart", "ill ~ age + sex + rate", "--where", "age >= 55", "--watch")
+        sites.told(*subgroup)
+        new_rows = ("va.csv", "--map", "tried/va.toml", "--out", "r.csv")
+        for by_name in (
+            ("predict", "heart", *new_rows, "--data", sites.data),
+            ("study", "result", "heart", "--data", sites.data),
+            ("model", "promote", "heart", "--as", "production", "--data", sites.data),
+            ("client", "model", "pull", "heart", "--dir", "va"),
+        ):
+            refused = murmur(*by_name)
+            assert refused.code and "'heart' is the name of 2 different results" in refused.err, refused
+            assert f"\n  {model}  logistic" in refused.err and "where age >= 55" in refused.err
+        assert murmur("client", "model", "pull", model, "--dir", "va").code == 0
+
+        # A site corrects its mapping. The next question is asked before its agent has reported that.
+        path = Path("cleveland/heart/map.toml")
+        columns = load_mapping(path).model_dump(by_alias=True, exclude_defaults=True)["columns"]
+        change_mapping(path, {"columns": columns | {"rate": columns["rate"] | {"times": 1.01}}})
+        assert "outdated" not in sites.told(*subgroup)
+        predicted = murmur("predict", model, *new_rows, "--data", sites.data)
+        assert "outdated: sites have since changed the mapping of rate (cleveland)" in predicted.out
+        sites.told("study", "result", model, "--save", "old.safetensors")
+        assert "This result is outdated" in murmur("predict", "old.safetensors", *new_rows).out
+
+        sites.told("study", "report", "heart", "--to", "marked")
+        assert "This result is outdated" in Path("marked/report.html").read_text()
+        sites.told("study", "report", "heart", "--questions", "marked/questions.toml", "--to", "again")
+        assert not any("outdated" in result for result in sites.told("study", "report", "heart", "--to", "stored"))
 
 
 @pytest.mark.slow
@@ -169,7 +202,9 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert refused.code == 1 and "has accepted an earlier dictionary" in refused.err
 
         with Client(find_access(sites.data)) as client:
-            assert fitted.items() <= client.study("heart").result().to_dict().items()
+            with pytest.warns(UserWarning, match="4 different results. This is the newest: logistic regression ill ~"):
+                newest = client.study("heart").result().to_dict()
+            assert fitted.items() <= newest.items() and newest["outdated"]["redefined"] == ["rate"]
             before, new = client.runs()[0].recipe, client.study("heart").sha256  # asked past the command's own check
             options = before.strategy.options | {"study": new}
             strategy = before.strategy.model_copy(update={"options": options})

@@ -174,7 +174,8 @@ def test_the_command_reports_heterogeneity_through_real_masks(study: Federation,
 @pytest.mark.integration
 def test_predictions_use_derived_terms_and_the_offset(study: Federation, tmp_path: Path):
     result = LocalStudy(*local(study)).fit(QUESTIONS["rate"][0], **QUESTIONS["rate"][1])
-    result.predict(study.folder / "0.csv", tmp_path / "falls.csv")
+    with pytest.warns(UserWarning, match="have no prediction: 100 of 200"):
+        result.predict(study.folder / "0.csv", tmp_path / "falls.csv")
     constant, treated = (one.coefficient for one in result.estimates)
     for row in csv.DictReader((tmp_path / "falls.csv").read_text().splitlines()):
         rate = torch.e ** (constant + treated * (row["treated"] == "yes"))

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from murmur.aggregation.algorithm.files import write_tensors
+from murmur.protocol.study_results import Outdated
 from murmur.simulation import simulate
 from murmur.studies.plan import regression, statistics
 from murmur.studies.site import StudySite
-from murmur.study_results import load_result
+from murmur.study_results import RegressionResult, load_result
 from murmur.tables import blocks
 from murmur.tables.study import load_study
 
@@ -130,7 +131,42 @@ def test_a_model_of_a_subgroup_names_its_filter_and_predicts_only_within_it(fold
         (False, "age"),
     ]
     done = murmur("predict", folder / "other.safetensors", folder / "0.csv", "--out", folder / "out.csv")
-    assert "other.safetensors, logistic regression ill ~ crp\n" in done.out and "rows with age >= 40" in done.out
+    assert "other.safetensors, logistic regression ill ~ crp\n" in done.out and "sites with age >= 40." in done.out
+    young_count = sum(int(line.split(",")[0]) < 40 for line in (folder / "0.csv").read_text().splitlines()[1:])
+    assert f"population (age >= 40) have no prediction: {young_count} of 60." in done.out
+
+    model = load_result(folder / "other.safetensors")
+    assert isinstance(model, RegressionResult)
+    with pytest.warns(UserWarning, match="logistic regression ill ~ crp: Rows outside the model's population"):
+        assert model.predict(folder / "0.csv", folder / "out.csv") == (60, young_count)
+
+
+def test_a_filter_is_not_checked_without_its_columns_and_the_prediction_says_so(folder: Path):
+    fit(folder, "--where", "age >= 40 & crp > 5")
+    rows = predict(folder, "CRP;Notiz\n2;a\n0,2;b\n", version="other")
+    assert [(bool(row["risk"]), row["missing"]) for row in rows] == [
+        (True, "filter not checked: age >= 40"),
+        (False, "outside the filter crp > 5, filter not checked: age >= 40"),
+    ]
+
+    (folder / "new.csv").write_text("crp,Alter\n20,30\n20,50\n")
+    command = ("predict", folder / "other.safetensors", folder / "new.csv", "--out", folder / "out.csv")
+    assert "This was not checked, because the table lacks age" in murmur(*command).out
+    (folder / "age.toml").write_text('[columns]\nage = { from = "Alter" }')
+    mapped = murmur(*command, "--map", folder / "age.toml").out
+    assert "not checked" not in mapped and "have no prediction: 1 of 2." in mapped
+
+
+def test_a_saved_model_keeps_its_warnings_and_predictions_say_that_it_is_outdated(folder: Path):
+    model = load_result(folder / "fit.safetensors")
+    model.save(folder / "same.safetensors")
+    assert (folder / "same.safetensors").read_bytes() == (folder / "fit.safetensors").read_bytes()
+
+    marks = {"to_check": {"crp": ["b"]}, "outdated": Outdated(remapped={"crp": ["b"]})}
+    model.model_copy(update=marks).save(folder / "old.safetensors")
+    printed = murmur("predict", folder / "old.safetensors", folder / "0.csv", "--out", folder / "out.csv").out
+    assert "outdated: sites have since changed the mapping of crp (b)" in printed
+    assert load_result(folder / "old.safetensors").to_check == {"crp": ["b"]}
 
 
 @pytest.mark.integration

@@ -15,6 +15,7 @@ from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import SiteStatus, StudyView, question_text, site_statuses
 from murmur.protocol.study_results import Fit, Result, RiskFit, Summary, read_result
+from murmur.protocol.study_results.history import with_history
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.protocol.views import RunView
 from murmur.protocol.views.run_lists import MAX_RUNS, RunQuery
@@ -104,11 +105,12 @@ def analyses(console: Console, study: str) -> list[RunView]:
 
 
 def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[tuple[RunView, Result | None]]:
-    """Yield each finished run with its result, which includes the current warnings about its sites' columns.
+    """Yield each finished run with its result, which is marked if a later change has outdated it.
 
     None stands for a result that was deleted, or that this release of Murmur can't read.
     """
-    sites = site_statuses(console.clients(), console.study(study))
+    current_study = console.study(study)
+    clients = console.clients()
     for run in runs:
         if run.state != "finished":
             continue
@@ -120,9 +122,7 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
         except (MurmurError, LookupError):
             yield run, None
         else:
-            cohort = run.recipe.cohort.clients
-            cohort_sites = [site for site in sites if site.site in cohort]
-            yield run, result.with_checks(cohort_sites, cohort)
+            yield run, with_history(result, run, current_study, clients)
 
 
 def read_result_file(path: Path) -> Result:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from murmur.output import out, plain, print_json, print_table
-from murmur.protocol.run_kinds import ANALYSIS
+from murmur.protocol.result_names import describe_analysis
 from murmur.protocol.studies import FEWEST_SITES, Release, SiteStatus
 
 if TYPE_CHECKING:
@@ -39,11 +39,9 @@ def show_status(study: PublishedStudy, *, owner: str | None, as_json: bool) -> N
 
     for run in runs[:10]:
         strategy = run.recipe.strategy
-        kind = strategy.name.removeprefix(ANALYSIS)
-        question = strategy.options.get("formula", kind)
         # The number of the release, the frozen list of sites, that the run sums over.
         release = study.release_of(run.recipe.cohort.clients, strategy.options) or "-"
-        out.print(f"{run.id}  release {release}  {plain(str(question))}  {run.word}")
+        out.print(f"{run.id}  release {release}  {plain(describe_analysis(run))}  {run.word}", soft_wrap=True)
 
 
 def _describe_site(site: SiteStatus) -> str:

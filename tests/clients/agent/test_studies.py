@@ -74,6 +74,41 @@ def test_a_table_is_read_again_only_if_a_file_has_changed(
     assert len(read) == 2
 
 
+@pytest.mark.parametrize(
+    ("settings", "changed"),
+    [
+        ('[columns]\nage = { from = "age", unit = "years", confirmed = true }', []),
+        ('[columns]\nage = { guess = "by its name" }', []),
+        ('encoding = "utf-8"', []),
+        ('[columns]\nage = { unit = "months" }', ["age"]),
+        ('[columns]\nage = { from = "age_at_discharge" }', ["age"]),
+        ('[columns]\nsex = { values = { f = "m", m = "f" } }', ["sex"]),
+        ('rows = "joined"', ["age", "sex"]),
+    ],
+)
+def test_a_digest_changes_with_the_meaning_of_a_mapping(
+    studies: SiteStudies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: str, changed: list[str]
+):
+    monkeypatch.setattr(module, "_check", lambda path: (SiteStudy(sha256="a" * 64), TableReport()))
+    (tmp_path / "study.toml").write_text(STUDY.replace("range", 'unit = "years", range'))
+    before = studies.mappings()["heart"]
+    with (tmp_path / "map.toml").open("a") as file:
+        file.write(settings)
+    after = studies.mappings()["heart"]
+    assert [name for name in ("age", "sex") if before[name] != after[name]] == changed
+
+
+def test_digests_survive_a_restart_and_differ_between_sites_with_one_mapping(
+    studies: SiteStudies, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(module, "_check", lambda path: (SiteStudy(sha256="a" * 64), TableReport()))
+    about = {"name": "a", "coordinator": "https://c", "tasks": {"heart": {"study": str(tmp_path / "map.toml")}}}
+    digests = studies.mappings()
+    assert SiteStudies(parse_settings(about, tmp_path)).mappings() == digests
+    other_site = SiteStudies(parse_settings(about, tmp_path / "other")).mappings()
+    assert not {*other_site["heart"].values()} & {*digests["heart"].values()}
+
+
 def test_the_sites_own_page_shows_mapping_and_report(studies: SiteStudies, tmp_path: Path):
     (tmp_path / "map.toml").write_text(
         'study = "study.toml"\ntable = "t.csv"\n[columns]\nsex = { from = "Geschlecht", values = { w = "f" } }\n'

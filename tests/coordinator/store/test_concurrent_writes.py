@@ -181,6 +181,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "runs.resume": lambda s: s.runs.resume("paused", by="ada"),
     "reopening.reopen": lambda s: s.reopening.reopen("ended", PLAIN, by="ada"),
     "run_sites.review": lambda s: s.run_sites.review("open", PLAIN.model_copy(update={"task_sha256": "a" * 12})),
+    "run_sites.record_columns": lambda s: s.run_sites.record_columns("open", PLAIN),
     "run_sites.add_test_only": lambda s: s.run_sites.add_test_only("open", "a"),
     "run_sites.add_names a": lambda s: s.run_sites.add_names("open", "a", NAMES),
     "run_sites.add_names b": lambda s: s.run_sites.add_names("open", "b", NAMES),

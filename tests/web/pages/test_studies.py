@@ -53,7 +53,7 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
     for text in (
         "1.24 (1.10 to 1.38), p = 0.004",
         "Event: ill = sick, 380 events.",
-        "Sites still have to check or confirm these columns: ill (",
+        "The mappings of va, cleveland, hungarian were not recorded with this result",
         "area under the ROC curve is 0.798",
         "va ready",
         "cleveland doesn&#39;t fit: chol",
@@ -63,6 +63,7 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
         "All statistics of rare are suppressed, because too few people or sites have a value.",
     ):
         assert text in said, text
+    assert "had yet to check" not in said  # ill is yellow today, which says nothing about these results
     assert "1 – 7.33: suppressed; 7.33 – 13.7: 400" in page and "&lt; 5: -0.25; ≥ 5: +0.50" in page
     assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["320", "780"]  # the first is for phones
     assert "<b>Cholesterol" not in page and not flaws(page, "en")
