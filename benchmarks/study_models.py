@@ -64,7 +64,7 @@ def measure(study: Study, tables: Sequence[Array], seed: int, folder: Path) -> I
     masks = [draw.random(len(rows)) < 0.25 for rows in tables]
     learned = [rows[~mask] for rows, mask in zip(tables, masks, strict=True)]
     train, test = _pooled(study, learned), _pooled(study, [t[mask] for t, mask in zip(tables, masks, strict=True)])
-    sites = {f"site-{n}": _site(study, rows, folder / str(n)) for n, rows in enumerate(learned)}
+    sites = {f"site-{n}": write_site(study, rows, folder / str(n)) for n, rows in enumerate(learned)}
     names = used = tuple(study.columns)[:-1]
 
     def matrix(columns: dict[str, Array], chosen: Sequence[str]) -> Any:
@@ -108,7 +108,7 @@ def _pooled(study: Study, tables: Sequence[Array]) -> dict[str, Array]:
     }
 
 
-def _site(study: Study, rows: Array, folder: Path) -> StudySite:
+def write_site(study: Study, rows: Array, folder: Path) -> StudySite:
     folder.mkdir()
     with (folder / "rows.csv").open("w") as file:
         write_rows(file, [[*study.columns], *rows.tolist()])

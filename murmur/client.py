@@ -616,6 +616,8 @@ class Client(Transport):
         task: str = "",
         sites: Sequence[str] | None = None,
         external: Sequence[str] | None = None,
+        alert_rates: Sequence[float] = (),
+        specificities: Sequence[float] = (),
     ) -> str:
         """Start to measure a model on the sites' test data, and return the run's id. No version is created.
 
@@ -625,8 +627,21 @@ class Client(Transport):
             task: The task, if `model` is a file and the sites have several.
             sites: The sites to pool; by default those that measured the version.
             external: The sites that only report by name; by default those of the run's `cohort.hold_out`.
+            alert_rates: For a binary outcome, find a threshold at which at most this share of the examples raises an
+                alert. Without these and `specificities`, the rates are 0.001, 0.01 and 0.05.
+            specificities: Find a threshold with at least this specificity.
+
+        Raises:
+            OperatorError: An alert rate or a specificity is not between 0 and 1.
         """
+        for share in (*alert_rates, *specificities):
+            if not 0 < share < 1:
+                raise OperatorError(
+                    f"an alert rate or a specificity must be between 0 and 1, not {share:g}: 5 % is 0.05"
+                )
+
         body: dict[str, Any] = {"task": task, "sites": sites, "external": external}
+        body |= {"alert_rates": [*alert_rates], "specificities": [*specificities]}
         body["model"], body["name"] = self._find_or_upload_model(model)
         body["against"], body["against_name"] = self._find_or_upload_model(against) if against else ("", "")
 

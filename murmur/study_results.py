@@ -98,7 +98,9 @@ class SavedModel(SavedResult, Model):
         selection = f" with {self.where_text}" if self.where else ", without a filter"
         return f"{self.rows} rows from {self.sites} sites{selection}"
 
-    def predict(self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None) -> tuple[int, int]:
+    def predict(
+        self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None, threshold: float | None = None
+    ) -> tuple[int, int]:
         """Copy a table's rows to a CSV file, with two more columns: the prediction, and the names of missing values.
 
         The prediction is the risk of the modelled event, such as "died = Yes", or else the outcome's expected value.
@@ -110,6 +112,7 @@ class SavedModel(SavedResult, Model):
             table: The table with new rows. It stays on this machine.
             out: The CSV file to write.
             mapping: A `map.toml`. Without it, the table must have the study's names, units and codes.
+            threshold: A risk. A further column `alert` then says whether each row's risk is at or above it.
 
         Returns:
             The number of rows, and of those without a prediction.
@@ -118,13 +121,13 @@ class SavedModel(SavedResult, Model):
             OperatorError: The table doesn't fit the dictionary, `out` is the table or names another format, or the
                 model can't predict, as with a Cox regression or site effects.
         """
-        predictions = self.write_predictions(table, out, mapping=mapping)
+        predictions = self.write_predictions(table, out, mapping=mapping, threshold=threshold)
         for warning in self.prediction_warnings(predictions):
             warnings.warn(f"{self.specification}: {warning}", stacklevel=2)
         return predictions.rows, predictions.unpredicted
 
     def write_predictions(
-        self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None
+        self, table: str | Path, out: str | Path, *, mapping: str | Path | None = None, threshold: float | None = None
     ) -> Predictions:
         """Write the file of `predict`, and return its counts for `prediction_warnings` instead of warning."""
         from murmur.studies.predict import load_model, write_predictions
@@ -134,12 +137,16 @@ class SavedModel(SavedResult, Model):
         out = Path(out)
         if out.suffix.lower() in (".xlsx", ".xls", ".ods", ".parquet") or out.resolve() == table.resolve():
             raise OperatorError("--out needs a .csv file other than the table, for example risk.csv")
+        if threshold is not None and not self.event:
+            raise OperatorError(f"a threshold is for risks, and this model predicts {self.target}: leave it out")
+        if threshold is not None and not 0 < threshold < 1:
+            raise OperatorError(f"the threshold is a risk between 0 and 1, not {threshold:g}: write 7 % as 0.07")
 
         model, study = load_model(self._tensors)
         with whole_file(out) as file:
             text_file = io.TextIOWrapper(file, encoding="utf-8", newline="")
             column_mapping = load_mapping(Path(mapping)) if mapping else Mapping()
-            predictions = write_predictions(model, study, table, column_mapping, text_file)
+            predictions = write_predictions(model, study, table, column_mapping, text_file, threshold)
             text_file.detach()  # flushes, and leaves the file open for `whole_file`
         return predictions
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from pydantic import BaseModel, ConfigDict
 
 
@@ -67,6 +69,58 @@ class RiskGroup(_Values):
     observed: float
 
 
+class AlertTarget(_Values):
+    """What a threshold is chosen for: an alert rate of at most `value`, or a specificity of at least `value`."""
+
+    measure: Literal["alert_rate", "specificity"]
+    value: float
+
+
+class OperatingPoint(_Values):
+    """What happens if each row with a risk at or above a threshold raises an alert. The shares are of rounded counts.
+
+    Attributes:
+        target: What the threshold was chosen for.
+        threshold: The lowest risk that raises an alert.
+        alert_rate: The share of all rows that raise one.
+        recall: The share of the events that raise one, also called sensitivity.
+        precision: The share of the alerts that are events.
+        specificity: The share of the non-events that raise none.
+    """
+
+    target: AlertTarget
+    threshold: float
+    alert_rate: float
+    recall: float
+    precision: float
+    specificity: float
+
+
+class PrecisionRecall(_Values):
+    """How well the highest risks find the events. For a rare outcome, this says more than the area under the ROC curve.
+
+    Attributes:
+        average_precision: The area under the steps of the precision-recall curve, to three significant digits.
+        event_share: The share of rows with the event, which is the average precision of guessing.
+        step: The counts behind `curve` and `points` are rounded to multiples of this many rows.
+        curve: Points (recall, precision), by rising recall.
+        points: A threshold for each target that one meets.
+        unreached: The other targets. They allow too few alerts, or too many rows have the same highest risk.
+    """
+
+    average_precision: float
+    event_share: float
+    step: int
+    curve: list[tuple[float, float]]
+    points: list[OperatingPoint]
+    unreached: list[AlertTarget]
+
+    @property
+    def texts(self) -> dict[str, str]:
+        """The average precision and the share of events, rounded."""
+        return {"precision": f"{self.average_precision:#.3g}", "share": f"{self.event_share:#.3g}"}
+
+
 class Performance(_Values):
     """How well a model predicts an outcome with two categories.
 
@@ -77,6 +131,7 @@ class Performance(_Values):
         observed_to_expected: The number of events, divided by the sum of the risks.
         calibration: Up to ten groups by rising risk; fewer if a group would show too few people. With site effects,
             a group has the same tenth of each site.
+        precision_recall: The average precision and alert thresholds; None if the area is within sites.
     """
 
     auc: float
@@ -86,6 +141,7 @@ class Performance(_Values):
     brier: float
     observed_to_expected: float
     calibration: list[RiskGroup] = []
+    precision_recall: PrecisionRecall | None = None
 
     @property
     def auc_texts(self) -> dict[str, str]:

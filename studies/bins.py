@@ -2,6 +2,9 @@
 
 A *cell* is a fixed, narrow part of a number's range. Sites count their people in each cell, and the server joins
 neighbouring cells into *bins*, which are all that a risk model sees of a column.
+
+A model has B *slots* for each column: its bins, any unused ones, and last the bin for missing values. B follows from
+the shape of the model's `edges`, so each stored model has its own.
 """
 
 from __future__ import annotations
@@ -18,11 +21,11 @@ from murmur.tables.columns import Column
 
 from .design import Array, scale_column
 
-# N = rows, K = columns
+# N = rows, K = columns, B = slots of a column
 
 OCTAVES = 20  # how often cells are halved towards the lower end of a range
-BINS = 33  # of a column, the last for missing values
-MISSING = BINS - 1
+USUAL_BINS = 32  # of a number, unless a model asks for another count
+CATEGORY_BINS = 32  # of a column with categories, in every model; further categories share the last bin
 FEWEST_PEOPLE = 10  # in a number's bin, so that no edge marks an individual value
 NEVER = float(np.finfo(np.float32).max)  # an edge that no value reaches; versions and JSON have no infinity
 
@@ -73,21 +76,42 @@ def cells_of(column: Column, values: Array, shares: Array | None = None) -> Tens
     return count_cells(BORDERS, positions, weights)
 
 
-def edges_of(column: Column, cells: Tensor, fewest: int = FEWEST_PEOPLE) -> Tensor:
-    """Return the (BINS - 2,) values at which a column's bins after the first start, padded with `NEVER`.
+def slots_for(bins: int) -> int:
+    """Return the slots of a model that divides numbers into this many bins."""
+    return max(bins, CATEGORY_BINS) + 1
+
+
+def slots_of(model: Mapping[str, Tensor]) -> int:
+    """Return the slots of a model whose bins are chosen."""
+    return model["edges"].shape[1] + 2
+
+
+def missing_bin(model: Mapping[str, Tensor]) -> int:
+    """Return the bin that has the missing values in a model whose bins are chosen."""
+    return slots_of(model) - 1
+
+
+def edges_of(column: Column, cells: Tensor, fewest: int = FEWEST_PEOPLE, bins: int = USUAL_BINS) -> Tensor:
+    """Return the (B - 2,) values at which a column's bins after the first start, padded with `NEVER`.
 
     Args:
         column: The column's definition. The edges are in its unit, or are the positions of its categories.
         cells: The sum of `cells_of` over all sites.
         fewest: The fewest people in a number's bin.
+        bins: The most bins of a number.
     """
-    starts = range(1, len(column.categories)) if column.categories else _quantile_edges(column, cells, fewest)
-    padded = [*starts, *[NEVER] * BINS]
-    return torch.tensor(padded[: BINS - 2], dtype=torch.float32)
+    if column.categories:
+        starts = [*range(1, min(len(column.categories), CATEGORY_BINS))]
+    else:
+        starts = _quantile_edges(column, cells, fewest, bins)
+
+    edges = torch.full((slots_for(bins) - 2,), NEVER, dtype=torch.float32)
+    edges[: len(starts)] = torch.tensor(starts)
+    return edges
 
 
 def count_bins(edges: Tensor) -> list[int]:
-    """Return the number of each column's bins, without the one for missing values, from (K, BINS - 2) edges."""
+    """Return the number of each column's bins, without the one for missing values, from (K, B - 2) edges."""
     return ((edges < NEVER).sum(1) + 1).tolist()
 
 
@@ -100,7 +124,7 @@ def assign_bins(model: Mapping[str, Tensor], columns: Sequence[Array]) -> Tensor
     bins_KN = torch.searchsorted(model["edges"], values_KN, right=True)
     is_unused_K = model["used"] == 0
     is_missing_KN = values_KN.isnan() | is_unused_K[:, None]
-    return torch.where(is_missing_KN, MISSING, bins_KN).T.contiguous()
+    return torch.where(is_missing_KN, missing_bin(model), bins_KN).T.contiguous()
 
 
 def round_counts(rows: Tensor) -> Tensor:
@@ -119,7 +143,7 @@ def blur_log_odds(values: Tensor, hessian: Tensor, limit: int) -> Tensor:
     return (values / step).round() * step
 
 
-def _quantile_edges(column: Column, cells: Tensor, fewest: int) -> list[float]:
+def _quantile_edges(column: Column, cells: Tensor, fewest: int, bins: int) -> list[float]:
     """Return the values that divide a number's histogram `cells` into bins with about equally many people.
 
     Cells join the current bin from the lowest up. The bin is closed once it has its share of the people who are not
@@ -134,7 +158,7 @@ def _quantile_edges(column: Column, cells: Tensor, fewest: int) -> list[float]:
     edges = list[float]()
     for people, (cell_start, cell_end) in zip(cells.tolist(), pairwise(BORDERS.tolist()), strict=True):
         people_in_bin += people
-        bins_left = BINS - 1 - len(edges)  # without the bin for missing values
+        bins_left = bins - len(edges)
         is_full = people_in_bin >= max(fewest, people_left / bins_left)
         if is_full and people_left - people_in_bin >= fewest:
             edge = low + cell_end * span

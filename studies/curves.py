@@ -13,12 +13,14 @@ import torch
 from torch import Tensor
 
 from murmur import Server, Tensors
-from murmur.studies.bins import BINS, MISSING, NEVER, blur_log_odds, count_bins, round_counts
+from murmur.studies.bins import CATEGORY_BINS, NEVER, USUAL_BINS, blur_log_odds, count_bins, round_counts, slots_for
 from murmur.studies.disclosure.analysis import limit_of
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 from murmur.tables.columns import Column
 
-# N = rows, K = columns, B = bins
+# N = rows, K = columns, B = slots of a column
+
+SLOTS = slots_for(USUAL_BINS)
 
 
 class Curves(RiskModel):
@@ -46,17 +48,17 @@ class Curves(RiskModel):
 
     def initial(self, server: Server) -> Tensors:
         server.state["rate"] = self.rate
-        flat_KB = torch.zeros(len(self.columns), BINS, dtype=torch.float64)
+        flat_KB = torch.zeros(len(self.columns), SLOTS, dtype=torch.float64)
         return Tensors(curve=flat_KB, cover=flat_KB.clone())
 
     def shapes(self, model: Tensors, step: int) -> Shapes:
-        return {"sums": (len(self.columns), BINS, 3), "loss": ()}
+        return {"sums": (len(self.columns), SLOTS, 3), "loss": ()}
 
     def sums(self, model: Tensors, rows: Rows, step: int) -> Tensors:
         """Return a site's loss, and its (K, B, 3) sums of gradients, Hessians and people in each bin."""
         log_odds = self.log_odds(model, rows.bins)
         derivatives_N3 = rows.derivatives(log_odds)
-        by_column = [derivatives_N3.new_zeros(BINS, 3).index_add_(0, bins, derivatives_N3) for bins in rows.bins.T]
+        by_column = [derivatives_N3.new_zeros(SLOTS, 3).index_add_(0, bins, derivatives_N3) for bins in rows.bins.T]
         return Tensors(
             sums=torch.stack(by_column),
             loss=torch.nn.functional.binary_cross_entropy_with_logits(log_odds, rows.outcomes, reduction="sum"),
@@ -111,7 +113,7 @@ class Curves(RiskModel):
 
     def _penalty(self, column: Column, size: int) -> Tensor:
         """Return the (B, B) penalty of a column with `size` bins. A number's is scaled so that it suits any size."""
-        penalty = self.ridge * torch.eye(BINS, dtype=torch.float64)
+        penalty = self.ridge * torch.eye(SLOTS, dtype=torch.float64)
         if not column.categories and size > 2:
             second_differences = torch.eye(size, dtype=torch.float64).diff(n=2, dim=0)
             curvature = self.smooth * size**3 * second_differences.T @ second_differences
@@ -144,10 +146,10 @@ def _untied_bins(penalty_KBB: Tensor) -> Tensor:
 
 def _labelled_curve(column: Column, edges: Tensor, curve: list[float]) -> list[tuple[str, float]]:
     """Return each bin's label with its value. Missing values are listed only if they have an effect."""
-    last_bin = MISSING - 1  # further categories share it
+    last_bin = CATEGORY_BINS - 1  # further categories share it
     points = [(label, curve[min(index, last_bin)]) for index, label in enumerate(_bin_labels(column, edges))]
-    if curve[MISSING]:
-        points.append(("missing", curve[MISSING]))
+    if effect_of_missing := curve[-1]:
+        points.append(("missing", effect_of_missing))
     return points
 
 

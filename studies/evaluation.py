@@ -28,6 +28,7 @@ from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation import pooling
 from murmur.protocol.evaluation.curves import CELLS, HISTOGRAM_SHAPE, Array
+from murmur.protocol.evaluation.operating_points import USUAL_TARGETS, precision_recall
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import FINDINGS, MODELS, Question
 from murmur.protocol.evaluation.results import Estimate, Findings, Kind, Scores
@@ -372,6 +373,14 @@ class Evaluation(Algorithm):
             class_count = len(tables[0])
             confusion = state["confusion"].reshape(model_count, len(tables), class_count, class_count, COUNT_FIELDS)
             pooled = suppress_small_cells(pooled, Counts(confusion, limit, repeated=pooled.examples - pooled.people))
+
+        # Only one binary output has `outcomes`. Thresholds rest on the ROC curve's counts, and are hidden with it.
+        if pooled.outcomes and pooled.roc:
+            by_model = [
+                precision_recall(histogram, pooling.cell_edges(scale), limit, question.targets or USUAL_TARGETS)
+                for histogram, scale in zip(histograms[:, 0], frame.scales[:, 0], strict=True)
+            ]
+            findings = findings.model_copy(update={"precision_recall": by_model})
 
         site_means = _site_means(pooled, total["mean"], state["fewest"])
         hidden = _metric_count(pooled) < _metric_count(unsuppressed) or None in chain(*pooled.confusion)

@@ -17,7 +17,7 @@ from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.state import write_model
 from murmur.clients.job import Job
 from murmur.protocol.sections import Train
-from murmur.studies.bins import MISSING, count_bins
+from murmur.studies.bins import count_bins, missing_bin
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 
 # N = rows, K = columns, F = inputs of the network
@@ -90,14 +90,15 @@ class Network(RiskModel):
 
     def _inputs(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
         """Return the (N, F) inputs: flags for missing values and categories, and ranks of numbers to tame outliers."""
-        inputs = [(bins == MISSING).float()]
+        missing = missing_bin(model)
+        inputs = [(bins == missing).float()]
         bins_KN1 = bins.T[:, :, None]
         for column, bin_count, bins_N1 in zip(self.columns.values(), count_bins(model["edges"]), bins_KN1, strict=True):
             if column.categories:
                 inputs.append((bins_N1 == torch.arange(bin_count)).float())
             else:
                 standardized_rank = ((bins_N1 + 0.5) / bin_count - 0.5) * SPREAD
-                inputs.append(torch.where(bins_N1 == MISSING, 0, standardized_rank))
+                inputs.append(torch.where(bins_N1 == missing, 0, standardized_rank))
         return torch.cat(inputs, 1)
 
 

@@ -127,12 +127,14 @@ class Predictions:
         rows: The number of rows.
         unpredicted: The number of rows without a prediction.
         outside: The number of those that don't meet the model's filter.
+        alerts: The number of rows whose risk is at or above the threshold; 0 without one.
         absent_columns: The filter's columns that the table lacks. Conditions with them were not checked.
     """
 
     rows: int
     unpredicted: int
     outside: int
+    alerts: int
     absent_columns: Sequence[str]
 
 
@@ -152,7 +154,9 @@ def load_model(version: Mapping[str, Tensor]) -> tuple[FittedModel, Study]:
     raise OperatorError(f"this version has {result.kind}, which can't predict: use one from murmur study fit")
 
 
-def write_predictions(model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO) -> Predictions:
+def write_predictions(
+    model: FittedModel, study: Study, path: Path, mapping: TableMapping, file: TextIO, threshold: float | None = None
+) -> Predictions:
     """Copy a table's rows to a CSV file, each with its prediction and the names of its missing values.
 
     The separator and the decimal mark follow the table's, so that the same spreadsheet program opens the file. Only
@@ -164,6 +168,7 @@ def write_predictions(model: FittedModel, study: Study, path: Path, mapping: Tab
         path: The table with the new rows.
         mapping: How that table names and writes the study's columns.
         file: Where to write.
+        threshold: With one, a last column `alert` says whether each risk is at or above it.
 
     Raises:
         OperatorError: The table has a mistake that `murmur table check` would refuse too.
@@ -178,12 +183,15 @@ def write_predictions(model: FittedModel, study: Study, path: Path, mapping: Tab
     row_count = 0
     unpredicted_count = 0
     outside_count = 0
+    alert_count = 0
     decimal_mark = "."
     with open_mapped(path, study.part(model.columns), mapping) as table:
         separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
         _check_units_and_labels(table, study, sources)
         header = [*table.header, model.name, "missing"]
+        if threshold is not None:
+            header.append("alert")
 
         for block in table.blocks:
             columns: dict[str, Array] = {}
@@ -206,7 +214,12 @@ def write_predictions(model: FittedModel, study: Study, path: Path, mapping: Tab
             gaps = _gaps(model, columns)
             for condition in unchecked:
                 gaps[f"filter not checked: {condition.name}"] = [True] * len(predictions)
-            write_rows(file, _output_rows(predictions, gaps, block, decimal_mark), separator)
+            rows = _output_rows(predictions, gaps, block, decimal_mark)
+            if threshold is not None:
+                alerts = _alerts(predictions, threshold)
+                alert_count += alerts.count("yes")
+                rows = ([*row, alert] for row, alert in zip(rows, alerts, strict=True))
+            write_rows(file, rows, separator)
 
             row_count += len(predictions)
             unpredicted_count += int(np.isnan(predictions).sum())
@@ -215,7 +228,11 @@ def write_predictions(model: FittedModel, study: Study, path: Path, mapping: Tab
     if not row_count:
         write_rows(file, [header], separator)
     return Predictions(
-        rows=row_count, unpredicted=unpredicted_count, outside=outside_count, absent_columns=absent_columns
+        rows=row_count,
+        unpredicted=unpredicted_count,
+        outside=outside_count,
+        alerts=alert_count,
+        absent_columns=absent_columns,
     )
 
 
@@ -304,6 +321,12 @@ def _output_rows(
         missing_names = ", ".join(text for text, applies in gaps.items() if applies[index])
         prediction_text = "" if math.isnan(prediction) else f"{prediction:.6g}".replace(".", decimal_mark)
         yield [*row, prediction_text, missing_names]
+
+
+def _alerts(risks: Array, threshold: float) -> list[str]:
+    """Return for each risk whether it is at or above the threshold. A row without a risk gets an empty cell."""
+    answers = np.where(risks >= threshold, "yes", "no")
+    return np.where(np.isnan(risks), "", answers).tolist()
 
 
 def _convert_cells(

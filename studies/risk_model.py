@@ -9,9 +9,9 @@ Besides a subclass's own tensors, the model has:
 
     base     the log-odds of the event among the training rows
     used     (K,) 1 for each column that is known for enough people
-    merged   (K, BINS) the bin that replaces each bin in training
+    merged   (K, B) the bin that replaces each bin in training
     tested   1 if enough held-out people have each outcome
-    edges    (K, BINS - 2) where each bin after the first starts
+    edges    (K, B - 2) where each bin after the first starts
 """
 
 from __future__ import annotations
@@ -31,14 +31,24 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results import RiskFit
 from murmur.tables.columns import Column
 
-from .bins import BINS, CELLS, FEWEST_PEOPLE, MISSING, assign_bins, cells_of, count_bins, edges_of
+from .bins import (
+    CATEGORY_BINS,
+    CELLS,
+    FEWEST_PEOPLE,
+    USUAL_BINS,
+    assign_bins,
+    cells_of,
+    count_bins,
+    edges_of,
+    slots_for,
+)
 from .design import Array
 from .disclosure.analysis import Analysis, Census, limit_of
 from .disclosure.cells import WIDESPREAD_RULE, Counts, SiteData
 from .inference import performance
 from .result import modelled_event, outcome_fields
 
-# N = rows, K = columns
+# N = rows, K = columns, B = slots of a column
 
 HELD_OUT = 0.2  # share of a site's people
 FEWEST = 20  # people behind any value of a model, by default
@@ -141,6 +151,15 @@ class RiskModel(Analysis):
     def log_odds(self, model: Mapping[str, Tensor], bins: Tensor) -> Tensor:
         """Return the (N,) predictions for (N, K) bins."""
 
+    def bin_count(self, people: int) -> int:
+        """Return into how many bins a number is divided at most, if the model learns from this many people."""
+        return USUAL_BINS
+
+    def bins_of_run(self, server: Server) -> int:
+        """Return `bin_count` for a run that has begun. One that an earlier release began keeps its 32 bins."""
+        slots = server.model["merged"].shape[1]
+        return min(self.bin_count(server.state["people"]), slots - 1)
+
     def findings(self, server: Server) -> dict[str, Any]:
         """Return the fields that this kind of model adds to the result."""
         return {}
@@ -180,8 +199,8 @@ class RiskModel(Analysis):
             cells[row_set] = [data.rows[row_set] & ~events, data.rows[row_set] & events]
 
         for name, column in self.columns.items():
-            bins = np.minimum(data.columns[name], MISSING - 1)  # further categories share the last bin
-            bin_count = min(len(column.categories), MISSING)
+            bins = np.minimum(data.columns[name], CATEGORY_BINS - 1)  # further categories share the last bin
+            bin_count = min(len(column.categories), CATEGORY_BINS)
             categories = [training_rows & (bins == index) for index in range(bin_count)]
             cells["bins", name] = [*categories, training_rows & np.isnan(bins)]
             cells["known", name] = [training_rows & data.known(name)]
@@ -206,10 +225,11 @@ class RiskModel(Analysis):
         rows = int(training.rows)
         events = int(training_outcomes.rows[1])
         server.state |= {"rows": rows, "events": events, "people": int(training.people), "sites": int(training.sites)}
+        slots = slots_for(self.bin_count(int(training.people)))
         server.model |= Tensors(
             base=torch.tensor(events / rows, dtype=torch.float64).logit(),
             used=used_K.long(),
-            merged=torch.stack([_merge_small_bins(census.cells["bins", name]) for name in self.columns]),
+            merged=torch.stack([_merge_small_bins(census.cells["bins", name], slots) for name in self.columns]),
             tested=(test_outcomes.people.min() >= test_outcomes.limit).long(),
         )
 
@@ -260,8 +280,9 @@ class RiskModel(Analysis):
         _mark_sum_done(model)
 
         fewest = max(FEWEST_PEOPLE, limit_of(model))
+        bins = self.bins_of_run(server)
         histograms = zip(self.columns.values(), total["cells"], strict=True)
-        model["edges"] = torch.stack([edges_of(column, histogram, fewest) for column, histogram in histograms])
+        model["edges"] = torch.stack([edges_of(column, histogram, fewest, bins) for column, histogram in histograms])
 
         middle_bins = torch.tensor(count_bins(model["edges"]))[:, None] // 2
         model["merged"] = torch.where(model["merged"] == MIDDLE_BIN, middle_bins, model["merged"])
@@ -309,7 +330,7 @@ class RiskModel(Analysis):
         for name, used, bins in zip(self.columns, model["used"], model["merged"], strict=True):
             if not used:
                 left_out.append(name)
-            elif not bins.equal(torch.arange(BINS)):
+            elif not bins.equal(torch.arange(len(bins))):
                 merged.append(name)
 
         return RiskFit(
@@ -349,17 +370,17 @@ def random_mask(size: int, share: float, *seed: int) -> Array:
     return np.random.default_rng(seed).random(size) < share
 
 
-def _merge_small_bins(counts: Counts) -> Tensor:
-    """Return the (BINS,) bin that replaces each of a column's bins in training.
+def _merge_small_bins(counts: Counts, slots: int) -> Tensor:
+    """Return the (B,) bin that replaces each of a column's bins in training.
 
     `counts` has the column's categories, if any, and then its missing values. Those that are small join the most common
     category that is not small, or a number's middle bin. All other bins stay as they are.
     """
     category_count = len(counts.people) - 1
     small = counts.small()
-    small_bins = torch.tensor([*range(category_count), MISSING])[small]
+    small_bins = torch.tensor([*range(category_count), slots - 1])[small]
 
-    merged = torch.arange(BINS)
+    merged = torch.arange(slots)
     if category_count:
         people_by_category = counts.people.masked_fill(small, 0)[:-1]
         merged[small_bins] = int(people_by_category.argmax())

@@ -18,9 +18,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .bins import BINS, MISSING, blur_log_odds, round_counts
+from .bins import blur_log_odds, missing_bin, round_counts, slots_of
 
-# N = rows, K = columns, M = nodes of a tree, L = nodes of a level, C = columns of a tree
+# N = rows, K = columns, M = nodes of a tree, L = nodes of a level, C = columns of a tree, B = slots of a column
+
+# The most that a leaf can add to the log-odds, or take from them, before the learning rate. With a rare outcome the
+# Hessians are tiny, so that unbounded Newton steps overshoot and oscillate.
+MOST_STEP = 2.0
 
 # The sums over a group of rows, in the order of their last axis.
 _GRADIENT, _HESSIAN, _PEOPLE = range(3)
@@ -47,16 +51,17 @@ def descend(model: Mapping[str, Tensor], bins: Tensor, tree: int, levels: int) -
     missing_goes_left_M1 = model["left"][tree, :, None] == 1
 
     nodes_M1 = torch.arange(len(column_M1))[:, None]
-    all_bins = torch.arange(BINS)
-    goes_left = torch.where(all_bins == MISSING, missing_goes_left_M1, all_bins <= cut_M1)
+    slots = slots_of(model)
+    all_bins = torch.arange(slots)
+    goes_left = torch.where(all_bins == missing_bin(model), missing_goes_left_M1, all_bins <= cut_M1)
     child = 2 * nodes_M1 + 2 - goes_left.long()
-    next_node = torch.where(column_M1 < 0, nodes_M1, child)  # (M, BINS); a leaf leads to itself
+    next_node = torch.where(column_M1 < 0, nodes_M1, child)  # (M, B); a leaf leads to itself
 
     node_N1 = torch.zeros(len(bins), 1, dtype=torch.int64)
     column_M1 = column_M1.clamp(min=0)  # at a leaf, any column will do
     for _ in range(levels):
         bin_N1 = bins.gather(1, column_M1.take(node_N1))
-        node_N1 = next_node.take(node_N1 * BINS + bin_N1)
+        node_N1 = next_node.take(node_N1 * slots + bin_N1)
     return node_N1[:, 0]
 
 
@@ -111,19 +116,20 @@ def find_best_splits(sums: Tensor, ridge: float, fewest: int, limit: int = 0) ->
     """Find the best split of each node of a level, among all columns, cuts, and both sides for missing values.
 
     A group whose gradients sum to G and whose Hessians sum to H has the value -G / (H + ridge) and the quality
-    G² / (H + ridge). The gain of a split is the quality of both children minus that of the node.
+    G² / (H + ridge). The gain of a split is the quality of both children minus that of the node. Values are
+    bounded by `MOST_STEP`.
 
     Source: Chen and Guestrin 2016, "XGBoost: A Scalable Tree Boosting System", arXiv:1603.02754.
 
     Args:
-        sums: (L, C, BINS, 3) the gradients, Hessians and people of all sites, by node, column and bin.
+        sums: (L, C, B, 3) the gradients, Hessians and people of all sites, by node, column and bin.
         ridge: The weight of the penalty on the values.
         fewest: The fewest people in a child.
         limit: The minimum cell size. Values are rounded to the effect of about this many events. 0 keeps them exact.
     """
     node_sums = sums[:, 0].sum(1)  # (L, 3), the same for each column
-    up_to_cut = sums[:, :, :MISSING].cumsum(2)[:, :, :-1]
-    missing = sums[:, :, MISSING, None]
+    up_to_cut = sums[:, :, :-1].cumsum(2)[:, :, :-1]
+    missing = sums[:, :, -1:]
     left = torch.stack([up_to_cut, up_to_cut + missing], 1)  # (L, 2, C, cuts, 3): missing values right, then left
     right = node_sums[:, None, None, None] - left
 
@@ -133,7 +139,9 @@ def find_best_splits(sums: Tensor, ridge: float, fewest: int, limit: int = 0) ->
     def value(group: Tensor) -> Tensor:
         penalized_hessian = group[..., _HESSIAN] + ridge
         exact = -group[..., _GRADIENT] / penalized_hessian
-        return blur_log_odds(exact, penalized_hessian, limit) if limit else exact
+        rounded = blur_log_odds(exact, penalized_hessian, limit) if limit else exact
+        # The bound comes after the rounding, so that it depends only on a value that may be shown.
+        return rounded.clamp(-MOST_STEP, MOST_STEP)
 
     gain = quality(left) + quality(right) - quality(node_sums)[:, None, None, None]  # (L, 2, C, cuts)
     has_small_child = (left[..., _PEOPLE] < fewest) | (right[..., _PEOPLE] < fewest)

@@ -16,7 +16,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results import RiskFit, read_result
 
-from .bins import MISSING, NEVER, count_bins
+from .bins import NEVER, count_bins
 
 NO_PARENT = 2**31 - 1  # the parent of a root
 NO_CHILD = -1  # the children of a leaf
@@ -116,10 +116,11 @@ def _curve_as_tree(model: Mapping[str, Any], column: int, bin_count: int) -> _No
         threshold = model["edges"][column][middle - 1]
         return _split(column, threshold, subtree(start, middle), subtree(middle, stop))
 
+    missing = leaf(-1)  # the last slot
     if not model["used"][column]:
-        return leaf(MISSING)
+        return missing
     # Every known value is below NEVER, so only missing values go right.
-    return _split(column, NEVER, subtree(start=0, stop=bin_count), leaf(MISSING))
+    return _split(column, NEVER, subtree(start=0, stop=bin_count), missing)
 
 
 def _tree_fields(root: _Node, column_count: int) -> dict[str, Any]:

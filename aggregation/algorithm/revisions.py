@@ -28,13 +28,13 @@ REVISIONS = {
     "power_of_choice": 2,
     "scaffold": 1,
     "server_validation": 1,
-    "study.curves": 4,
-    "study.network": 4,
+    "study.curves": 5,
+    "study.network": 5,
     "study.regression": 5,
     "study.statistics": 4,
     "study.survival": 3,
     "study.table": 3,
-    "study.trees": 4,
+    "study.trees": 5,
 }
 
 # Earlier releases identify an algorithm by `sha256_hex` of its file. Revision 1 keeps that value, so their stored runs,

@@ -29,6 +29,9 @@ def predict(
     map_: Annotated[
         Path | None, typer.Option("--map", help="map.toml that says where the table has the columns")
     ] = None,
+    threshold: Annotated[
+        float | None, typer.Option(help="add a column alert: whether a study model's risk is at or above this")
+    ] = None,
     task: TaskName = "",
     recipe: RecipeFile = None,
     option: Option = None,
@@ -40,6 +43,8 @@ def predict(
     if task or recipe or not version.endswith(".safetensors"):
         with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as trained:
             if trained.reference or recipe:
+                if threshold is not None:
+                    fail("--threshold is for the models of studies: leave it out")
                 if to.resolve() == table.resolve():
                     fail("--out would overwrite the data: choose another name")
                 write_predictions, network = trained.hook("predict")  # the task's method, and the trained model
@@ -56,7 +61,7 @@ def predict(
         if not isinstance(model, SavedModel):
             fail("this version has statistics, which can't predict: use one from murmur study fit")
         _show_model(source, model)
-        predictions = model.write_predictions(table, to, mapping=map_)
+        predictions = model.write_predictions(table, to, mapping=map_, threshold=threshold)
 
     for warning in model.prediction_warnings(predictions):
         out.print(plain(warning), style="yellow", soft_wrap=True)
@@ -64,6 +69,8 @@ def predict(
     if predictions.unpredicted:
         summary += f", {predictions.unpredicted} of them without a prediction: see the column missing"
     out.print(summary, soft_wrap=True)
+    if threshold is not None:
+        out.print(f"Rows with a risk of {threshold} or more: {predictions.alerts}. See the column alert.")
     if map_:
         show_how_to_confirm(map_, load_mapping(map_))
 

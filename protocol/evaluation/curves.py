@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -29,6 +30,11 @@ def sigmoid(log_odds: Array) -> Array:
 def cells_of(positions: Array) -> Array:
     """Return the cell of each position from -1 to 1."""
     return ((positions + 1) * CELLS / 2).astype(np.int64).clip(0, CELLS - 1)
+
+
+def edge_positions() -> Array:
+    """Return the (CELLS + 1,) positions from -1 to 1 at which the cells start, and at which the last one ends."""
+    return np.linspace(-1, 1, CELLS + 1)
 
 
 def histogram(cells: Array, outcomes: Array, shares: Array, risks: Array) -> Array:
@@ -124,8 +130,19 @@ def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     ]
 
 
+def examples_per_step(histogram: Array, limit: int) -> int:
+    """Return the mean number of examples of `limit` people in a `histogram`, rounded up."""
+    examples = limit * histogram[EXAMPLES].sum() / max(1, histogram[PEOPLE].sum())
+    return max(1, math.ceil(examples - COUNT_TOLERANCE))
+
+
+def cumulative_steps(counts: Array, limit: int) -> Array:
+    """Return the (2, cells + 1) examples of each outcome below each cell, in whole steps of `limit` examples."""
+    running = np.pad(counts.cumsum(1), ((0, 0), (1, 0)))
+    return np.round(running / limit)
+
+
 def _cumulative_shares(counts: Array, limit: int) -> Array:
     """Return the (2, cells + 1) share of each outcome below each cell, from counts rounded to multiples of `limit`."""
-    running = np.pad(counts.cumsum(1), ((0, 0), (1, 0)))
-    steps = np.round(running / limit)
+    steps = cumulative_steps(counts, limit)
     return steps / steps[:, -1:].clip(1)

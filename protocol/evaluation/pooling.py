@@ -162,7 +162,7 @@ def histograms(models: Sequence[Predictions], scales: Array) -> Array:
 def placements_of(cells: Array, limit: int) -> Array:
     """Return the (M, R, 2, CELLS) placements from the sum of `histograms`, in steps of `limit` people."""
     placements = [
-        curves.placements(histogram[EXAMPLES], _examples_per_step(histogram, limit))
+        curves.placements(histogram[EXAMPLES], curves.examples_per_step(histogram, limit))
         for model_histograms in cells
         for histogram in model_histograms
     ]
@@ -367,7 +367,7 @@ def _roc_curves(blank: Predictions, cells: Array, limit: int) -> tuple[list[list
     With one binary output there is a curve for each model. Otherwise there is one for each class of the first model.
     """
     selected = cells[:, 0] if _has_one_output(blank) else cells[0, : len(blank.detailed)]
-    roc = [curves.roc(histogram[EXAMPLES], _examples_per_step(histogram, limit)) for histogram in selected]
+    roc = [curves.roc(histogram[EXAMPLES], curves.examples_per_step(histogram, limit)) for histogram in selected]
     largest_error = max((curves.tie_error(histogram[EXAMPLES]) for histogram in selected), default=0)
     return roc, math.ceil(1e3 * largest_error) / 1e3
 
@@ -385,12 +385,6 @@ def _calibration_curve(blank: Predictions, cells: Array, limit: int) -> list[Ris
 
 def _has_one_output(model: Predictions) -> bool:
     return model.kind == "binary" and model.width == 1
-
-
-def _examples_per_step(histogram: Array, limit: int) -> int:
-    """Return the mean number of examples of `limit` people, rounded up."""
-    examples = limit * histogram[EXAMPLES].sum() / max(1, histogram[PEOPLE].sum())
-    return max(1, math.ceil(examples - COUNT_TOLERANCE))
 
 
 # The metrics as ratios
@@ -475,6 +469,15 @@ def _cells_of(log_odds: Array, scale: Array) -> Array:
     middle, spread = scale
     distances = (np.arcsinh(log_odds) - middle) / spread
     return curves.cells_of(distances / (1 + np.abs(distances)))
+
+
+def cell_edges(scale: Array) -> Array:
+    """Return the (CELLS + 1,) probabilities at the edges of the cells of a curve with this middle and spread."""
+    middle, spread = scale
+    positions = curves.edge_positions()[1:-1]
+    distances = positions / (1 - np.abs(positions))
+    log_odds = np.sinh((middle + spread * distances).clip(-10, 10))  # beyond that, a probability is 0 or 1
+    return np.concatenate([[0], curves.sigmoid(log_odds), [1]])
 
 
 def _cross(true_classes: list[Array], predicted_classes: list[Array]) -> list[list[Array]]:

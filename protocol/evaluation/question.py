@@ -8,6 +8,7 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from ..fit_checks import AlertTarget
 from ..recipe_base import Name
 from ..run_kinds import RunKind
 from ..studies import FEWEST_SITES, newly_exposed
@@ -17,6 +18,8 @@ MODELS = ("model", "against")  # in its first version: the models' files
 FINDINGS = "findings"  # in its last version: the result as JSON
 
 Digest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
+Share = Annotated[float, Field(gt=0, lt=1)]
+MOST_TARGETS = 20  # of each measure
 
 
 class Request(BaseModel):
@@ -28,6 +31,8 @@ class Request(BaseModel):
         task: The task whose test data is used.
         sites: The sites whose test data is pooled.
         external: The sites that are not pooled, and only report by name.
+        alert_rates: Shares of the examples that may raise an alert. The result has a threshold for each.
+        specificities: Specificities to reach. The result has a threshold for each.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -38,6 +43,16 @@ class Request(BaseModel):
     task: str = Field(default="", max_length=64)
     sites: tuple[Name, ...] | None = None
     external: tuple[Name, ...] | None = None
+    alert_rates: tuple[Share, ...] = Field(default=(), max_length=MOST_TARGETS)
+    specificities: tuple[Share, ...] = Field(default=(), max_length=MOST_TARGETS)
+
+    @property
+    def targets(self) -> list[AlertTarget]:
+        """What the request wants thresholds for."""
+        targets = [AlertTarget(measure="alert_rate", value=rate) for rate in sorted({*self.alert_rates})]
+        for specificity in sorted({*self.specificities}, reverse=True):
+            targets.append(AlertTarget(measure="specificity", value=specificity))
+        return targets
 
     @property
     def cohort(self) -> list[str]:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict
 
-from ..fit_checks import RiskGroup
+from ..fit_checks import PrecisionRecall, RiskGroup
 from ..metrics import lower_is_better
 from .question import Request
 
@@ -81,6 +81,8 @@ class Findings(_Values):
 
     Attributes:
         pooled: The metrics of all test examples at the sites that are not external.
+        precision_recall: For one binary output, the average precision and alert thresholds on these examples: the
+            model's, and then the other model's.
         site_means: The means of these sites' own metrics, weighted by their examples.
         by_site: The main metrics of the sites that share them.
         withheld: The sites that would share theirs, if that did not reveal those of the others.
@@ -88,6 +90,7 @@ class Findings(_Values):
     """
 
     pooled: Scores | None = None
+    precision_recall: list[PrecisionRecall] = []
     site_means: dict[str, float] = {}
     by_site: dict[str, Scores] = {}
     withheld: list[str] = []

@@ -7,11 +7,12 @@ from collections.abc import Iterator
 from typing import Literal
 
 from ..families import FAMILY_DESCRIPTIONS
-from ..fit_checks import Heterogeneity, JointTest, Performance
+from ..fit_checks import Heterogeneity, JointTest, Performance, PrecisionRecall
 from .base import Model, Values
 from .texts import SUPPRESSED, Note, exponent, format_number, p_text
 
 FEW_ROWS = 10  # with fewer rows per term, a regression warns that its standard errors may be too small
+RARE_SHARE = 0.05  # with a smaller share of events, a regression shows its average precision and alert thresholds
 _MAX_LOG_RATIO = 700.0  # math.exp overflows a little above this
 
 
@@ -131,6 +132,12 @@ class Fit(Model):
         description = FAMILY_DESCRIPTIONS.get(self.family)  # a later release may have more families
         return description.title if description else self.family
 
+    @property
+    def alerts(self) -> PrecisionRecall | None:
+        """The average precision and alert thresholds to show. A regression shows them only for a rare event."""
+        figures = self.performance.precision_recall if self.performance else None
+        return figures if figures and figures.event_share < RARE_SHARE else None
+
     def note_values(self) -> Iterator[Note]:
         """Yield each note as its key in NOTES and its values, so that pages can translate it."""
         yield from self._sample_notes()
@@ -236,6 +243,7 @@ class Fit(Model):
             yield from _auc_rounding_notes(self.performance)
             if self.site_effects and len(self.performance.calibration) > 1:
                 yield "tenths", {}
+        yield from alert_notes(self.alerts)
         if self.validation:
             yield "validation", self.validation.auc_texts
 
@@ -253,6 +261,8 @@ class RiskFit(Model):
         importance: Each column's share in the predictions of curves or trees.
         curves: For each column, pairs of a bin's name and what it adds to the log-odds.
         depth: The depth of the trees.
+        bins: The most bins into which the trees divide a number.
+        options: The options of the trees that differ from their defaults.
     """
 
     auc: float | None
@@ -264,6 +274,13 @@ class RiskFit(Model):
     importance: dict[str, float] = {}
     curves: dict[str, list[tuple[str, float]]] = {}
     depth: int | None = None
+    bins: int | None = None
+    options: dict[str, int | float] = {}
+
+    @property
+    def alerts(self) -> PrecisionRecall | None:
+        """The average precision and alert thresholds on the held-out rows; None without these rows."""
+        return self.performance.precision_recall if self.performance else None
 
     def note_values(self) -> Iterator[Note]:
         """Yield the notes on the rows, the test on held-out rows and the columns, as keys in NOTES with values."""
@@ -274,6 +291,9 @@ class RiskFit(Model):
         if performance := self.performance:
             yield "auc_interval", {**performance.auc_texts, "ratio": f"{performance.observed_to_expected:.2f}"}
             yield from _auc_rounding_notes(performance)
+            if performance.auc_high < 0.5:
+                yield "worse_than_guessing", {}
+        yield from alert_notes(self.alerts)
         if self.untested:
             yield "untested", {}
 
@@ -286,6 +306,17 @@ class RiskFit(Model):
 
 RiskKind = Literal["curves", "trees", "network"]
 RISK_TITLES = {"curves": "Additive curves", "trees": "Boosted trees", "network": "Neural network"}
+
+
+def alert_notes(alerts: PrecisionRecall | None) -> Iterator[Note]:
+    """Yield the notes on an average precision and its thresholds, which evaluations have too."""
+    if not alerts:
+        return
+    yield "average_precision", alerts.texts
+    if alerts.points:
+        yield "thresholds", {"step": alerts.step}
+    if alerts.points and alerts.unreached:
+        yield "unreached", {}
 
 
 def _to_ratio(coefficient: float) -> float:

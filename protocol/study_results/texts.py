@@ -48,6 +48,13 @@ NOTES = {
     "unused": "Levels without usable rows have no estimate: {categories}.",
     "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
+    "average_precision": "The average precision is {precision}. Guessing would give {share}, the share of events.",
+    "thresholds": "The figures of the thresholds come from counts in steps of {step}. The thresholds were chosen on "
+    "the same data, so expect slightly worse figures on new data.",
+    "unreached": "A target has no threshold if it allows too few alerts for the minimum cell size, or if too many rows "
+    "share the highest risk. Allow more alerts, or test on more data.",
+    "worse_than_guessing": "The model ranks worse than guessing: the AUC's confidence interval is below 0.5. Don't use "
+    "it, and check that all sites code the outcome in the same way.",
     "left_out": "Left out, because too few people or sites have a value: {columns}.",
     "quartiles": "Quartiles are sample quantiles of type {type} (Hyndman and Fan).",
     "coarse_quartiles": "The quartiles of {column} are accurate to {error}.",
@@ -93,8 +100,13 @@ NOTES = {
     "corrected later. Ask the question again, with up-to-date agents.",
 }
 HISTORY_WARNINGS = ("remapped", "redefined", "earlier_release", "unrecorded")  # predictions repeat these
+NEAR_WARNINGS = ("near", "near_question")  # for the study's lead and the sites, and not for a paper
 # The notes that need someone's action.
-WARNINGS = ("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", *HISTORY_WARNINGS)
+WARNINGS = (
+    *("site_warning", "hazards", "waiting", "unfit", "to_check", "worse_than_guessing"),
+    *NEAR_WARNINGS,
+    *HISTORY_WARNINGS,
+)
 HIDDEN_COLUMNS = {  # why a column has no statistics
     "few": "too few people or sites have a value",
     "lacking": "a site lacks it, so subtraction would reveal that site's totals",

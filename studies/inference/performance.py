@@ -1,4 +1,4 @@
-"""How well risks predict an outcome with two categories: area under the ROC curve, Brier score and calibration.
+"""How well risks predict an outcome with two categories: AUC, Brier score, calibration and average precision.
 
 Sites send one of three kinds of sums, and `performance` reads any of them:
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from murmur import Sent, Tensors
-from murmur.protocol.evaluation import curves
+from murmur.protocol.evaluation import curves, operating_points
 from murmur.protocol.evaluation.curves import EXAMPLES, RISK_SUM, Array
 from murmur.protocol.fit_checks import Performance
 from murmur.studies.report import NORMAL_CRITICAL_VALUE
@@ -93,12 +93,15 @@ def performance(total: Tensors, limit: int) -> Performance:
         auc, variance = curves.area(histogram[EXAMPLES])
         calibration = curves.calibration(histogram, limit)
         auc_error = _rounding_error(histogram)
+        edges = curves.sigmoid(REACH * curves.edge_positions())
+        precision_recall = operating_points.precision_recall(histogram, edges, limit)
     else:
         weight, weighted_auc, weighted_variance = total["areas"].tolist()
         auc = weighted_auc / weight
         variance = weighted_variance / weight**2
         calibration = curves.calibration(total["tenths"].numpy(), limit) if "tenths" in total else []
         auc_error = 0.0
+        precision_recall = None
 
     margin = NORMAL_CRITICAL_VALUE * variance**0.5
     return Performance(
@@ -109,6 +112,7 @@ def performance(total: Tensors, limit: int) -> Performance:
         brier=squared_errors / rows,
         observed_to_expected=events / expected_events,
         calibration=calibration,
+        precision_recall=precision_recall,
     )
 
 

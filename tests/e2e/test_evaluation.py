@@ -51,12 +51,21 @@ def test_a_version_is_measured_under_masks_and_at_an_external_site(tmp_path: Pat
         save_file(
             {n: -t for n, t in load_file(file).items()}, other := tmp_path / "other.safetensors", {"format": "pt"}
         )
-        first = sites.told("model", "evaluate", "risk", "--against", other)
+        first = sites.told("model", "evaluate", "risk", "--against", other, "--specificity", "0.9")
         auc, accuracy, brier, *_ = (one["value"] for one in first["pooled"]["metrics"])
         assert auc == pytest.approx(metrics.roc_auc_score(labels[:240], logits[:240]), abs=2e-4)
         assert brier == pytest.approx(metrics.brier_score_loss(labels[:240], logits[:240].sigmoid()))
         assert first["pooled"]["differences"][1]["value"] == pytest.approx(2 * accuracy - 1)
         assert (first["model"], first["by_site"], first["withheld"]) == (version.sha256, {}, ["a"])
+
+        alerts = first["precision_recall"][0]
+        exact_precision = metrics.average_precision_score(labels[:240], logits[:240])
+        assert alerts["average_precision"] == pytest.approx(exact_precision, abs=1e-3)
+        (point,) = alerts["points"]
+        is_flagged = logits[:240].sigmoid() >= point["threshold"]
+        assert point["specificity"] >= 0.9
+        assert point["recall"] == pytest.approx(metrics.recall_score(labels[:240], is_flagged), abs=0.05)
+        assert "5 % is 0.05" in murmur("model", "evaluate", "risk", "--alert-rate", "5", "--data", sites.data).err
 
         own = murmur("client", "results", first["run"], "--release", "--dir", tmp_path / "d")
         outside = metrics.roc_auc_score(labels[240:], logits[240:])
@@ -68,6 +77,7 @@ def test_a_version_is_measured_under_masks_and_at_an_external_site(tmp_path: Pat
         for part in (
             "![ROC curve]",
             "![Calibration. ",
+            "![Precision-recall curve. ",
             f"| AUC | {auc:.3f} (",
             f"site 4 (external) | 80 | {outside:.3f}",
         ):

@@ -23,7 +23,6 @@ import torch
 from murmur.protocol.errors import OperatorError
 from murmur.studies import curves, plan, regression, statistics, survival, tree_tensors
 from murmur.studies import table as table_one
-from murmur.studies.bins import BINS
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
@@ -347,7 +346,7 @@ def _nobody_differs(self: SiteData, *arguments: Any, differing: Any = SiteData.d
 
 
 def _unmerged(self: Network, model: Any, data: SiteData, compute: Any = Network.compute) -> Any:
-    return compute(self, model | {"merged": torch.arange(BINS).expand_as(model["merged"])}, data)
+    return compute(self, model | {"merged": torch.arange(model["merged"].shape[1]).expand_as(model["merged"])}, data)
 
 
 def _missing_without_rests(census: Any, published: Any = missing_values.published_counts, **_: Any) -> Any:

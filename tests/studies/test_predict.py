@@ -252,3 +252,14 @@ def test_the_rows_of_a_redcap_export_are_joined_as_in_the_study(folder: Path):
     table.write_text("record_id,age,crp,s___1,s_complete\n7,61,30,0,0\n8,61,30,0,2\n")
     rows = predicted('sex = { from = "s___1", values = { 0 = "f", 1 = "m" }, empty_form = "missing" }')
     assert [row[-2:] for row in rows[1:]] == [["", "sex"], [f"{risk(folder, 61, 30, 'f'):.6g}", ""]]
+
+
+def test_a_threshold_marks_the_rows_with_a_high_risk(folder: Path, tmp_path: Path):
+    table = tmp_path / "new.csv"
+    table.write_text("age,crp,sex\n20,1,f\n89,60,m\n,5,f\n")
+    command = ["predict", str(folder / "fit.safetensors"), str(table), "--out", str(tmp_path / "risk.csv")]
+    assert "write 7 % as 0.07" in murmur(*command, "--threshold", "50").err
+
+    assert "Rows with a risk of 0.5 or more: 1." in murmur(*command, "--threshold", "0.5").out
+    rows = csv.DictReader((tmp_path / "risk.csv").read_text().splitlines())
+    assert [row["alert"] for row in rows] == ["no", "yes", ""]

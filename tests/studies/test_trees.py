@@ -6,16 +6,19 @@ import numpy as np
 import pytest
 import torch
 
-from murmur.studies.bins import BINS, MISSING, NEVER, cells_of, edges_of, round_counts
+from murmur.studies.bins import NEVER, USUAL_BINS, cells_of, edges_of, round_counts, slots_for
 from murmur.studies.tree_tensors import find_best_splits
 from murmur.tables.columns import Column
+
+SLOTS = slots_for(USUAL_BINS)
+MISSING = SLOTS - 1
 
 
 def test_the_best_split_is_that_of_every_row_looked_at():
     draw = np.random.default_rng(0)
-    bins = draw.integers(0, BINS, (400, 3))
-    gradient = draw.normal(size=400) + (bins[:, 1] < 9)
-    sums = torch.zeros(1, 3, BINS, 3, dtype=torch.float64)
+    bins = draw.integers(0, SLOTS, (400, 3))
+    gradient = (draw.normal(size=400) + (bins[:, 1] < 9)) / 4
+    sums = torch.zeros(1, 3, SLOTS, 3, dtype=torch.float64)
     for row in range(400):
         for column in range(3):
             sums[0, column, bins[row, column]] += torch.tensor([gradient[row], 0.25, 1])

@@ -6,9 +6,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from murmur.protocol.evaluation.results import MOST_CLASSES, Estimate, Evaluation, Scores
+from murmur.protocol.study_results import NOTES
+from murmur.protocol.study_results.models import alert_notes
 
 from ..text.labels import number
 from ..text.language import _, many
+from .alerts import alert_parts
 from .captions import calibration_caption
 from .figures import calibration_plot, interval_plot, roc_plot
 from .parts import Figure, Section, Table
@@ -88,6 +91,11 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
             notes.append(_("The ROC curve moves in steps of {n} people.", n=evaluation.min_people))
         notes += _class_notes(pooled, evaluation.classes)
 
+    if evaluation.precision_recall:
+        model_names = [_("This model"), evaluation.against_name] if evaluation.against else [""]
+        parts += alert_parts([*zip(model_names, evaluation.precision_recall, strict=True)])
+        notes += _alert_notes(evaluation)
+
     for metric, mean in evaluation.site_means.items():
         notes.append(
             _(
@@ -118,7 +126,8 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
         )
 
     title = _("Evaluation of {model}", model=evaluation.name)
-    return Section(title, parts, records=[], notes=notes, warnings=_missing_site_warnings(evaluation, names))
+    warnings = [*_pooled_warnings(evaluation), *_missing_site_warnings(evaluation, names)]
+    return Section(title, parts, records=[], notes=notes, warnings=warnings)
 
 
 def scores_parts(
@@ -261,6 +270,16 @@ def _class_notes(scores: Scores, classes: Sequence[str]) -> Iterator[str]:
         yield _("The classes are {names}.", names=", ".join(numbered_names))
 
 
+def _alert_notes(evaluation: Evaluation) -> Iterator[str]:
+    """Yield sentences about the model's average precision and thresholds, and the other model's average precision."""
+    first, *others = evaluation.precision_recall
+    for key, values in alert_notes(first):
+        yield _shared_note(key, **values)
+    for other in others:
+        precision = other.texts["precision"]
+        yield _("The average precision of {model} is {precision}.", model=evaluation.against_name, precision=precision)
+
+
 def _scores_by_site_label(evaluation: Evaluation, names: Mapping[str, str]) -> dict[str, Scores]:
     """Return the scores that sites share, by what the reader sees of each site: its name, and if it is external."""
     scores_by_label: dict[str, Scores] = {}
@@ -306,6 +325,21 @@ def _sites_figure(
     return Figure("forest", _("{metric} by site", metric=metric_labels[main_metric]), interval_plot(rows))
 
 
+def _pooled_warnings(evaluation: Evaluation) -> Iterator[str]:
+    """Yield a warning if the model is worse than guessing, and one if none of the requested thresholds is there."""
+    pooled = evaluation.pooled
+    auc = pooled.metric("auc") if pooled else None
+    if auc and auc.high < 0.5:
+        yield _shared_note("worse_than_guessing")
+
+    if not evaluation.targets:
+        return
+    if not evaluation.precision_recall:
+        yield _("There are no thresholds: they need a pooled ROC curve of a model with one binary output.")
+    elif not evaluation.precision_recall[0].points:
+        yield _shared_note("unreached")
+
+
 def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> list[str]:
     """Return warnings about the sites whose results are withheld, and about external sites that released none."""
     warnings = list[str]()
@@ -331,6 +365,11 @@ def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> 
             )
         )
     return warnings
+
+
+def _shared_note(key: str, **values: object) -> str:
+    """Return a sentence that the results of studies have too."""
+    return _(NOTES[key], **values)
 
 
 def _join_sites(sites: Sequence[str], names: Mapping[str, str]) -> str:

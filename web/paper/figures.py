@@ -47,7 +47,7 @@ def calibration_plot(groups: Sequence[RiskGroup], *, intervals: bool = False) ->
 
     parts = _square_frame()
     for tick in ticks:
-        parts += _square_ticks(tick * pixels_per_unit, f"{100 * tick:.3g}")
+        parts += square_ticks(tick * pixels_per_unit, f"{100 * tick:.3g}")
     for expected, low, high in bars:
         x = SQUARE_LEFT + expected * pixels_per_unit
         ends = [(x, SQUARE_BOTTOM - risk * pixels_per_unit) for risk in (low, high)]
@@ -56,7 +56,7 @@ def calibration_plot(groups: Sequence[RiskGroup], *, intervals: bool = False) ->
         x = SQUARE_LEFT + group.expected * pixels_per_unit
         y = SQUARE_BOTTOM - group.observed * pixels_per_unit
         parts.append(Markup('<circle cx="{:.1f}" cy="{:.1f}" r="4" fill="{}"/>').format(x, y, COLOURS[0]))
-    parts += _square_titles(_("Predicted risk, %"), _("Observed risk, %"))
+    parts += square_titles(_("Predicted risk, %"), _("Observed risk, %"))
     return svg_file(_("Calibration"), SMALL_WIDTH, SQUARE_FIGURE_HEIGHT, parts)
 
 
@@ -68,7 +68,7 @@ def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Mar
     """
     parts = _square_frame()
     for percent in range(0, 101, 20):
-        parts += _square_ticks(SQUARE_SIDE / 100 * percent, f"{percent}")
+        parts += square_ticks(SQUARE_SIDE / 100 * percent, f"{percent}")
 
     for index, (name, points) in enumerate(curves):
         commands = polyline((SQUARE_LEFT + SQUARE_SIDE * x, SQUARE_BOTTOM - SQUARE_SIDE * y) for x, y in points)
@@ -81,7 +81,7 @@ def roc_plot(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> Mar
         parts.append(stroke(commands, COLOURS[colour_index], width=1.8, dashes=dashes))
         parts.append(text_at(SQUARE_LEFT + 30, legend_y, name))
 
-    parts += _square_titles(_("1 − specificity, %"), _("Sensitivity, %"))
+    parts += square_titles(_("1 − specificity, %"), _("Sensitivity, %"))
     legend_lines = sum(1 for name, _points in curves if name)
     return svg_file(_("ROC curve"), SMALL_WIDTH, SQUARE_FIGURE_HEIGHT + LINE_HEIGHT * legend_lines, parts)
 
@@ -127,7 +127,7 @@ def _square_frame() -> list[Markup]:
     return [axes, diagonal]
 
 
-def _square_ticks(distance: float, label: str) -> list[Markup]:
+def square_ticks(distance: float, label: str) -> list[Markup]:
     """Return a tick with this label on both axes of a square plot, at a distance in pixels from the origin."""
     x = SQUARE_LEFT + distance
     y = SQUARE_BOTTOM - distance
@@ -138,7 +138,7 @@ def _square_ticks(distance: float, label: str) -> list[Markup]:
     ]
 
 
-def _square_titles(x_title: str, y_title: str) -> list[Markup]:
+def square_titles(x_title: str, y_title: str) -> list[Markup]:
     return [
         text_at(SQUARE_LEFT + SQUARE_SIDE // 2, SQUARE_BOTTOM + 40, x_title, "middle"),
         vertical_text(SQUARE_LEFT - 46, SQUARE_TOP + SQUARE_SIDE // 2, y_title),

@@ -23,6 +23,7 @@ from murmur.protocol.study_results.texts import format_fixed
 from ..charts.forest import forest
 from ..text.language import _
 from . import captions
+from .alerts import alert_parts
 from .figures import calibration_plot
 from .flow_chart import flow_chart
 from .parts import INDENT, Figure, Record, Section, Table, interval_text, with_minus_signs
@@ -291,6 +292,9 @@ def _prediction_parts(model: Fit | RiskFit, performances: Mapping[str, Performan
         auc = interval_text(*performance.auc_texts.values())
         rows.append([label, auc, f"{performance.brier:.3f}", f"{performance.observed_to_expected:.2f}"])
     yield Table("prediction", captions.model_caption(model, _("Predictive performance")), rows)
+
+    if model.alerts:
+        yield from alert_parts([("", model.alerts)], lambda subject: captions.model_caption(model, subject))
 
     groups = model.performance.calibration if model.performance else []
     if len(groups) > 2:

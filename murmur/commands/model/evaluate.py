@@ -29,6 +29,13 @@ def evaluate(
     ] = None,
     only_external: Annotated[bool, typer.Option("--only-external", help="pool no sites")] = False,
     task: Annotated[str, typer.Option(help="the task, for a file")] = "",
+    alert_rate: Annotated[
+        list[float] | None,
+        typer.Option(help="find the threshold that flags this share of the examples \\[default: 0.001, 0.01, 0.05]"),
+    ] = None,
+    specificity: Annotated[
+        list[float] | None, typer.Option(help="find the threshold with this specificity, such as 0.95; repeatable")
+    ] = None,
     figures: Annotated[Path | None, typer.Option(help="folder for the plots as SVG files")] = None,
     data: Data = None,
     json_: Json = False,
@@ -39,9 +46,20 @@ def evaluate(
 
     pooled_sites = () if only_external else site  # None lets the coordinator choose
     with exit_on_error(), connected(data) as client:
-        run = client.start_evaluation(model, against=against, task=task, sites=pooled_sites, external=external)
+        run = client.start_evaluation(
+            model,
+            against=against,
+            task=task,
+            sites=pooled_sites,
+            external=external,
+            alert_rates=alert_rate or (),
+            specificities=specificity or (),
+        )
         err.print(plain(f"Started {run}. If it waits for a site, `murmur run watch {run}` says why."), soft_wrap=True)
         evaluation = client.evaluation(run)  # waits for the run to end
+
+        if (alert_rate or specificity) and not evaluation.targets:
+            err.print("This coordinator is too old to find thresholds: upgrade it.", style="yellow")
 
         section = evaluation_section(evaluation)
         for part in section.parts:

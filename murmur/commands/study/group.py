@@ -14,7 +14,7 @@ from murmur.commands.connection import Data, connected
 from murmur.commands.run.group import Timeout
 from murmur.commands.study.local import try_
 from murmur.commands.table import show_imported
-from murmur.options import Json
+from murmur.options import Json, parse_values
 from murmur.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table, shell_command
 from murmur.protocol.families import FAMILY_DESCRIPTIONS
 from murmur.protocol.formula_syntax import all_of
@@ -317,6 +317,10 @@ def fit(
     curves: Annotated[bool, typer.Option("--curves", help="additive curves instead of a regression")] = False,
     network: Annotated[bool, typer.Option("--network", help="a small neural network instead of a regression")] = False,
     hold_out: Annotated[bool, typer.Option(help="test curves, trees or a network on a fifth of the rows")] = True,
+    set_: Annotated[
+        list[str] | None,
+        typer.Option("--set", help="option of trees as key=value: rounds, together, depth, rate or bins; repeatable"),
+    ] = None,
     name: Annotated[str, typer.Option(help="name of the model \\[default: the study's]")] = "",
     watch: Watch = None,
     timeout: Timeout = None,
@@ -345,6 +349,8 @@ def fit(
         fail("use only one of --curves, --trees, --network and --family or --time")
     if risk_kinds and (where or site_effects or weights or errors != "auto"):
         fail("--where, --site-effects, --errors and --weights are for regressions")
+    if set_ and not trees:
+        fail("--set is for --trees", USAGE)
     if risk_kinds and paragraph:
         fail("--paragraph is for regressions", USAGE)
     if not formula and not risk_kinds:
@@ -355,7 +361,10 @@ def fit(
         # Refuse unsuitable output files before the analysis starts.
         check_files(risk_kinds[0] if risk_kinds else "regression", csv=csv, plot=plot, save=save)
         if risk_kinds:
-            question = RiskQuestion(kind=risk_kinds[0], formula=formula, event=event, hold_out=hold_out)
+            options = parse_values(set_)
+            question = RiskQuestion(
+                kind=risk_kinds[0], formula=formula, event=event, hold_out=hold_out, options=options
+            )
         else:
             question = FitQuestion(
                 formula=formula,

@@ -29,6 +29,7 @@ def show_result(result: StudyResult, *, as_json: bool = False, as_paragraph: boo
         _print_risk_model(result)
     if isinstance(result, RegressionResult | RiskModelResult):
         _print_calibration(result)
+        _print_thresholds(result)
 
     # `note_values` has the key of each note, which says what the note is about.
     for note, (key, _) in zip(result.notes, result.note_values(), strict=True):
@@ -227,6 +228,14 @@ def _print_calibration(model: RegressionResult | RiskModelResult) -> None:
     if len(groups) > 1:
         rows = [[group.rows, f"{group.expected:.1%}", f"{group.observed:.1%}"] for group in groups]
         print_table("Calibration", ["rows", "predicted", "observed"], rows)
+
+
+def _print_thresholds(model: RegressionResult | RiskModelResult) -> None:
+    from murmur.web.paper.alerts import threshold_table
+
+    if model.alerts and model.alerts.points:
+        table = threshold_table(model.alerts)
+        print_table(table.caption, table.rows[0], table.rows[1:])
 
 
 def _format_p(p_value: float) -> str:
