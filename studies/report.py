@@ -12,9 +12,11 @@ from torch import Tensor
 
 from murmur.protocol.fit_checks import JointTest
 from murmur.protocol.study_results import NOTES, Estimate, Fit
+from murmur.protocol.study_results.labels import without_unit
 
 from .design import Array, Design, Factor, Term
 from .families import family_named
+from .formulas.expressions import Variable
 
 # P = terms
 
@@ -31,6 +33,7 @@ PAPER_NOTES = NOTES | {
     "padded": "To protect privacy, the sites left out a few randomly chosen people (padding), so that no two results "
     "differ by fewer than {limit} people.",
     "near": "",
+    "near_question": "",
     "waiting": "",
     "unrecorded": "",
 }
@@ -219,16 +222,17 @@ def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
     formula = design.formula
     sentences = [design.family.method]
     if formula.entry:
-        sentences.append(f"Rows were at risk after {formula.entry.name}.")
+        sentences.append(f"Rows were at risk after {_variable_label(formula.entry)}.")
     if site_effects and not design.family.timed:
         sentences.append("Each site had its own intercept.")
     for offset in formula.offsets:
-        sentences.append(f"{offset.name} was an offset.")
-    for name, knots in formula.knots.items():
-        knots_text = ", ".join(f"{knot:g}" for knot in knots)
-        sentences.append(f"{name} was a restricted cubic spline with knots at {knots_text}.")
+        sentences.append(f"{_variable_label(offset)} was an offset.")
+    for variable in formula.variables:
+        if knots := formula.knots.get(variable.name):
+            knots_text = ", ".join(f"{knot:g}" for knot in knots)
+            sentences.append(f"{_variable_label(variable)} was a restricted cubic spline with knots at {knots_text}.")
     if design.row_weights:
-        sentences.append(f"Rows were weighted by {design.row_weights.name}.")
+        sentences.append(f"Rows were weighted by {_variable_label(design.row_weights)}.")
     # `NOTES` has a sentence for each kind of standard errors except "model", the usual one.
     sentences.append(NOTES.get(f"{errors}_errors", ""))
     return " ".join(filter(None, sentences))
@@ -278,10 +282,14 @@ def _has_unit(factor: Factor) -> bool:
 def _factor_label(factor: Factor) -> str:
     """Return a factor's name for readers, as in "Sex: Male" or "Age, per year"."""
     column = factor.variable.column
-    name = column.label or factor.variable.name
+    name = _variable_label(factor.variable)
     if factor.category:
         return f"{name}: {column.labels.get(factor.category, factor.category)}"
-    return f"{name}, {per(column.unit)}" if _has_unit(factor) else name + factor.suffix
+    return f"{without_unit(name, column.unit)}, {per(column.unit)}" if _has_unit(factor) else name + factor.suffix
+
+
+def _variable_label(variable: Variable) -> str:
+    return variable.column.label or variable.name
 
 
 def _capped_exp(value: float) -> float:

@@ -22,6 +22,7 @@ from murmur.studies.disclosure.analysis import Census
 from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
+from murmur.studies.inference.group_tests import with_tests
 from murmur.studies.result import dictionary_text
 from murmur.studies.statistics import ALL, HIDDEN, Statistics
 
@@ -34,11 +35,13 @@ class Table(Filtered):
     Attributes:
         by: The variable whose categories are the groups, or empty for no groups.
         columns: The columns to describe, as a JSON list.
+        tests: Whether to test each column for differences between the groups.
     """
 
     kind = "table"
     by: str = ""
     columns: str = "[]"
+    tests: bool = False
 
     @property
     def grouping(self) -> Variable | None:
@@ -174,7 +177,7 @@ class Table(Filtered):
             for name in columns:
                 differences[name] = standardized_difference([group.columns[name] for group in groups])
 
-        return Summary(
+        table = Summary(
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
@@ -190,6 +193,7 @@ class Table(Filtered):
             groups=groups,
             differences=differences,
         )
+        return with_tests(table) if self.tests else table
 
     def _parts_with_rows(self, model: Tensors) -> list[str]:
         """Return the parts for which `begin` has put tensors into the model."""

@@ -8,6 +8,7 @@ from typing import Any, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..studies import MIN_PEOPLE, SiteStatus
+from .labels import without_unit
 from .outdated import Outdated
 from .texts import NOTES, SUPPRESSED, Note
 
@@ -193,8 +194,8 @@ class Result(Values):
 
     def heading(self, column: str) -> str:
         """Return a column's label with its unit."""
-        label = self.label(column)
-        unit = self._column_definition(column).get("unit")
+        unit = self._column_definition(column).get("unit", "")
+        label = without_unit(self.label(column), unit)
         return ", ".join(filter(None, (label, unit)))
 
     def _column_definition(self, column: str) -> dict[str, Any]:

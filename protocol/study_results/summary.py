@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from typing import Literal
 
 from .base import Result, Values
 from .texts import HIDDEN_COLUMNS, SUPPRESSED, Note, exponent, format_fixed
@@ -108,6 +109,21 @@ class Group(Values):
     columns: dict[str, ColumnSummary]
 
 
+class GroupTest(Values):
+    """A test that a column differs between the groups.
+
+    Attributes:
+        test: Welch's `t` test or one-way `anova`, or Pearson's `chi_square` test, which is `yates` if it has the
+            continuity correction.
+        p: Its p-value.
+        small_expected: Whether a chi-square test has an expected count below 5.
+    """
+
+    test: Literal["t", "anova", "chi_square", "yates"]
+    p: float
+    small_expected: bool = False
+
+
 class Summary(Result):
     """The statistics of a study's columns.
 
@@ -118,6 +134,8 @@ class Summary(Result):
         quartile_steps: Quartiles are exact to a column's range divided by this.
         by: The column or expression that divides the rows into `groups`; otherwise empty.
         differences: Each column's standardized difference between the groups; None if it needs a suppressed number.
+        tests: Each column's test, if tests were asked for; None if it needs a suppressed number, or has nothing to
+            compare, or if people have several rows.
     """
 
     people: int | None = None
@@ -127,6 +145,7 @@ class Summary(Result):
     by: str = ""
     groups: list[Group] = []
     differences: dict[str, float | None] = {}
+    tests: dict[str, GroupTest | None] = {}
 
     def labelled_by_outcome(self, column: str) -> dict[str, dict[str, int | None]]:
         """Return a column's `by_outcome` with labels instead of codes."""
@@ -145,6 +164,7 @@ class Summary(Result):
         if self.by:
             yield "complete", {"columns": self.label(self.by)}
         yield from self._quartile_notes()
+        yield from self._test_notes()
         yield from self._suppression_notes()
         yield from super().note_values()
 
@@ -163,6 +183,20 @@ class Summary(Result):
                 power = 10 ** exponent(error)
                 rounded_up = math.ceil(error / power) * power
                 yield "coarse_quartiles", {"column": self.label(name), "error": f"{rounded_up:g}"}
+
+    def _test_notes(self) -> Iterator[Note]:
+        """Yield which test each column has, which have small expected counts, and which have no test."""
+        if self.tests and self.people:
+            yield "no_tests_of_rows", {}
+            return
+
+        labels_by_key: dict[str, list[str]] = {}
+        for name, test in self.tests.items():
+            labels_by_key.setdefault(f"{test.test}_test" if test else "no_test", []).append(self.label(name))
+            if test and test.small_expected:
+                labels_by_key.setdefault("small_expected", []).append(self.label(name))
+        for key, labels in labels_by_key.items():
+            yield key, {"columns": ", ".join(labels)}
 
     def _suppression_notes(self) -> Iterator[Note]:
         """Yield a note for each rule that has suppressed something, with the columns that it concerns.

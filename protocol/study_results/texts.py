@@ -65,6 +65,13 @@ NOTES = {
     "the error is at most {error} percentage points.",
     "curve_ends": "A curve ends before fewer than about {people} people remain at risk, because it would then describe "
     "single people. There is no value after {ends}.",
+    "t_test": "Welch's t test: {columns}.",
+    "anova_test": "Welch's one-way analysis of variance: {columns}.",
+    "chi_square_test": "Pearson's chi-square test: {columns}.",
+    "yates_test": "Pearson's chi-square test with Yates' correction: {columns}.",
+    "small_expected": "An expected count is below 5, so the p-value may be inaccurate: {columns}.",
+    "no_test": "No test, because a number is suppressed or the values don't vary: {columns}.",
+    "no_tests_of_rows": "There are no tests, because rows of the same person are not independent.",
     "log_rank": "Log-rank test, stratified by site: chi-square {chi2}, df = {df}, {p}.",
     "complete": "Only rows with a value for {columns} were used.",
     "no_log_rank": "There is no log-rank test, because fewer than three sites can compare the groups.",
@@ -100,11 +107,9 @@ NOTES = {
     "corrected later. Ask the question again, with up-to-date agents.",
 }
 HISTORY_WARNINGS = ("remapped", "redefined", "earlier_release", "unrecorded")  # predictions repeat these
-NEAR_WARNINGS = ("near", "near_question")  # for the study's lead and the sites, and not for a paper
 # The notes that need someone's action.
 WARNINGS = (
-    *("site_warning", "hazards", "waiting", "unfit", "to_check", "worse_than_guessing"),
-    *NEAR_WARNINGS,
+    *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import io
 import random
 import re
+import zipfile
 from datetime import date
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
+from markupsafe import escape
+from PIL import Image
 from scipy import stats
 
 from murmur import __version__
@@ -23,7 +28,7 @@ from murmur.studies.report import paragraph
 from murmur.web.paper.drawing import COLOURS
 from murmur.web.paper.evaluation import scores_notes, scores_parts
 from murmur.web.paper.figures import SQUARE_BOTTOM, SQUARE_SIDE, calibration_plot
-from murmur.web.paper.report import report_files
+from murmur.web.paper.report import methods, report_files, report_sections
 from murmur.web.paper.sections import section
 
 from .federation import Federation, Row
@@ -72,10 +77,10 @@ def test_different_questions_get_different_headings_and_captions(study: Federati
     fits = [study.run(plan.regression(study.study, "ill ~ lab", **option)) for option in options]
     html = report_files("heart", fits)["report.html"].decode()
     assert re.findall(r"<h2>\d\. (.*?)</h2>", html) == [
-        "Logistic regression without site effects: ill ~ lab (errors: model)",
-        "Logistic regression with site effects: ill ~ lab",
-        "Logistic regression without site effects: ill ~ lab, where lab &gt; 6",
-        "Logistic regression without site effects: ill ~ lab (errors: robust)",
+        "Logistic regression without site effects: Heart disease by Lab (errors: model)",
+        "Logistic regression with site effects: Heart disease by Lab",
+        f"Logistic regression without site effects: Heart disease by Lab, where {escape(fits[2].where_text)}",
+        "Logistic regression without site effects: Heart disease by Lab (errors: robust)",
     ]
     assert part(fits[1], "estimates").caption == (
         "Odds ratios for Heart disease: logistic regression with site effects "
@@ -91,11 +96,56 @@ def test_a_caption_names_an_event_other_than_yes(study: Federation):
 def test_each_auc_says_whether_it_is_pooled_or_within_sites(study: Federation):
     pooled = study.fit("ill ~ lab")
     within = study.run(plan.regression(study.study, "ill ~ lab", site_effects=True))
-    assert [row[0] for fit in (pooled, within) for row in part(fit, "prediction").rows[1:]] == [
-        "Apparent (AUC pooled over sites)",
-        "Leave-one-site-out (AUC within sites)",
-        "Apparent (AUC within sites)",
-    ]
+    header, apparent, validated = part(pooled, "prediction").rows
+    assert header[1:3] == ["AUC pooled over sites (95 % CI)", "AUC within sites (95 % CI)"]
+    assert apparent[1].startswith(f"{pooled.performance.auc:.3f}") and apparent[2] == "–"
+    assert validated[1] == "–" and validated[2].startswith(f"{pooled.validation.auc:.3f}")
+    assert part(within, "prediction").rows[0][1:3] == ["AUC within sites (95 % CI)", "Brier score"]
+
+
+def test_joint_tests_have_labels(study: Federation):
+    rows = part(study.fit("ill ~ sex * spline(lab, knots = [6, 8, 10])"), "tests").rows
+    assert [row[0] for row in rows[1:]] == ["Lab", "Lab, nonlinear part", "Sex × Lab", "Sex × Lab, nonlinear part"]
+
+
+@pytest.mark.parametrize("label", ["Age (years)", "Age [Years]", "Age in years", "Age, years", "Age"])
+def test_a_unit_is_named_once(tmp_path: Path, label: str):
+    columns = f'age = {{ range = [0, 100], unit = "years", label = "{label}" }}\ny = {{ range = [0, 10] }}'
+    rows = [{"age": 20 + n, "y": n % 7} for n in range(20)]
+    fit = Federation(tmp_path, f'name = "units"\n[columns]\n{columns}', dict.fromkeys("abc", rows)).fit("y ~ age")
+    assert (fit.heading("age"), fit.estimates[1].label) == ("Age, years", "Age, per year")
+
+
+def test_padding_is_explained_in_the_methods_and_marked_in_each_caption(study: Federation):
+    exact = study.fit("ill ~ lab")
+    table = study.run(plan.statistics(study.study, columns=["lab"], by="sex", where="lab > 6"))
+    padded = [result.model_copy(update={"padded": True}) for result in (table, exact)]
+    assert "padd" not in report_files("heart", [exact, table])["report.html"].decode().partition("<body>")[2]
+    assert "(padding). This affected results 2 and 3." in methods([exact, *padded])
+    assert all("padded)" in shown.caption for result in padded for shown in section(result).parts)
+
+
+@pytest.mark.parametrize("question", ["", "Regression of Heart disease on Sex"])
+def test_the_warning_about_similar_results_stays_out_of_the_files(study: Federation, question: str):
+    fits = [study.fit(formula) for formula in ("ill ~ lab", "ill ~ lab + sex")]
+    near = [fit.model_copy(update={"near": True, "near_question": question}) for fit in fits]
+    assert paragraph(near[0]) == paragraph(fits[0])
+    assert len(report_sections(near)[0].warnings) == len(report_sections(fits)[0].warnings) + 1
+    assert report_files("heart", near, day=date(2030, 1, 2)) == report_files("heart", fits, day=date(2030, 1, 2))
+
+
+def test_each_figure_of_the_word_file_has_a_bitmap_with_its_text(study: Federation):
+    word = zipfile.ZipFile(io.BytesIO(report_files("heart", [study.fit("lab ~ sex")])["report.docx"]))
+    relationships = ElementTree.fromstring(word.read("word/_rels/document.xml.rels"))
+    targets = {relationship.get("Id"): relationship.get("Target") for relationship in relationships}
+    (blip,) = ElementTree.fromstring(word.read("word/document.xml")).iterfind(".//{*}blip")
+    (bitmap_id,) = blip.attrib.values()
+    assert targets[bitmap_id] == "1.png" and b'Extension="png"' in word.read("[Content_Types].xml")
+
+    pixels = np.array(Image.open(io.BytesIO(word.read("word/1.png"))).convert("L"))
+    width = pixels.shape[1]
+    assert width == pytest.approx(620 * 300 / 96, abs=2)
+    assert (pixels[:, : width // 5] < 100).sum() > 500  # only the terms' names are this far left
 
 
 def test_a_report_has_a_title_a_date_a_version_and_a_main_landmark(study: Federation):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
@@ -21,6 +21,7 @@ AXIS_HEIGHT = 34  # below the plot, for the ticks and the axis' label
 NOTE_HEIGHT = 16  # of a line of the notes
 DIGIT_WIDTH = 6.5
 
+LONGEST_NAME = 70  # characters of a name in a wide plot
 LARGEST_RATIO = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
 _NO_EFFECT = 0.0  # the position on the axis of a coefficient of 0, and of a ratio of 1
 
@@ -77,7 +78,7 @@ NARROW = Shape(
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class _EffectAxis:
+class EffectAxis:
     """The horizontal axis. A *position* on it is a coefficient, or the logarithm of a ratio.
 
     Attributes:
@@ -126,7 +127,9 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
     terms = fit.terms_with_references()
     estimates = [term for term in terms if isinstance(term, Estimate)]
     notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
-    effect_axis = _fit_axis(estimates, shape)
+    if shape is WIDE:
+        shape = _widened(shape, max((len(term.label) for term in terms), default=0))
+    effect_axis = fit_axis(estimates, shape)
 
     numbers_ends = [shape.numbers_x + int(DIGIT_WIDTH * len(estimate.text)) for estimate in estimates]
     width = max([shape.width, *numbers_ends])
@@ -161,15 +164,20 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
 
 
 def sample_text(result: Result) -> str:
-    """Return the counts that a result publishes about its rows, as in "n = 658, 313 events, 3 sites"."""
+    """Return the counts that a result publishes about its rows, as in "n = 658, 313 events, 3 sites".
+
+    The text of a padded result says so.
+    """
     counts = [f"n\xa0=\xa0{result.rows:,}"]
     if isinstance(result, Model) and result.events is not None:
         counts.append(many(result.events, "event"))
     counts.append(many(result.sites, "site"))
+    if result.padded:
+        counts.append(_("padded"))
     return ", ".join(counts)
 
 
-def _fit_axis(estimates: Sequence[Estimate], shape: Shape) -> _EffectAxis:
+def fit_axis(estimates: Sequence[Estimate], shape: Shape) -> EffectAxis:
     """Return an axis that covers all confidence intervals and "no effect", with a small margin."""
     has_ratios = any(estimate.ratio is not None for estimate in estimates)
     positions: list[float] = []
@@ -185,10 +193,23 @@ def _fit_axis(estimates: Sequence[Estimate], shape: Shape) -> _EffectAxis:
         low -= 1
         high += 1
     margin = 0.03 * (high - low)
-    return _EffectAxis(shape=shape, has_ratios=has_ratios, low=low - margin, high=high + margin)
+    return EffectAxis(shape=shape, has_ratios=has_ratios, low=low - margin, high=high + margin)
 
 
-def _draw_axis(effect_axis: _EffectAxis, top: int, bottom: int, label: str) -> list[Markup]:
+def _widened(shape: Shape, characters: int) -> Shape:
+    """Return a layout with space for names of this length, up to `LONGEST_NAME`. On paper, no tooltip helps."""
+    added_characters = max(0, min(characters, LONGEST_NAME) - shape.characters)
+    added = int(DIGIT_WIDTH * added_characters)
+    return replace(
+        shape,
+        width=shape.width + added,
+        left=shape.left + added,
+        numbers_x=shape.numbers_x + added,
+        characters=shape.characters + added_characters,
+    )
+
+
+def _draw_axis(effect_axis: EffectAxis, top: int, bottom: int, label: str) -> list[Markup]:
     """Return a vertical rule with its number for each tick, a dashed line at "no effect", and the axis' label."""
     rule = Markup(
         '<line class="rule" x1="{x:.1f}" x2="{x:.1f}" y1="{top}" y2="{bottom}" stroke="#dfe6e6"/>'
@@ -219,7 +240,7 @@ def _draw_name(label: str, top: int, shape: Shape) -> Markup:
     return text.format(name=name, label=label, y=top + shape.name_y)
 
 
-def _draw_reference(top: int, effect_axis: _EffectAxis) -> Markup:
+def _draw_reference(top: int, effect_axis: EffectAxis) -> Markup:
     """Return an open square at "no effect", and the word "Reference" where other rows have their numbers."""
     shape = effect_axis.shape
     return Markup(
@@ -235,7 +256,7 @@ def _draw_reference(top: int, effect_axis: _EffectAxis) -> Markup:
     )
 
 
-def _draw_estimate(estimate: Estimate, top: int, effect_axis: _EffectAxis) -> Markup:
+def _draw_estimate(estimate: Estimate, top: int, effect_axis: EffectAxis) -> Markup:
     """Return a term's interval, a square at its effect, and its numbers."""
     shape = effect_axis.shape
     effect, low, high = estimate.effect

@@ -154,9 +154,8 @@ def render_result(result: Result | None) -> Answer:
     # A summary of the other kind, "table", has no histograms and gets no tiles.
     tiles = _statistics_tiles(result) if isinstance(result, Summary) and result.kind == "statistics" else curves
 
-    report = report_files(result.dictionary["name"], [result])
     # A report numbers the files of its results, which a single result doesn't need.
-    files = {name.removeprefix("1-"): file for name, file in report.items()}
+    files = report_files(result.dictionary["name"], [result]).without_prefix("1-")
     return Answer(
         title=title,
         html=html,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from murmur.protocol.study_results import RISK_TITLES, Fit, Result, RiskFit, Summary, SurvivalCurves
+from murmur.protocol.study_results import RISK_TITLES, Fit, Model, Result, RiskFit, Summary, SurvivalCurves
 
 from ..charts.forest import sample_text
-from ..text.language import _
+from ..text.language import _, many
+from .wording import effect_labels, enumeration
+
+MOST_TERMS_IN_TITLE = 6
 
 
 def title(result: Result) -> str:
@@ -15,13 +18,15 @@ def title(result: Result) -> str:
     elif isinstance(result, Summary):
         analysis = _("Characteristics")
     elif isinstance(result, SurvivalCurves):
-        analysis = _("Kaplan-Meier curves: {formula}", formula=result.formula)
+        groups = [result.label(result.by)] if result.by else []
+        analysis = _("{subject}: {model}", subject=_("Kaplan-Meier curves"), model=_outcome_by(result, groups))
     elif isinstance(result, Fit):
-        analysis = _("{model}: {formula}", model=_capitalized(_model_name(result)), formula=result.formula)
+        terms = [*effect_labels(result).values()]
+        analysis = _("{subject}: {model}", subject=_capitalized(model_name(result)), model=_outcome_by(result, terms))
     else:
         assert isinstance(result, RiskFit)
         analysis = _("{model} for {outcome}", model=_(RISK_TITLES[result.kind]), outcome=result.outcome_text)
-    return _with_filter(analysis, result)
+    return with_filter(analysis, result)
 
 
 def summary_caption(summary: Summary) -> str:
@@ -33,7 +38,7 @@ def survival_caption(result: SurvivalCurves, subject: str) -> str:
     """Return a caption that continues `subject` with the groups, the filter and the sample."""
     if result.by:
         subject = _("{subject}, by {group}", subject=subject, group=result.label(result.by))
-    return _with_sample(_with_filter(subject, result), result)
+    return _with_sample(with_filter(subject, result), result)
 
 
 def effects_caption(fit: Fit) -> str:
@@ -44,15 +49,20 @@ def effects_caption(fit: Fit) -> str:
 
 def regression_caption(fit: Fit, subject: str) -> str:
     """Return a caption that continues `subject` with the kind of regression and its filter."""
-    return _with_filter(_("{subject}: {model}", subject=subject, model=_model_name(fit)), fit)
+    return with_filter(_("{subject}: {model}", subject=subject, model=model_name(fit)), fit)
 
 
 def model_caption(model: Fit | RiskFit, subject: str) -> str:
-    """Return a caption that continues `subject` with the model's outcome, its kind and its filter."""
+    """Return a caption that continues `subject` with the model's outcome, its kind, its filter and its sample."""
     subject = _("{subject} for {outcome}", subject=subject, outcome=model.outcome_text)
     if isinstance(model, Fit):
-        return regression_caption(model, subject)
-    return _("{subject}: {model}", subject=subject, model=_(RISK_TITLES[model.kind]).lower())
+        return _with_sample(regression_caption(model, subject), model)
+    return _with_sample(_("{subject}: {model}", subject=subject, model=_(RISK_TITLES[model.kind]).lower()), model)
+
+
+def flow_caption(result: Result) -> str:
+    """Return the caption of the flow chart of a result that has a filter."""
+    return _with_sample(_("Flow chart of the rows where {condition}", condition=result.where_text), result)
 
 
 def calibration_caption(subject: str, *, has_intervals: bool) -> str:
@@ -65,7 +75,8 @@ def calibration_caption(subject: str, *, has_intervals: bool) -> str:
     )
 
 
-def _model_name(fit: Fit) -> str:
+def model_name(fit: Fit) -> str:
+    """Return the kind of regression and how it treats the sites, as in "Cox regression stratified by site"."""
     name = f"{fit.family_title} regression"  # catalogues have this text for each family
     model = _(name)
     if fit.site_effects:
@@ -75,8 +86,19 @@ def _model_name(fit: Fit) -> str:
     return _("{model} without site effects", model=model)
 
 
-def _with_filter(text: str, result: Result) -> str:
-    return _("{subject}, where {condition}", subject=text, condition=result.where) if result.where else text
+def _outcome_by(model: Model, terms: list[str]) -> str:
+    """Return a model's outcome and what it is related to, as in "Death by Treatment and Age"."""
+    if not terms:
+        return model.outcome_text
+    if len(terms) > MOST_TERMS_IN_TITLE:
+        named_terms = terms[: MOST_TERMS_IN_TITLE - 1]
+        terms = [*named_terms, many(len(terms) - len(named_terms), "other term")]
+    return _("{outcome} by {terms}", outcome=model.outcome_text, terms=enumeration(terms))
+
+
+def with_filter(text: str, result: Result) -> str:
+    """Return the text, followed by the result's filter in labels if it has one."""
+    return _("{subject}, where {condition}", subject=text, condition=result.where_text) if result.where else text
 
 
 def _with_sample(text: str, result: Result) -> str:

@@ -8,6 +8,8 @@ from typing import Any
 
 from markupsafe import Markup
 
+from murmur.protocol.study_results import Estimate
+
 from ..text.language import _
 
 INDENT = "  "  # before the first cell of a row that belongs to the one above
@@ -48,6 +50,7 @@ class Section:
         records: The main table's numbers with all digits, as a dictionary for each row.
         notes: Sentences that explain the result.
         warnings: Sentences that a reader must not miss.
+        internal_warnings: Those of the warnings that are for the study's lead and its sites, and not for a paper.
     """
 
     title: str
@@ -55,10 +58,21 @@ class Section:
     records: Sequence[Record]
     notes: Sequence[str]
     warnings: Sequence[str]
+    internal_warnings: Sequence[str] = ()
+
+    @property
+    def paper_warnings(self) -> list[str]:
+        """The warnings that the files of a report show."""
+        return [warning for warning in self.warnings if warning not in self.internal_warnings]
 
 
 def interval_text(value: str, low: str, high: str) -> str:
     return _("{value} ({low} to {high})", value=value, low=low, high=high)
+
+
+def effect_text(estimate: Estimate) -> str:
+    """Return a regression's estimate with its interval, as in "0.54 (0.35 to 0.83)"."""
+    return with_minus_signs(interval_text(*estimate.effect_texts))
 
 
 def with_minus_signs(numbers: str) -> str:

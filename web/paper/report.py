@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import io
-import re
-import zipfile
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, date, datetime
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
@@ -21,13 +19,16 @@ from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, Result, Summary, SurvivalCurves
 
 from ..text.language import ENGLISH, use_language
+from .adjusted import adjusted_sections
+from .combined import results_text
+from .comparable import reported_fits
+from .files import LazyFiles, zip_files
 from .parts import INDENT, Figure, Section, Table
 from .questions import question_of, questions_text
 from .sections import section
-
-TEXT_WIDTH = 620  # pixels between the margins of a Word page
-EMU_PER_PIXEL = 9525  # Word measures in English Metric Units
-FORBIDDEN_IN_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+from .subgroups import subgroup_sections
+from .word import word_file
+from .wording import effect_labels, enumeration
 
 # Sentences for the methods of a paper: one for every report, the others for what its results contain.
 METHODS = {
@@ -36,14 +37,24 @@ METHODS = {
     "of {limit} people were suppressed or rounded, as was any number of the same result that would reveal them. "
     "Regressions and survival analyses used complete cases. Tests are two-sided, and confidence intervals (CI) have a "
     "level of 95 %.",
+    "padded": "So that no person's values follow from the difference between two results, the sites left out a few "
+    "randomly chosen people from any analysis that would otherwise have differed from another, or from the whole data "
+    "set, by fewer than {limit} people (padding). This affected {padded}. Padded tables and figures are marked, and "
+    "their numbers can differ from those of all eligible people.",
     "summary": "We describe continuous variables by mean, standard deviation (SD), median and interquartile range "
     "(IQR), and categorical variables by counts and by percentages of the non-missing values.",
     "groups": "We compare groups by absolute standardized differences, averaged over all pairs of groups. For "
     "categorical variables, these are Mahalanobis distances.",
+    "tests": "P values for differences between groups are from Welch's t test or one-way analysis of variance for "
+    "continuous variables, and from Pearson's chi-square test for categorical ones, with Yates' correction in 2 × 2 "
+    "tables. They ignore the sites and are not adjusted for multiple comparisons.",
     "survival": "We computed Kaplan-Meier curves on a fixed grid of times from cumulative counts, rounded to multiples "
     "of {limit}. People censored between two times counted as half at risk. Intervals use the log-log transformation "
     "and Greenwood's variance, and were widened to include the largest possible error of the grid and the rounding.",
     "log_rank": "The log-rank test used exact times and was stratified by site.",
+    "adjusted": "Crude and adjusted estimates are from separate models, each fitted to its own complete cases.",
+    "subgroups": "We fitted the model separately in each subgroup, and compared subgroups by the Wald test of an "
+    "interaction in one model for all of them. These tests are not adjusted for multiple comparisons.",
 }
 
 
@@ -57,7 +68,7 @@ def section_html(content: Section) -> Markup:
     return Markup(_render("result.html", section=content))
 
 
-def report_files(study: str, results: Sequence[Result], *, day: date | None = None) -> dict[str, bytes]:
+def report_files(study: str, results: Sequence[Result], *, day: date | None = None) -> LazyFiles:
     """Return the files of a report in English.
 
     Args:
@@ -68,10 +79,9 @@ def report_files(study: str, results: Sequence[Result], *, day: date | None = No
     Returns:
         The contents by file name: report.html, report.docx, and questions.toml, which repeats the analyses. Each result
         also has a CSV file with all digits, one for each table, and an SVG file for each figure. Their names start
-        with the result's number.
+        with the result's number. The sections that combine regressions have the same files, with the next numbers.
     """
-    with use_language(ENGLISH):
-        sections = [*_number_captions(_sections_with_distinct_titles(results))]
+    sections = [replace(content, warnings=content.paper_warnings) for content in report_sections(results)]
 
     texts = dict[str, str]()
     for number, content in enumerate(sections, 1):
@@ -83,23 +93,33 @@ def report_files(study: str, results: Sequence[Result], *, day: date | None = No
                 texts[f"{number}-{part.name}.csv"] = table_csv(part, content)
 
     texts["questions.toml"] = questions_text(study, results)
+    with use_language(ENGLISH):
+        methods_text = methods(results)
     day = day or datetime.now(UTC).date()
     template_values = {
         "title": f"Statistical report of the study “{study}”",
         "byline": f"Generated on {day.isoformat()} with Murmur {__version__}",
         "sections": sections,
-        "methods": methods(results),
+        "methods": methods_text,
     }
     texts["report.html"] = _render("report.html", questions=texts["questions.toml"], **template_values)
 
     files = {name: text.encode() for name, text in texts.items()}
-    files["report.docx"] = _word_file(sections, template_values)
-    return files
+    make_word_file = partial(word_file, sections, partial(_render, "word.xml", **template_values))
+    return LazyFiles({**files, "report.docx": make_word_file})
+
+
+def report_sections(results: Sequence[Result]) -> list[Section]:
+    """Return a report's sections in English: one for each result, then those that combine its regressions."""
+    fits = reported_fits(results)
+    with use_language(ENGLISH):
+        sections = [*_sections_with_distinct_titles(results), *adjusted_sections(fits), *subgroup_sections(fits)]
+    return [*_number_captions(sections)]
 
 
 def report_zip(study: str, results: Sequence[Result]) -> bytes:
     """Return the `report_files` as one ZIP file."""
-    return _zip_files(report_files(study, results))
+    return zip_files(report_files(study, results))
 
 
 def methods(results: Sequence[Result]) -> str:
@@ -111,28 +131,34 @@ def methods(results: Sequence[Result]) -> str:
     # `site_names` includes sites without usable rows, but may be empty. `sites` counts those that contributed.
     site_count = max(len(result.site_names) or result.sites for result in results)
 
-    topics = ["all"]
+    padded = [number for number, result in enumerate(results, 1) if result.padded]
+
+    topics = ["all", "padded"] if padded else ["all"]
     for result in results:
         if isinstance(result, Summary):
             topics.append("summary")
             if result.differences:
                 topics.append("groups")
+            if any(result.tests.values()):
+                topics.append("tests")
         elif isinstance(result, SurvivalCurves):
             topics.append("survival")
             if result.log_rank:
                 topics.append("log_rank")
-    sentences = [METHODS[topic].format(sites=site_count, limit=limit) for topic in topics]
+    sentences = [METHODS[topic].format(sites=site_count, limit=limit, padded=results_text(padded)) for topic in topics]
 
-    for result in results:
-        if isinstance(result, Fit):
-            sentence = f"We fitted {result.formula} by {result.family_title} regression. {result.method}"
-            sentences.append(sentence.rstrip())
+    sentences += _regression_methods([result for result in results if isinstance(result, Fit)])
+    fits = reported_fits(results)
+    if adjusted_sections(fits):
+        sentences.append(METHODS["adjusted"])
+    if subgroup_sections(fits):
+        sentences.append(METHODS["subgroups"])
     return " ".join(dict.fromkeys(sentences))
 
 
 def table_csv(table: Table, content: Section) -> str:
     """Return a table as it is printed, with its section's warnings and notes below it, as CSV."""
-    note_rows = [[note] for note in (*content.warnings, *content.notes)]
+    note_rows = [[note] for note in (*content.paper_warnings, *content.notes)]
     return "\ufeff" + _csv_text([*table.rows, [], *note_rows])  # the byte order mark makes Excel read UTF-8
 
 
@@ -143,6 +169,21 @@ def records_csv(content: Section) -> str:
         header = list(content.records[0])
         rows.insert(0, header)
     return _csv_text(rows)
+
+
+def _regression_methods(fits: Sequence[Fit]) -> Iterator[str]:
+    """Yield a sentence for each outcome and method, with the terms of all its models, and then the method's details."""
+    terms_by_analysis = dict[tuple[str, str], list[str]]()
+    for fit in fits:
+        opening = f"We estimated {fit.effect}s for {fit.outcome_text} by {fit.family_title} regression"
+        terms = enumeration([*effect_labels(fit).values()]) or "an intercept alone"
+        terms_by_analysis.setdefault((opening, fit.method), []).append(f"on {terms}")
+
+    for (opening, method), all_terms in terms_by_analysis.items():
+        models = [*dict.fromkeys(all_terms)]
+        if len(models) > 1:
+            opening += f", in {len(models)} models:"
+        yield f"{opening} {'; '.join(models)}. {method}".rstrip()
 
 
 def _csv_text(rows: Iterable[Sequence[Any]]) -> str:
@@ -192,46 +233,6 @@ def _number_captions(sections: Iterable[Section]) -> Iterator[Section]:
 
         earlier_figures.update(part for part in content.parts if isinstance(part, Figure))
         yield replace(content, parts=numbered_parts)
-
-
-class _WordImage(NamedTuple):
-    """A figure in a Word file: the number in the name of its SVG file, and its size in English Metric Units."""
-
-    number: int
-    width: int
-    height: int
-
-
-def _word_file(sections: Sequence[Section], template_values: Mapping[str, Any]) -> bytes:
-    """Return the report as a Word file, which is a ZIP archive of Office Open XML files and the figures.
-
-    The figures are SVG, which Word 2016 and later can show and edit. Those wider than the page are scaled down.
-    """
-    figures = [part for content in sections for part in content.parts if isinstance(part, Figure)]
-    images = dict[Figure, _WordImage]()
-    texts = dict[str, str]()
-    for number, figure in enumerate(figures, 1):
-        width, height = map(int, re.findall(r'viewBox="0 0 (\d+) (\d+)"', figure.svg)[0])
-        scale = EMU_PER_PIXEL * min(1, TEXT_WIDTH / width)
-        images[figure] = _WordImage(number, round(width * scale), round(height * scale))
-        texts[f"word/{number}.svg"] = figure.svg
-
-    # One template has all XML files. Each starts with <?file NAME?>.
-    all_xml = _render("word.xml", images=images, **template_values)
-    for named_xml in all_xml.split("<?file ")[1:]:
-        name, _, xml = named_xml.partition("?>")
-        texts[name] = '<?xml version="1.0" encoding="UTF-8" standalone="yes"?>' + xml
-
-    return _zip_files({name: FORBIDDEN_IN_XML.sub("\ufffd", text).encode() for name, text in texts.items()})
-
-
-def _zip_files(files: Mapping[str, bytes]) -> bytes:
-    """Return a ZIP archive without the current time in it, so that the same files give the same bytes."""
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        for name, content in sorted(files.items()):
-            archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
-    return buffer.getvalue()
 
 
 def _render(template: str, **values: Any) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from murmur.protocol.families import LINEAR
 from murmur.protocol.fit_checks import JointTest, Performance
@@ -26,8 +27,11 @@ from . import captions
 from .alerts import alert_parts
 from .figures import calibration_plot
 from .flow_chart import flow_chart
-from .parts import INDENT, Figure, Record, Section, Table, interval_text, with_minus_signs
+from .parts import INDENT, Figure, Record, Section, Table, effect_text, interval_text, with_minus_signs
 from .survival import survival_parts, survival_records
+from .wording import term_labels
+
+INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its readers which results to subtract
 
 
 def section(result: Result) -> Section:
@@ -48,20 +52,23 @@ def section(result: Result) -> Section:
 
     # `where` is the question's filter on the rows.
     if result.where:
-        parts = [
-            Figure("flow", _("Flow chart of the rows where {condition}", condition=result.where), flow_chart(result)),
-            *parts,
-        ]
+        parts = [Figure("flow", captions.flow_caption(result), flow_chart(result)), *parts]
 
     notes: list[str] = []
     warnings: list[str] = []
+    internal_warnings: list[str] = []
     for key, values in result.note_values():
         sentence = _(NOTES[key], **values)
         if key in WARNINGS:
             warnings.append(sentence)
         else:
             notes.append(sentence)
-    return Section(captions.title(result), parts, records, notes, warnings)
+        if key in INTERNAL_WARNINGS:
+            internal_warnings.append(sentence)
+
+    if isinstance(result, Fit | SurvivalCurves):
+        notes.append(_("Formula: {formula}.", formula=result.formula))
+    return Section(captions.title(result), parts, records, notes, warnings, internal_warnings)
 
 
 # Statistics
@@ -72,6 +79,7 @@ def _characteristics_rows(summary: Summary) -> Iterator[list[str]]:
 
     After the header, each of the study's columns has a heading and indented rows with its statistics. With several
     groups, a last column has the standardized difference between them, in the row of the heading.
+    If tests were asked for, their p-values follow it.
     """
     labels = [_("All"), *(group.label for group in summary.groups)]
     groups = [summary, *summary.groups]
@@ -81,6 +89,8 @@ def _characteristics_rows(summary: Summary) -> Iterator[list[str]]:
     header += [f"{label} (n\xa0=\xa0{group.rows:,})" for label, group in zip(labels, groups, strict=True)]
     if compares_groups:
         header.append(_("Standardized difference"))
+    if summary.tests:
+        header.append("p")
     yield header
 
     for name in summary.columns:
@@ -91,13 +101,14 @@ def _characteristics_rows(summary: Summary) -> Iterator[list[str]]:
         if compares_groups:
             difference = summary.differences.get(name)
             heading_row.append("" if difference is None else f"{difference:.3f}")
+        if summary.tests:
+            test = summary.tests[name]
+            heading_row.append(p_text(test.p, named=False) if test else "–")
         yield heading_row
 
         for label, cells in _column_statistics(summary, name):
             row = [INDENT + label, *(with_minus_signs(cell) or _("suppressed") for cell in cells)]
-            if compares_groups:
-                row.append("")
-            yield row
+            yield row + [""] * (len(header) - len(row))
 
 
 def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[str]]]:
@@ -173,7 +184,7 @@ def _summary_records(summary: Summary) -> Iterator[Record]:
             counts = column.counts.items() or [(None, None)]  # a number has one record, without a category
             q1, median, q3 = column.quartiles or (None, None, None)
             for category, count in counts:
-                yield {
+                record = {
                     "group": group_label,
                     "column": name,
                     "category": category,
@@ -187,9 +198,21 @@ def _summary_records(summary: Summary) -> Iterator[Record]:
                     "q3": q3,
                     "difference": summary.differences.get(name),
                 }
+                if summary.tests:
+                    test = summary.tests[name]
+                    record |= {"test": test and test.test, "p": test and test.p}
+                yield record
 
 
 # Regressions and risk models
+
+
+class _Measured(NamedTuple):
+    """A row of the table of predictive performance. It is left out if the performance was not measured."""
+
+    label: str
+    performance: Performance | None
+    within_sites: bool
 
 
 def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
@@ -201,20 +224,20 @@ def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
     if fit.terms_with_references():
         yield Figure("forest", _("Forest plot. {caption}", caption=caption), forest(fit, headed=False))
 
-    term_labels = {estimate.term: estimate.label for estimate in fit.estimates}
+    labels = term_labels(fit)
     if fit.tests:
         caption = captions.model_caption(fit, _("Joint Wald tests"))
-        yield Table("tests", caption, _test_rows(fit.tests, term_labels))
+        yield Table("tests", caption, _test_rows(fit.tests, labels))
     if fit.proportional_hazards:
         caption = captions.model_caption(fit, _("Tests of proportional hazards"))
-        yield Table("hazards", caption, _test_rows(fit.proportional_hazards, term_labels))
+        yield Table("hazards", caption, _test_rows(fit.proportional_hazards, labels))
     if fit.heterogeneity:
         caption = captions.model_caption(fit, _("Heterogeneity between sites"))
-        yield Table("sites", caption, _heterogeneity_rows(fit, term_labels, effect_heading))
+        yield Table("sites", caption, _heterogeneity_rows(fit, labels, effect_heading))
 
-    apparent = _("Apparent (AUC within sites)") if fit.site_effects else _("Apparent (AUC pooled over sites)")
-    validated = _("Leave-one-site-out (AUC within sites)")
-    yield from _prediction_parts(fit, {apparent: fit.performance, validated: fit.validation})
+    apparent = _Measured(_("Apparent"), fit.performance, within_sites=fit.site_effects)
+    validated = _Measured(_("Leave-one-site-out"), fit.validation, within_sites=True)
+    yield from _prediction_parts(fit, [apparent, validated])
 
 
 def _estimate_rows(fit: Fit) -> list[list[str]]:
@@ -232,24 +255,23 @@ def _estimate_rows(fit: Fit) -> list[list[str]]:
 
 
 def _estimate_row(label: str, estimate: Estimate) -> list[str]:
-    effect = with_minus_signs(interval_text(*estimate.effect_texts))
-    return [label, effect, p_text(estimate.p, named=False)]
+    return [label, effect_text(estimate), p_text(estimate.p, named=False)]
 
 
-def _test_rows(tests: Sequence[JointTest], term_labels: Mapping[str, str]) -> list[list[str]]:
+def _test_rows(tests: Sequence[JointTest], labels: Mapping[str, str]) -> list[list[str]]:
     rows = [[_("Term"), "χ²", "df", "p"]]
     for test in tests:
-        label = term_labels.get(test.term, test.term)
+        label = labels.get(test.term, test.term)
         rows.append([label, f"{test.chi2:.2f}", f"{test.df}", p_text(test.p, named=False)])
     return rows
 
 
-def _heterogeneity_rows(fit: Fit, term_labels: Mapping[str, str], effect_heading: str) -> list[list[str]]:
+def _heterogeneity_rows(fit: Fit, labels: Mapping[str, str], effect_heading: str) -> list[list[str]]:
     """Return a header, and for each term how its estimate differs between sites, with the random-effects estimate."""
     rows = [[_("Term"), _("Sites"), "I²", "τ²", "p", _("Random effects: {effect}", effect=effect_heading)]]
     for heterogeneity in fit.heterogeneity:
         row = [
-            term_labels.get(heterogeneity.term, heterogeneity.term),
+            labels.get(heterogeneity.term, heterogeneity.term),
             f"{heterogeneity.sites}",
             f"{heterogeneity.i2:.0%}",
             f"{heterogeneity.tau2:.2g}",
@@ -266,7 +288,7 @@ def _risk_model_parts(result: RiskFit) -> Iterator[Table | Figure]:
         rows = [[result.label(name), f"{share:.0%}"] for name, share in _by_importance(result)]
         caption = captions.model_caption(result, _("Importance of the predictors"))
         yield Table("importance", caption, [[_("Column"), _("Importance")], *rows])
-    yield from _prediction_parts(result, {_("Held-out rows (AUC pooled over sites)"): result.performance})
+    yield from _prediction_parts(result, [_Measured(_("Held-out rows"), result.performance, within_sites=False)])
 
 
 def _by_importance(result: RiskFit) -> list[tuple[str, float]]:
@@ -274,23 +296,25 @@ def _by_importance(result: RiskFit) -> list[tuple[str, float]]:
     return sorted(result.importance.items(), key=lambda name_and_share: -name_and_share[1])
 
 
-def _prediction_parts(model: Fit | RiskFit, performances: Mapping[str, Performance | None]) -> Iterator[Table | Figure]:
+def _prediction_parts(model: Fit | RiskFit, measurements: Sequence[_Measured]) -> Iterator[Table | Figure]:
     """Yield a table of how well a model predicts, and one calibration plot.
 
     The plot needs at least three risk groups. A regression has them for its own rows, a risk model for held-out ones.
-
-    Args:
-        model: The regression or risk model.
-        performances: The performance by the label of its row. Those that were not measured are None and get no row.
+    An AUC pooled over sites can't be compared with one within sites, so each kind has its own column.
     """
-    measured = {label: performance for label, performance in performances.items() if performance}
+    measured = [(label, performance, within) for label, performance, within in measurements if performance]
     if not measured:
         return
 
-    rows = [["", "AUC (95 % CI)", _("Brier score"), _("Observed / expected")]]
-    for label, performance in measured.items():
+    auc_headings = {
+        within_sites: _("AUC within sites (95 % CI)") if within_sites else _("AUC pooled over sites (95 % CI)")
+        for _label, _performance, within_sites in measured
+    }
+    rows = [["", *auc_headings.values(), _("Brier score"), _("Observed / expected")]]
+    for label, performance, within_sites in measured:
         auc = interval_text(*performance.auc_texts.values())
-        rows.append([label, auc, f"{performance.brier:.3f}", f"{performance.observed_to_expected:.2f}"])
+        auc_cells = [auc if column == within_sites else "–" for column in auc_headings]
+        rows.append([label, *auc_cells, f"{performance.brier:.3f}", f"{performance.observed_to_expected:.2f}"])
     yield Table("prediction", captions.model_caption(model, _("Predictive performance")), rows)
 
     if model.alerts:

@@ -201,6 +201,7 @@ def stats(
     by: Annotated[str, typer.Option(help="column with the groups of a Table 1, or an expression")] = "",
     where: Where = None,
     columns: Annotated[str, typer.Option(help="columns to describe, with commas between them \\[default: all]")] = "",
+    tests: Annotated[bool, typer.Option("--tests", help="add p-values for differences between the groups")] = False,
     watch: Watch = None,
     timeout: Timeout = None,
     csv: Csv = None,
@@ -229,7 +230,7 @@ def stats(
     with exit_on_error():
         # Refuse an unsuitable output file before the analysis starts.
         check_files("statistics", csv=csv)
-        question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names)
+        question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names, tests=tests)
         summary = answer(
             target,
             question,
@@ -430,7 +431,7 @@ def report(
     """Write a report as HTML and Word, with CSV and SVG files, and the questions that repeat it."""
     from murmur.commands.study.runs import explain_interruption, name_of
     from murmur.study import LocalStudy
-    from murmur.web.paper.sections import section
+    from murmur.web.paper.report import report_sections
 
     with exit_on_error(), ExitStack() as stack:
         if maps:
@@ -446,7 +447,7 @@ def report(
 
     if json_:
         return print_json([study_result.to_dict() for study_result in results])
-    for number, report_section in enumerate(map(section, results), 1):
+    for number, report_section in enumerate(report_sections(results), 1):
         out.print(f"{number}. {plain(report_section.title)}", soft_wrap=True)
         for warning in report_section.warnings:
             out.print(plain(warning), soft_wrap=True, style="yellow")

@@ -1,0 +1,92 @@
+"""Tests that the groups of a Table 1 differ in a column. They use published numbers only, so they reveal nothing more.
+
+The tests are those that R's `t.test`, `oneway.test` and `chisq.test` make by default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from murmur.protocol.study_results.summary import ColumnSummary, GroupTest, Summary
+from murmur.studies.report import chi2_p
+
+# G = groups, C = categories
+
+SMALL_EXPECTED_COUNT = 5  # below this, the chi² distribution may fit badly
+
+
+def with_tests(table: Summary) -> Summary:
+    """Return the table with a test for each column. If people have several rows, all tests are None."""
+    tests = {
+        name: None if table.people else group_test([group.columns[name] for group in table.groups])
+        for name in table.columns
+    }
+    return table.model_copy(update={"tests": tests})
+
+
+def group_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
+    """Test a column for differences between groups whose rows are independent people.
+
+    Returns:
+        The test, or None if a number that it needs is suppressed, or if there is nothing to compare.
+    """
+    if len(groups) < 2 or any(group.hidden for group in groups):
+        return None
+    return _chi_square_test(groups) if groups[0].counts else _welch_test(groups)
+
+
+def _chi_square_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
+    """Return Pearson's test, with Yates' correction for two groups and two categories. Empty categories don't count."""
+    if any(None in group.counts.values() for group in groups):
+        return None
+
+    counts_GC = np.array([[*group.counts.values()] for group in groups], float)
+    counts_GC = counts_GC[:, counts_GC.any(axis=0)]
+    if counts_GC.shape[1] < 2 or not counts_GC.any(axis=1).all():
+        return None
+
+    expected_GC = np.outer(counts_GC.sum(axis=1), counts_GC.sum(axis=0)) / counts_GC.sum()
+    distances_GC = np.abs(counts_GC - expected_GC)
+    df = (counts_GC.shape[0] - 1) * (counts_GC.shape[1] - 1)
+    if df == 1:
+        distances_GC = np.maximum(distances_GC - 0.5, 0)
+
+    chi2 = float((distances_GC**2 / expected_GC).sum())
+    return GroupTest(
+        test="yates" if df == 1 else "chi_square",
+        p=chi2_p(chi2, df),
+        small_expected=bool(expected_GC.min() < SMALL_EXPECTED_COUNT),
+    )
+
+
+def _welch_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
+    """Return Welch's t test for two groups, and his one-way analysis of variance for more.
+
+    Source: Welch 1951, "On the Comparison of Several Mean Values: An Alternative Approach".
+    """
+    from scipy import special
+
+    if any(group.mean is None or group.deviation is None or (group.known or 0) < 2 for group in groups):
+        return None
+
+    size_G = np.array([group.known for group in groups], float)
+    mean_G = np.array([group.mean for group in groups], float)
+    variance_of_mean_G = np.array([group.deviation for group in groups], float) ** 2 / size_G
+    group_count = len(groups)
+
+    if group_count == 2 and variance_of_mean_G.any():
+        variance = variance_of_mean_G.sum()
+        t = (mean_G[0] - mean_G[1]) / np.sqrt(variance)
+        df = variance**2 / (variance_of_mean_G**2 / (size_G - 1)).sum()
+        return GroupTest(test="t", p=float(2 * special.stdtr(df, -abs(t))))
+    if not variance_of_mean_G.all():
+        return None
+
+    weight_G = 1 / variance_of_mean_G
+    share_G = weight_G / weight_G.sum()
+    mean_square = weight_G @ (mean_G - share_G @ mean_G) ** 2 / (group_count - 1)
+    correction = ((1 - share_G) ** 2 / (size_G - 1)).sum() / (group_count**2 - 1)
+    f = mean_square / (1 + 2 * (group_count - 2) * correction)
+    return GroupTest(test="anova", p=float(special.fdtrc(group_count - 1, 1 / (3 * correction), f)))
