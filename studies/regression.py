@@ -469,7 +469,7 @@ class Regression(Filtered):
                 shares = torch.from_numpy(data.shares(data.rows[COMPLETE]))
                 performance_sums = self._performance_sums(model, sample, evaluation, shares)
 
-        exceptions = relations.count_exceptions(self.design, data, data.rows[COMPLETE], model[RELATIONS])
+        exceptions = relations.count_exceptions(self.design, data, data.rows[COMPLETE], _relations_in(model))
         # `split` sends each value as a whole part and a fraction: under the large bound `most`, one masked number would
         # keep too few digits. The performance sums are not split, because they are declared with a much smaller bound,
         # `performance.MOST`, which leaves enough digits.
@@ -480,7 +480,7 @@ class Regression(Filtered):
         model = server.model
         relations.check_exceptions(
             self.design,
-            model[RELATIONS],
+            _relations_in(model),
             self.counts(server, total, "exceptions"),
             rows=server.state["facts"]["rows"],
             within_sites=self._has_site_intercepts(MAIN),
@@ -694,6 +694,12 @@ def _active_fits(model: Tensors) -> list[str]:
     if ADJUSTED in model and UNADJUSTED not in model:
         return [MAIN, ADJUSTED]
     return [MAIN]
+
+
+def _relations_in(model: Tensors) -> Tensor:
+    """Return the relations between the terms. A fit that converged under an earlier release has none."""
+    term_count = len(model[MAIN])
+    return model.get(RELATIONS, model[MAIN].new_zeros(term_count, term_count))
 
 
 def _has_converged(fit_state: Mapping[str, Tensor]) -> bool:

@@ -22,7 +22,7 @@ from murmur.protocol.survival import Curve, LogRank, Point
 from murmur.studies import precise_sums
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census, limit_of
-from murmur.studies.disclosure.cells import MOST, ONE_SITE, SiteData
+from murmur.studies.disclosure.cells import MOST, SiteData
 from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.formula import Formula, parse_formula
 from murmur.studies.formulas.selection import Filtered
@@ -97,13 +97,12 @@ class Survival(Filtered):
         if complete.rows > complete.people:
             raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
 
-        # `require` raises if a cell is not empty, but has too few people or is at only one site. `ONE_SITE` allows the
-        # latter.
+        # `require` raises if a cell is not empty, but has too few people or is at only one site.
         remedy = "merge groups or use others"
         for index, (_, label) in enumerate(self._codes_and_labels()):
             census.cells["groups"][index].require(f"the group {label}", remedy)
         for key in ("events", "censored"):
-            census.cells[key].require("a group, with or without the event,", remedy, ONE_SITE)
+            census.cells[key].require("a group, with or without the event,", remedy)
         if not census.cells["events"].rows.any():
             raise OperatorError("nobody has the event: check --event and --where")
 

@@ -86,6 +86,16 @@ def phase_of(model: Mapping[str, Tensor]) -> Phase:
     return Phase.COUNT
 
 
+def verdict_of(model: Tensors) -> Tensors:
+    """Return the latest verdict without its prefix. It is empty in the first round."""
+    verdict = model.under(VERDICT)
+    if not verdict:
+        return verdict
+    # A run that an earlier release began has a verdict without these entries.
+    defaults = Tensors(joined=torch.zeros_like(verdict["used"]), neighbour=torch.zeros_like(verdict["limit"]))
+    return defaults | verdict
+
+
 def limit_of(model: Mapping[str, Tensor]) -> int:
     """Return the minimum cell size, which is the largest `min_people` of the run's sites."""
     return int(model[VERDICT + "limit"])
@@ -258,7 +268,7 @@ class Analysis(Algorithm, ABC):
             raise OperatorError("the run is for a study, but the site's task is not: set study = … in client.toml")
 
         model = site.before.to("cpu")
-        site_round = self._read_table(table, model.under(VERDICT), site.client)
+        site_round = self._read_table(table, verdict_of(model), site.client)
         if phase_of(model) is Phase.COUNT:
             return self._sum_count(site_round)
         return self._sum_compute(site_round, model, site.round)
@@ -317,7 +327,7 @@ class Analysis(Algorithm, ABC):
         Raises:
             OperatorError: The verdict has not settled after `MOST_COUNTS` rounds, or `begin` refuses the analysis.
         """
-        previous = server.model.under(VERDICT)
+        previous = verdict_of(server.model)
         if not previous:  # replace the state: a run that an older Murmur started has one
             server.state = {"counts": 0}  # the number of counting rounds so far
 
@@ -379,7 +389,7 @@ class Analysis(Algorithm, ABC):
 
         This is the only place that writes a result. Commands, pages and exports all read it from the last version.
         """
-        verdict = server.model.under(VERDICT)
+        verdict = verdict_of(server.model)
         flags = {
             "padded": verdict["padding"] * verdict["used"],
             "near": verdict["near"],
@@ -387,7 +397,7 @@ class Analysis(Algorithm, ABC):
         }
         warnings = {name: True for name, flag in flags.items() if flag.any()}
         fields: dict[str, object] = {"min_people": limit_of(server.model), **warnings}
-        if near_question := server.state["near_question"]:
+        if near_question := server.state.get("near_question"):
             fields["near_question"] = near_question
 
         # A share hints at how few people the padding hides.
@@ -444,7 +454,7 @@ def _next_verdict(server: Server, total: Tensors, sets: Counts, groups_of_totals
     Returns:
         The verdict without its prefix.
     """
-    previous = server.model.under(VERDICT)
+    previous = verdict_of(server.model)
     # For each row set, the sum of the sites' keyed hashes of its members: the same people give the same number.
     fingerprints = total["fingerprints"]
     used, near_slots = differences.find_usable_and_near(total["differences"], sets)

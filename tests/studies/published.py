@@ -25,11 +25,11 @@ from .isolation import isolated_people, isolated_sites
 # N = rows of all sites
 
 NOT_SUMS = {
-    "settings": "min_people quartile_type quartile_steps times/* depth derived/*",
+    "settings": "min_people quartile_type quartile_steps times/* depth bins release derived/*",
     "numbers of sites": "sites empty_sites one_outcome_sites",
     "ranks": "*/quartiles/* log_rank/* concordance auc",
-    "functions of other published numbers": "differences/*",
-    "functions of the sums of the terms": "estimates/* deviance tests/* proportional_hazards/* heterogeneity/*",
+    "functions of other published numbers": "differences/* tests/*",
+    "functions of the sums of the terms": "estimates/* deviance proportional_hazards/* heterogeneity/*",
     "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* importance/*",
 }
 SHARED = "*"  # the topic of the numbers that are combined with those of every other topic
@@ -68,7 +68,7 @@ class Reading:
         readers[type(result)]()
 
     def disclosures(self) -> Iterator[str]:
-        """Yield each way in which the result describes too few people or one site, and each number without a reading."""
+        """Yield each way in which the result describes too few people or one site, and each unread number."""
         patterns = " ".join(NOT_SUMS.values()).split()
         for path in self.unread:
             if not any(fnmatch(path, pattern) for pattern in patterns):
