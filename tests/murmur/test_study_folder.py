@@ -332,4 +332,4 @@ def test_a_confirmed_column_is_still_checked_after_its_table_has_changed():
 @pytest.mark.integration
 def test_a_filter_selects_the_rows_of_a_regression(pooled: np.ndarray):
     done = try_study(*TABLES, "--formula", "ill ~ weight", "--where", "age >= 50")
-    assert f"{(pooled[:, 0] >= 50).sum()} complete rows from 3 sites, where age >= 50" in " ".join(done.out.split())
+    assert f"{(pooled[:, 0] >= 50).sum()} complete rows from 3 sites, where age ≥ 50" in " ".join(done.out.split())

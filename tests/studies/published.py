@@ -25,12 +25,12 @@ from .isolation import isolated_people, isolated_sites
 # N = rows of all sites
 
 NOT_SUMS = {
-    "settings": "min_people quartile_type quartile_steps times/* depth bins release derived/*",
+    "settings": "min_people quartile_type quartile_steps times/* depth bins options/* derived/*",
     "numbers of sites": "sites empty_sites one_outcome_sites",
     "ranks": "*/quartiles/* log_rank/* concordance auc",
     "functions of other published numbers": "differences/* tests/*",
     "functions of the sums of the terms": "estimates/* deviance proportional_hazards/* heterogeneity/*",
-    "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* importance/*",
+    "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* alerts/* importance/*",
 }
 SHARED = "*"  # the topic of the numbers that are combined with those of every other topic
 # A model's terms are not compared with its counts, because the sums of the terms are only assumed to be known. Nor are

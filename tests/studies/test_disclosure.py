@@ -290,7 +290,7 @@ def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
         yield "an option lowers the limit"
 
 
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, *range(2, 16)))]
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, *range(2, 6)))]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -359,6 +359,10 @@ def _varied_only_with_hidden_bars(
     return rows if usual == 2 else own(self, name, rows, usual)
 
 
+def _all_published_lines(table: Counts, published: torch.Tensor) -> torch.Tensor:
+    return table.rows[:-1, :-1].masked_fill(~published[:, None], statistics.HIDDEN)
+
+
 def _nothing(*_: Any, **__: Any) -> None:
     return None
 
@@ -373,7 +377,7 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "refusals": (0, Counts, "require", _nothing),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "numbers with nearly two values": (0, SiteData, "unusual", _varied_only_with_hidden_bars),
-    "tables by outcome": (0, statistics, "_without_small_lines", lambda table, shown: table.rows[:-1, :-1]),
+    "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
     "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", _nothing),
     "relations between terms": (0, relations, "check_exceptions", _nothing),

@@ -131,9 +131,9 @@ def test_a_model_of_a_subgroup_names_its_filter_and_predicts_only_within_it(fold
         (False, "age"),
     ]
     done = murmur("predict", folder / "other.safetensors", folder / "0.csv", "--out", folder / "out.csv")
-    assert "other.safetensors, logistic regression ill ~ crp\n" in done.out and "sites with age >= 40." in done.out
+    assert "other.safetensors, logistic regression ill ~ crp\n" in done.out and "sites with age ≥ 40 years." in done.out
     young_count = sum(int(line.split(",")[0]) < 40 for line in (folder / "0.csv").read_text().splitlines()[1:])
-    assert f"population (age >= 40) have no prediction: {young_count} of 60." in done.out
+    assert f"population (age ≥ 40 years) have no prediction: {young_count} of 60." in done.out
 
     model = load_result(folder / "other.safetensors")
     assert isinstance(model, RegressionResult)

@@ -75,7 +75,8 @@ def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monk
     edge = int(version["edges"][1, 12])
     Path("new.csv").write_text(f"crp,age,ward\n90,25,a\n90,70,a\n10,95,b\n,{edge},\n")
     done = murmur("predict", "model.safetensors", "new.csv", "--out", "risk.csv")
-    assert done.out.endswith("\nIt predicts the risk of ill = yes.\nrisk.csv has 4 rows\n"), done.err
+    assert "\nIt predicts the risk of ill = yes.\n" in done.out, done.err
+    assert done.out.endswith(" rows from 3 sites, without a filter.\nrisk.csv has 4 rows\n")
     assert done.out.startswith("Model: model.safetensors, ") and " ill ~ " in done.out and "rare" not in done.out
     rows = [*csv.DictReader(Path("risk.csv").read_text().splitlines())]
     young, well, old, _ = risks = [float(row["risk"]) for row in rows]

@@ -26,7 +26,7 @@ PYDANTIC_MESSAGES = {
 
 # The flags and commands that a study's refusals name, and their labels on a study's page.
 STUDY_LABELS = {
-    "--by": "By",
+    "--by": "Group by",
     "--columns": "Columns",
     "--event": "Event",
     "--family": "Model",
