@@ -30,7 +30,8 @@ NOT_SUMS = {
     "ranks": "*/quartiles/* log_rank/* concordance auc",
     "functions of other published numbers": "differences/* tests/*",
     "functions of the sums of the terms": "estimates/* deviance proportional_hazards/* heterogeneity/*",
-    "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* alerts/* importance/*",
+    "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* alerts/*",
+    "shares of a model's predictions": "importance/*",
 }
 SHARED = "*"  # the topic of the numbers that are combined with those of every other topic
 # A model's terms are not compared with its counts, because the sums of the terms are only assumed to be known. Nor are
