@@ -121,7 +121,7 @@ class BinnedModel:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Predictions:
-    """How the rows of a table fared.
+    """The counts of a table's rows after a prediction.
 
     Attributes:
         rows: The number of rows.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from itertools import combinations
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +14,7 @@ from murmur.studies.table import Table
 from murmur.web.paper.sections import section
 
 from .federation import Federation, Row
+from .isolation import isolated_people
 
 LIMIT = 5
 DICTIONARY = """name = "trial"
@@ -48,23 +48,6 @@ def summed_people(study: Federation, analysis: Table, row_set: str) -> np.ndarra
     return np.array([row_sets[part + row_set] for part in analysis.parts], float)
 
 
-def isolates_a_few(sums: np.ndarray) -> bool:
-    """Whether any linear combination of the lines depends on someone, but on fewer than LIMIT people.
-
-    People who are in the same sums can't be told apart. A combination isolates some of these classes exactly if the
-    matrix loses rank without them.
-    """
-    classes, sizes = np.unique(sums, axis=1, return_counts=True)
-    rank = np.linalg.matrix_rank(classes)
-    for count in range(1, LIMIT):
-        for chosen in map(list, combinations(range(len(sizes)), count)):
-            others = classes.copy()
-            others[:, chosen] = 0
-            if sizes[chosen].sum() < LIMIT and np.linalg.matrix_rank(others) < rank:
-                return True
-    return False
-
-
 @pytest.mark.parametrize("secret", range(3))
 @pytest.mark.parametrize("gaps", GAPS)
 def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, gaps: str, secret: int):
@@ -74,7 +57,7 @@ def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, 
     assert table.padded and not table.near
     for row_set in ("all rows", "known weight"):
         sums = summed_people(study, analysis, row_set)
-        assert not isolates_a_few(sums)
+        assert not isolated_people(sums, LIMIT)
         assert np.array_equal(sums[0], sums[1:].sum(0))
     assert table.rows == sum(group.rows for group in table.groups)
     assert study.run(analysis) == table
@@ -87,7 +70,8 @@ def test_the_check_finds_the_people_if_groups_are_padded_alone(tmp_path: Path, m
         study = trial(tmp_path / f"secret-{secret}", GAPS["one group is near"])
         analysis = plan.statistics(study.study, by="arm", columns=["weight"])
         study.run(analysis)
-        found.append(isolates_a_few(summed_people(study, analysis, "known weight")))
+        sums = summed_people(study, analysis, "known weight")
+        found.append(bool(isolated_people(sums, LIMIT)))
     assert any(found)
 
 

@@ -59,11 +59,13 @@ def _section(adjusted: ReportedFit, crude_by_variable: Mapping[Node, ReportedFit
         if reference := fit.references.get(column):
             rows.append([f"{fit.label(column)}: {fit.label(column, reference)}", *["", "Reference", ""] * 2])
 
-        for crude_estimate, estimate in zip(crude.estimates(variable), adjusted.estimates(variable), strict=True):
-            row = [estimate.label]
-            for model, source, shown in (("crude", crude, crude_estimate), ("adjusted", adjusted, estimate)):
-                row += [counts_text(source.fit), effect_text(shown), p_text(shown.p, named=False)]
-                records.append({"model": model, **estimate_record(source, shown)})
+        estimate_pairs = zip(crude.estimates(variable), adjusted.estimates(variable), strict=True)
+        for crude_estimate, adjusted_estimate in estimate_pairs:
+            row = [adjusted_estimate.label]
+            sides = (("crude", crude, crude_estimate), ("adjusted", adjusted, adjusted_estimate))
+            for model, source, estimate in sides:
+                row += [counts_text(source.fit), effect_text(estimate), p_text(estimate.p, named=False)]
+                records.append({"model": model, **estimate_record(source, estimate)})
             rows.append(row)
 
     title = captions.with_filter(f"Crude and adjusted {fit.effect}s for {fit.outcome_text}", fit)
