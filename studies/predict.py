@@ -17,6 +17,7 @@ from murmur.protocol.export import write_rows
 from murmur.protocol.study_results import Fit, RiskFit, read_result
 from murmur.studies.risk_model import RiskModel
 from murmur.tables.blocks import Blocks, RowBlock, open_blocks, open_mapped
+from murmur.tables.codes_or_labels import check_one_reading
 from murmur.tables.columns import Column, Source
 from murmur.tables.grid import find
 from murmur.tables.study import Mapping as TableMapping
@@ -193,10 +194,13 @@ def write_predictions(
         if threshold is not None:
             header.append("alert")
 
+        labelled_cells = {name: set[str]() for name in model.columns if study.columns[name].labels}
         for block in table.blocks:
             columns: dict[str, Array] = {}
             for name, position in table.positions.items():
                 cells = [row[position] for row in block.rows]
+                if name in labelled_cells:
+                    labelled_cells[name].update(cells)
                 values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
                 # A category for which the model has no estimate counts as missing.
                 if unused := model.unused.get(name):
@@ -224,6 +228,11 @@ def write_predictions(
             row_count += len(predictions)
             unpredicted_count += int(np.isnan(predictions).sum())
             outside_count += _count_outside(model, columns)
+
+    # Any block may have the value that tells codes from labels.
+    for name, distinct_cells in labelled_cells.items():
+        file_labels = table.labels.get(table.positions[name], {})
+        check_one_reading(name, study.columns[name], sources[name], distinct_cells, file_labels)
 
     if not row_count:
         write_rows(file, [header], separator)

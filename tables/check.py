@@ -183,7 +183,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
         "" if source.confirmed else _naming_doubt(name, column, source, table),
         _reversed_answers_doubt(name, column, source, table.labels.get(name, {})),
         table.doubts.get(name, ""),
-        _labelled_numbers_doubt(column, source, table.labels.get(name, {}), cells, values),
+        _labelled_values_doubt(column, source, table.labels.get(name, {}), cells, values),
         _missing_or_category_doubt(column, source, cells, values),
         _placeholder_date_doubt(column, source, values),
         _mostly_missing_doubt(source, values) or _unit_doubt(name, column, source, table, values),
@@ -307,15 +307,15 @@ def _reversed_answers_doubt(name: str, column: Column, source: Source, labels: d
     return ""
 
 
-def _labelled_numbers_doubt(
+def _labelled_values_doubt(
     column: Column, source: Source, labels: dict[str, str], cells: Sequence[str], values: Sequence[Value]
 ) -> str:
-    """Return a warning if a numeric column uses numbers that the file labels, since they may be codes. Otherwise "".
+    """Return a warning if a column has numbers or dates that the file labels, since they may be codes. Otherwise "".
 
     Confirming the column silences the warning, except for labels such as "Not stated": the mapping must list those
     codes under `missing` or `values`.
     """
-    if not labels or column.type not in ("number", "whole"):
+    if not labels or column.type not in ("number", "whole", "date"):
         return ""
 
     counts = Counter(cell for cell, value in zip(cells, values, strict=True) if value is not None and cell in labels)
@@ -328,8 +328,9 @@ def _labelled_numbers_doubt(
 
     if not_known_codes:
         as_missing = toml.value(not_known_codes)
-        as_numbers = toml.value({code: code for code in not_known_codes})
-        remedy = f"set missing = {as_missing}, or values = {as_numbers} to use it as a number"
+        as_values = toml.value({code: code for code in not_known_codes})
+        kind = "date" if column.type == "date" else "number"
+        remedy = f"set missing = {as_missing}, or values = {as_values} to use it as a {kind}"
         return f"{describe(not_known_codes)}: {remedy}"
     if unmapped_codes and not source.confirmed:
         return f"{describe(unmapped_codes)}: set missing = […] for codes that mean not known, or confirm the column"

@@ -6,7 +6,17 @@ import re
 from datetime import date
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    SerializerFunctionWrapHandler,
+    model_serializer,
+    model_validator,
+)
+
+from .dates import is_date_range
 
 Kind = Literal["number", "whole", "category", "yes/no", "date", "text"]
 YES_NO = {"0": "no", "1": "yes", "n": "no", "y": "yes", "false": "no", "true": "yes", "nein": "no", "ja": "yes",
@@ -43,6 +53,7 @@ class Column(BaseModel):
     type: Kind = Field(default="number", description="`category` if there are categories")
     unit: str = Field(default="", description="Unit of a number, for example mmol/L")
     range: tuple[float, float] | None = Field(default=None, description="Smallest and largest possible value")
+    date_range: tuple[Code, Code] | None = Field(default=None, description="The `range` of a date, as YYYY-MM-DD")
     usual: tuple[float, float] | None = Field(default=None, description="Range in which a site's median is expected")
     categories: tuple[Code, ...] = Field(default=(), description="All values; the first is the reference")
     labels: dict[str, str] = Field(default={}, description="Names of the categories in results")
@@ -61,6 +72,21 @@ class Column(BaseModel):
             return {"categories": ("no", "yes"), **keys}
         return keys
 
+    @model_validator(mode="before")
+    @classmethod
+    def _read_date_range(cls, keys: Any) -> Any:
+        """Move a date's `range` to its own attribute. Files have one key, but analyses scale only numbers by it."""
+        if isinstance(keys, dict) and keys.get("type") == "date" and keys.get("range"):
+            return {**keys, "range": None, "date_range": keys["range"]}
+        return keys
+
+    @model_serializer(mode="wrap")
+    def _write_date_range(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        keys = serialize(self)
+        if date_range := keys.pop("date_range", None):
+            keys["range"] = date_range
+        return keys
+
     @model_validator(mode="after")
     def _check(self) -> Column:
         """Refuse keys that contradict the column's type or each other."""
@@ -73,7 +99,9 @@ class Column(BaseModel):
             raise ValueError(f"a {self.type} has no categories")
 
         if self.type not in ("number", "whole") and (self.unit or self.range or self.usual):
-            raise ValueError("only numbers have a unit, a range or usual values")
+            raise ValueError("only numbers have a unit or usual values, and only numbers and dates a range")
+        if self.date_range and (self.type != "date" or not is_date_range(*self.date_range)):
+            raise ValueError('the range of a date is its first and last day, as in ["2015-01-01", "2024-12-31"]')
         for key, bounds in (("range", self.range), ("usual", self.usual)):
             if bounds and not bounds[0] < bounds[1]:
                 raise ValueError(f"{key} is [{bounds[0]:g}, {bounds[1]:g}]: put the smaller number first")

@@ -76,16 +76,19 @@ def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str]
     return readings[0]
 
 
-def dates_among(codes: Iterable[str]) -> set[str]:
-    """Return the codes that are dates, as YYYY-MM-DD. Those with an ambiguous order of day and month are left out."""
-    dates = set[str]()
-    for code in codes:
-        day_text = _TIME.sub("", code.strip())
-        readings = {_parse_day(day_text, pattern) for pattern in _ORDERS.values()}
-        days = {day.isoformat() for day in readings if day}
-        if len(days) == 1:
-            dates |= days
-    return dates
+def possible_dates(code: str, order: str = "") -> set[str]:
+    """Return each date that a code may stand for, as YYYY-MM-DD. If it fits the format `order`, that decides."""
+    day_text = _TIME.sub("", code.strip())
+    stated_pattern = (_ORDERS | _SHORT_YEAR_ORDERS).get(order.upper())
+    if stated_pattern and (day := _parse_day(day_text, stated_pattern)):
+        return {day.isoformat()}
+    readings = (_parse_day(day_text, pattern) for pattern in _ORDERS.values())
+    return {day.isoformat() for day in readings if day}
+
+
+def is_date_range(first: str, last: str) -> bool:
+    """Return whether two texts are dates as YYYY-MM-DD, the earlier one first."""
+    return first < last and all(possible_dates(day) == {day} for day in (first, last))
 
 
 def is_placeholder(day: str) -> bool:

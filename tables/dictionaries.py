@@ -15,6 +15,7 @@ from murmur.protocol.errors import OperatorError
 
 from .calculations import Range, calculated_range
 from .columns import Column, event_of, means_not_known
+from .dates import is_date_range, possible_dates
 from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loosen_name
 from .infer import PERSONAL, declared_missing, infer_column, names_identifier, value_notes
@@ -187,7 +188,7 @@ def _add_redcap_field(imported: Imported, redcap_field: _RedcapField) -> None:
         choices = _parse_choices(redcap_field.choices)
         imported.add(name, {"type": "category", "categories": list(choices), "labels": choices, "label": label})
     elif redcap_field.validation.startswith(("date_", "datetime_")):
-        imported.add(name, {"type": "date", "label": label})
+        imported.add(name, {"type": "date", "label": label} | _date_range_key(redcap_field.low, redcap_field.high))
     elif kind in ("calc", "slider") or redcap_field.validation.startswith(("number", "integer")):
         number_type = "whole" if redcap_field.validation == "integer" else "number"
         implied_low, implied_high = _implied_limits(redcap_field, imported.columns)
@@ -238,6 +239,15 @@ def _range_key(low: Any, high: Any) -> dict[str, Any]:
     except OperatorError:
         return {}
     return {} if None in limits else {"range": limits}
+
+
+def _date_range_key(first: Any, last: Any) -> dict[str, Any]:
+    """Return a date's key `range`, or no key unless both limits are unambiguous dates, which "today" is not."""
+    match [*possible_dates(str(first))], [*possible_dates(str(last))]:
+        case [first_day], [last_day] if is_date_range(first_day, last_day):
+            return {"range": [first_day, last_day]}
+        case _:
+            return {}
 
 
 def _unit_key(*texts: str) -> dict[str, str]:
@@ -314,7 +324,8 @@ def _add_schema_field(imported: Imported, schema_field: dict[str, Any], schema: 
         high = constraints.get("maximum", constraints.get("exclusiveMaximum"))
         imported.add(name, {"type": number_type, **common_keys} | _range_key(low, high) | unit_key)
     elif kind in ("date", "datetime"):
-        imported.add(name, {"type": "date", **common_keys})
+        range_key = _date_range_key(constraints.get("minimum"), constraints.get("maximum"))
+        imported.add(name, {"type": "date", **common_keys} | range_key)
     else:
         imported.left_out[name] = f"it is free text (type {kind}, no categories)"
 

@@ -17,6 +17,7 @@ from murmur.protocol.studies import dictionary_sha256
 from murmur.protocol.system import toml
 from murmur.protocol.system.files import whole_file
 
+from .codes_or_labels import check_one_reading
 from .columns import Column, Source
 from .files.database import is_database
 from .read import Format, Table, column_positions, read_table
@@ -256,7 +257,9 @@ def column_values(table: Table, name: str, column: Column, source: Source) -> li
     if name in table.refusals:
         raise OperatorError(f"{name}: {table.refusals[name]}")
     check_units(table.units, name, column, source)
-    check_labels(table.labels.get(name, {}), name, column, source)
+    file_labels = table.labels.get(name, {})
+    check_labels(file_labels, name, column, source)
+    check_one_reading(name, column, source, table.columns[name], file_labels)
     row_numbers = table.picked.get(name, table.rows)
     return convert(name, column, table.columns[name], row_numbers, source)
 

@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 from .columns import YES_NO, Column, Source
-from .dates import dates_among, is_placeholder, read_dates
+from .dates import is_placeholder, possible_dates, read_dates
 from .grid import Written, clean
 from .units import Conversion, find_conversion
 
@@ -372,17 +372,22 @@ def _read_dates(
 ) -> dict[str, Value]:
     """Return each cell's date as YYYY-MM-DD. Cells whose date is a missing code, in any format, are left out.
 
-    Raises the error of `refuse` for a placeholder such as 1900-01-01, unless the mapping's `values` give that date.
+    Raises the error of `refuse` for a date outside the column's range. So it does for a placeholder such as 1900-01-01,
+    unless the mapping's `values` give that date.
     """
     cleaned_texts = {cell: clean(text) for cell, text in texts.items()}
     dates = read_dates(cleaned_texts, source.date, refuse)
 
-    missing_dates = dates_among((*column.missing, *source.missing))
+    missing_dates = _missing_dates(column, source, dates, refuse)
     known_dates = {cell: day for cell, day in dates.items() if day not in missing_dates}
 
     replacements = Codes(source.values)
     stated_dates = {day for cell, day in known_dates.items() if replacements.get(cell) is not None}
     for cell, day in known_dates.items():
+        first, last = column.date_range or (day, day)
+        if not first <= day <= last:
+            remedy = f'correct it, or set missing = ["{day}"] if it means not known'
+            raise refuse(cell, f"{day} is outside {first} to {last}: {remedy}")
         if is_placeholder(day) and day not in stated_dates:
             quoted = toml.value(cell.strip())
             remedy = (
@@ -390,6 +395,20 @@ def _read_dates(
             )
             raise refuse(cell, f"{cell!r} is not a plausible date: correct it, or {remedy}")
     return dict(known_dates)
+
+
+def _missing_dates(column: Column, source: Source, dates: Mapping[str, str], refuse: Refuse) -> set[str]:
+    """Return the missing codes that are dates. Refuse a cell's date if it is only one reading of such a code."""
+    readings = {code: possible_dates(code) for code in column.missing}
+    readings |= {code: possible_dates(code, source.date) for code in source.missing}
+    missing_dates = {day for days in readings.values() if len(days) == 1 for day in days}
+
+    doubtful_codes = {day: code for code, days in readings.items() for day in days - missing_dates}
+    for cell, day in dates.items():
+        if code := doubtful_codes.get(day):
+            choices = " or ".join(sorted(readings[code]))
+            raise refuse(cell, f"the missing code {code} may have the day or the month first: write it as {choices}")
+    return missing_dates
 
 
 def _read_texts(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import date
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -62,7 +63,16 @@ def _read_file(program: str, reader_name: str, path: Path) -> tuple[dict[str, An
         check_shape(path.name, metadata.number_rows or 0, metadata.number_columns or 0)
         if reader_name == "read_dta":
             options |= _stata_date_options(metadata)
-        return read(path, output_format="dict", **options)
+        values_by_column, metadata = read(path, output_format="dict", **options)
+
+        # pyreadstat turns a column's numbers into dates, but not the codes of its labels.
+        labels = metadata.variable_value_labels
+        if date_names := [name for name in labels if any(isinstance(value, date) for value in values_by_column[name])]:
+            numbers_by_column, _ = read(path, output_format="dict", disable_datetime_conversion=True, **options)
+            for name in date_names:
+                date_by_number = dict(zip(numbers_by_column[name], values_by_column[name], strict=True))
+                labels[name] = {date_by_number.get(code, code): label for code, label in labels[name].items()}
+        return values_by_column, metadata
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, ValueError, OverflowError) as error:
         raise OperatorError(f"{path.name} can't be read as a file of {program}: {error}") from None
 

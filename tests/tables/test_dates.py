@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import date
 from pathlib import Path
 
@@ -10,8 +11,9 @@ import pytest
 from murmur.protocol.errors import OperatorError
 from murmur.tables.check import ColumnCheck, Level, check_site
 from murmur.tables.columns import Column, Source
+from murmur.tables.dictionaries import import_dictionary
 from murmur.tables.grid import Written
-from murmur.tables.study import Mapping, Study
+from murmur.tables.study import Mapping, Study, load_study, study_text
 from murmur.tables.values import Value, convert
 
 VISITS = ["2020-01-01", "2020-03-14", "2021-07-02", "2021-12-31"]
@@ -90,3 +92,37 @@ def test_a_round_date_that_stands_out_is_yellow_until_it_is_missing_or_confirmed
 @pytest.mark.parametrize("cells", [VISITS, BIRTHS, ["1940-01-01", "1970-01-01", "1999-01-01"]])
 def test_round_dates_among_the_others_are_green(tmp_path: Path, cells: list[str]):
     assert check(tmp_path, cells).level == Level.GREEN
+
+
+def test_a_date_outside_its_range_is_refused_until_it_is_declared_missing():
+    column = Column.model_validate({"type": "date", "range": ["2020-01-01", "2021-07-02"]})
+    with pytest.raises(OperatorError, match="row 3: 2021-12-31 is outside 2020-01-01 to 2021-07-02"):
+        convert("day", column, VISITS, range(4))
+    assert convert("day", column, VISITS, range(4), Source(missing=("2021-12-31",))) == [*VISITS[:3], None]
+
+
+def test_a_range_of_dates_is_written_as_it_is_read(tmp_path: Path):
+    path = tmp_path / "study.toml"
+    path.write_text('name = "trial"\n[columns]\nday = { type = "date", range = [2020-01-01, 2021-12-31] }')
+    path.write_text(study_text(load_study(path)))
+    assert load_study(path).values["columns"] == {"day": {"type": "date", "range": ["2020-01-01", "2021-12-31"]}}
+
+
+@pytest.mark.parametrize("ends", [[2020, 2021], ["2021-01-01", "2020-01-01"], ["01/02/2020", "01/02/2021"]])
+def test_a_range_needs_two_rising_dates(ends: list[object]):
+    with pytest.raises(ValueError, match="first and last day"):
+        Column.model_validate({"type": "date", "range": ends})
+
+
+@pytest.mark.parametrize(("last", "ends"), [("2021-12-31T23:59", ("2020-01-01", "2021-12-31")), ("today", None)])
+def test_a_dictionarys_limits_become_the_range(tmp_path: Path, last: str, ends: tuple[str, str] | None):
+    field = {"name": "day", "type": "date", "constraints": {"minimum": "2020-01-01", "maximum": last}}
+    (tmp_path / "schema.json").write_text(json.dumps({"fields": [field]}))
+    assert import_dictionary(tmp_path / "schema.json").columns["day"].date_range == ends
+
+
+def test_a_missing_code_with_two_readings_is_refused_if_a_row_has_one_of_them():
+    with pytest.raises(OperatorError, match="write it as 1950-01-02 or 1950-02-01"):
+        read(["1950-02-01"], missing=("01/02/1950",))
+    assert read(["1950-02-01"], missing=("1950-02-01",)) == [None]
+    assert read(["1950-03-01"], missing=("01/02/1950",)) == ["1950-03-01"]

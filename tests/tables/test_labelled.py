@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import struct
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -67,3 +69,41 @@ def test_stata_dates_are_read_in_any_display_format(tmp_path: Path, display_form
     days_since_1960 = [21915, 21947]
     write_stata(path, "seen", display_format, [days * units_per_day for days in days_since_1960])
     assert check(read_table(path), "seen", Column(type="date")).values == ["2020-01-01", "2020-02-02"]
+
+
+def test_labels_and_missing_codes_apply_to_dates():
+    # The file labels its second date as "unknown", and declares the third as missing, which empties that row.
+    table = read_table(Path(__file__).with_name("dates.sav"))
+    doubted = check(table, "day", Column(type="date"))
+    assert doubted.level == Level.YELLOW
+    assert 'set missing = ["2019-06-15"]' in doubted.message
+
+    corrected = check(table, "day", Column(type="date"), missing=["2019-06-15"])
+    assert corrected.level == Level.GREEN
+    assert corrected.values == ["2020-03-14", None, "2021-07-02"]
+
+
+SCALE = Column(categories=("1", "2", "3"), labels={"1": "0", "2": "1", "3": "2"})
+
+
+def scores(cells: str, labels: dict[str, str] | None = None) -> Table:
+    return Table(columns={"mrs": [*cells]}, rows=[*range(len(cells))], described="", labels={"mrs": labels or {}})
+
+
+def test_values_that_fit_as_codes_and_as_labels_are_refused_with_both_mappings():
+    refused = check(scores("12"), "mrs", SCALE, confirmed=True)
+    assert refused.level == Level.RED
+
+    as_codes, as_labels = map(tomllib.loads, re.findall(r"values = \{.*?\}", refused.message))
+    assert check(scores("12"), "mrs", SCALE, **as_codes).values == ["1", "2"]
+    assert check(scores("12"), "mrs", SCALE, **as_labels).values == ["2", "3"]
+
+
+def test_mapping_only_the_unknown_value_leaves_the_others_ambiguous():
+    assert check(scores("012"), "mrs", SCALE, values={"0": "1"}).level == Level.RED
+
+
+def test_one_clear_code_or_the_files_labels_decide():
+    assert check(scores("123"), "mrs", SCALE).values == ["1", "2", "3"]
+    assert check(scores("12", SCALE.labels), "mrs", SCALE).values == ["1", "2"]
+    assert check(scores("12", {"1": "1", "2": "2"}), "mrs", SCALE).level == Level.RED

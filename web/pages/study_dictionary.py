@@ -23,7 +23,7 @@ def proposal_fields(proposal: Proposal) -> dict[str, str]:
     for n, (name, column) in enumerate(proposal.columns.items()):
         low = high = ""
         if "range" in column:
-            low, high = (repr(end).removesuffix(".0") for end in column["range"])
+            low, high = (str(end).removesuffix(".0") for end in column["range"])
 
         column_texts = {
             "use": "on",

@@ -486,4 +486,6 @@ def _describe_values(column: Column) -> str:
     """Return a column's range, such as "0 to 120", or else its categories."""
     if column.range:
         return " to ".join(f"{bound:g}" for bound in column.range)
+    if column.date_range:
+        return " to ".join(column.date_range)
     return ", ".join(column.categories)
