@@ -15,7 +15,6 @@ from pydantic import PrivateAttr
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import formula_of
 from murmur.protocol.study_results import (
-    HISTORY_WARNINGS,
     NOTES,
     RISK_TITLES,
     Estimate,
@@ -27,6 +26,7 @@ from murmur.protocol.study_results import (
     SurvivalCurves,
     read_result,
 )
+from murmur.protocol.study_results.texts import INTERNAL_WARNINGS
 from murmur.protocol.system.files import whole_file
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ class SavedModel(SavedResult, Model):
 
     def prediction_warnings(self, predictions: Predictions) -> list[str]:
         """Return the reasons to doubt a table's predictions: those of the model, then those of the rows."""
-        texts = [NOTES[key].format(**values) for key, values in self.note_values() if key in HISTORY_WARNINGS]
+        texts = self.history_warnings
         if predictions.outside:
             texts.append(
                 f"Rows outside the model's population ({self.where_text}) have no prediction: "
@@ -177,7 +177,8 @@ class SavedModel(SavedResult, Model):
         check_files(self.kind, csv=Path(path))
         attributes = ("outcome", "event", "event_label", "events", "rows", "sites", *extra_attributes)
         shared_cells = [getattr(self, attribute) for attribute in attributes]
-        shared_cells.append(" ".join(self.notes))
+        notes = [NOTES[key].format(**values) for key, values in self.note_values() if key not in INTERNAL_WARNINGS]
+        shared_cells.append(" ".join(notes))
 
         with Path(path).open("w", encoding="utf-8", newline="") as file:
             full_header = [*header, *attributes, "notes"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 SANDWICHES = ("robust", "clustered", "sites")  # the kinds of standard errors that don't rely on the likelihood
+RISK_DIFFERENCE = "risk difference"  # the effect in a linear regression of an outcome with two categories
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -17,16 +17,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from murmur.protocol.category_names import in_quotes
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.formula_syntax import quoted
-from murmur.tables.columns import Column, event_of
+from murmur.tables.columns import Column
 from murmur.tables.study import Study
 from murmur.tables.values import Value
 
 from .families import Family
 from .formulas.expressions import parse_variable
 from .formulas.formula import MOST_TERMS, Effect, Formula, parse_formula
+from .formulas.splines import Spline
 from .formulas.variables import Array as Array
 from .formulas.variables import Columns, Variable, indicator_as_condition, require_number
 from .likelihood import Sample
@@ -41,47 +40,35 @@ class Factor(NamedTuple):
     Attributes:
         variable: The variable that it is computed from.
         category: The category that it indicates; empty for a number.
-        piece: Its position among a spline's basis functions. Piece 0 is the number itself.
-        knots: The spline's knots; empty if the variable is not a spline.
+        piece: Its position among a spline's basis functions.
+        spline: The variable's spline, if it has one.
     """
 
     variable: Variable
     category: str = ""
     piece: int = 0
-    knots: tuple[float, ...] = ()
+    spline: Spline | None = None
 
     @property
     def suffix(self) -> str:
         """The text after the variable's name in the name of a term."""
         if self.category:
             return f": {self.category}"
-        if self.knots:
+        if self.spline:
             return f" (spline {self.piece + 1})"
         return ""
 
     def transform(self, values: Array) -> Array:
-        """Return the factor's (N,) values from those of its variable. Missing values stay NaN.
-
-        Splines are restricted cubic ones, which are linear beyond the outer knots. Their cubic pieces are divided by
-        the squared distance between the outer knots, so that they have the variable's unit.
-
-        Source: Harrell 2015, "Regression Modeling Strategies", section 2.4.5.
-        """
+        """Return the factor's (N,) values from those of its variable. Missing values stay NaN."""
         if self.category:
             index = self.variable.column.categories.index(self.category)
             return np.where(np.isnan(values), np.nan, values == index)
-        if not self.piece:
-            return values
+        return self.spline.values(self.piece, values) if self.spline else values
 
-        def cube_beyond(knot: float) -> Array:
-            return np.maximum(values - knot, 0) ** 3
-
-        knot = self.knots[self.piece - 1]
-        second_last, last = self.knots[-2:]
-        # Beyond the last knot, `tail` cancels the cubic and the quadratic part.
-        tail = cube_beyond(second_last) * (last - knot) - cube_beyond(last) * (second_last - knot)
-        tail = tail / (last - second_last)
-        return (cube_beyond(knot) - tail) / (last - self.knots[0]) ** 2
+    @property
+    def is_curved(self) -> bool:
+        """Whether it is a piece of a spline other than the number itself."""
+        return self.spline is not None and not self.spline.is_line(self.piece)
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +136,11 @@ class Design:
         return self.outcome.categorical
 
     @property
+    def has_risk_differences(self) -> bool:
+        """Whether it is a linear regression of an outcome with two categories."""
+        return self.binary and self.family.gaussian
+
+    @property
     def references(self) -> dict[str, str]:
         """The reference category by variable. A variable has one if an effect has no term for its first category."""
         indicators = [(term.column, factor) for term in self.terms for factor in term.factors if factor.category]
@@ -182,6 +174,12 @@ class Design:
         total = sum((offset.values(columns) for offset in self.formula.offsets), np.zeros(rows))
         return total / self.outcome.width
 
+    def strata(self, columns: Columns, rows: int) -> Array:
+        """Return the (N,) number of each row's stratum within its site. Without strata, all are 0."""
+        levels = [np.zeros(rows), *(variable.values(columns) for variable in self.formula.strata)]
+        _, stratum_N = np.unique(np.nan_to_num(levels, nan=-1), axis=1, return_inverse=True)
+        return stratum_N.reshape(rows)
+
     def sample(self, columns: Columns, people: Array, complete_rows: Array) -> Sample:
         """Return the tensors from which a site computes its likelihood.
 
@@ -204,6 +202,7 @@ class Design:
             time=values_or(default=0.0, variable=self.formula.time),
             entry=values_or(-np.inf, self.formula.entry),
             people=torch.from_numpy(people[complete_rows]),
+            stratum=torch.from_numpy(self.strata(columns, rows)) if self.formula.strata else None,
         )
 
 
@@ -228,6 +227,8 @@ def parse_design(text: str, study: Study, family: Family, row_weights: str = "")
 
     if family.timed and not (formula.has_intercept and formula.effects):
         raise OperatorError("a Cox regression has no constant to fit or to remove: list its terms with +")
+    if formula.strata and not family.timed:
+        raise OperatorError(f"strata() is for Cox regressions: add {formula.strata[0].name} as a term instead")
     if family.timed and not formula.time:
         formula = replace(formula, time=_study_time(study, formula))
     if not formula.has_intercept and not formula.effects:
@@ -249,7 +250,7 @@ def formula_columns(text: str, study: Study) -> tuple[str, list[str]]:
     has_only_main_effects = all(len(effect) == 1 for effect in formula.effects)
     has_offset_or_time = len(formula.all_variables) != len(predictors) + 1
     has_derived = any(variable.derived for variable in formula.all_variables)
-    if not has_only_main_effects or has_offset_or_time or formula.knots or has_derived:
+    if not has_only_main_effects or has_offset_or_time or formula.splines or has_derived:
         raise OperatorError("curves, trees and networks find shapes themselves: list columns with + between them")
 
     _build_terms(formula, {})  # only for its checks
@@ -290,30 +291,19 @@ def _check_outcome(formula: Formula, family: Family) -> None:
 
     # With the time at risk as an offset, a family for counts can also model the rate of a binary event.
     models_rate = categories and formula.offsets and family.rates
-    has_wrong_type = family.binary != bool(categories) and not models_rate
+    models_risk = categories and family.gaussian
+    has_wrong_type = family.binary != bool(categories) and not (models_rate or models_risk)
     has_unusable_time = formula.time and not family.timed
     if has_wrong_type or has_unusable_time:
-        remedy = "omit --family" if has_unusable_time else _remedy_for_outcome(outcome, family)
+        remedy = "omit --family" if has_unusable_time else _remedy_for_outcome(outcome)
         raise OperatorError(f"a {family.title} regression doesn't suit the outcome {outcome.name}: {remedy}")
 
 
-def _remedy_for_outcome(outcome: Variable, family: Family) -> str:
+def _remedy_for_outcome(outcome: Variable) -> str:
     """Return what to write if the outcome is a number where the family needs two categories, or the reverse."""
     if not outcome.column.categories:
         return f"it is a number. Compare it, as in I({outcome.name} > 0), or omit --family for a linear regression"
-    if family.gaussian:
-        indicator = f"as.numeric({_event_condition(outcome)})"
-        return f"for risk differences, write {indicator} as the outcome and add --errors robust, or omit --family"
-    return "use --family risk-ratio, or an offset" if family.rates else "omit --family"
-
-
-def _event_condition(outcome: Variable) -> str:
-    """Return the condition that an outcome with two categories has its event, as a formula spells it."""
-    if outcome.derived and outcome.column.type == "yes/no":
-        return outcome.name
-    name = outcome.name if outcome.derived else quoted(outcome.name)
-    event = event_of(outcome.column) or outcome.column.categories[1]
-    return f"{name} == code({in_quotes(event)})"
+    return "use --family risk-ratio, or an offset"
 
 
 def _outcome_term(formula: Formula, study: Study, family: Family) -> Term:
@@ -365,9 +355,9 @@ def _build_terms(formula: Formula, unused: Mapping[str, Sequence[str]]) -> tuple
                 categories = categories[1:]
             return [Factor(variable, category) for category in categories]
 
-        knots = tuple(formula.knots.get(variable.name, ()))
-        piece_count = max(1, len(knots) - 1)
-        return [Factor(variable, piece=piece, knots=knots) for piece in range(piece_count)]
+        if spline := formula.splines.get(variable.name):
+            return [Factor(variable, piece=piece, spline=spline) for piece in range(spline.piece_count)]
+        return [Factor(variable)]
 
     for effect in formula.effects:
         choices = [factors_of(variable, effect) for variable in effect]
@@ -404,10 +394,12 @@ def _scaled_term(factors: tuple[Factor, ...], *, has_intercept: bool) -> Term:
                 "add range = [low, high]"
             )
         ends = factor.transform(np.array(value_range)).tolist()
+        if factor.spline and factor.spline.has_r_basis:
+            ends.append(1.0)  # these pieces peak between the knots, below 1
         corners = [corner * end for corner in corners for end in ends]
 
     is_single_number = len(corners) == 2 and len(factors) == 1
-    if is_single_number and has_intercept and not (factors[0].variable.derived or factors[0].piece):
+    if is_single_number and has_intercept and not (factors[0].variable.derived or factors[0].is_curved):
         low, high = corners
         return Term(factors, centre=(low + high) / 2, width=(high - low) / 2)
     return Term(factors, width=max(map(abs, corners)) or 1.0)

@@ -44,7 +44,8 @@ def check_terms(design: Design, information: Tensor, *, site_intercepts: bool) -
         # A term that is not centred can have small values although it varies, so its floor is lower.
         floor = 1 if term.categorical or term.centre else 1e-2
         if variation[index] <= DISTINCT * squares.clamp(min=floor):
-            raise _constant_term_error(term, site_intercepts)
+            group = "stratum" if design.formula.strata else "site"
+            raise _constant_term_error(term, group if site_intercepts else "")
 
         # The sum of squares that remains after a regression of this term on the earlier ones.
         earlier = slice(first_estimated, index)
@@ -57,12 +58,12 @@ def check_terms(design: Design, information: Tensor, *, site_intercepts: bool) -
             raise OperatorError(f"{term.name} follows from the terms before it: {remedy}")
 
 
-def _constant_term_error(term: Term, within: bool) -> OperatorError:
+def _constant_term_error(term: Term, within: str) -> OperatorError:
     if term.categorical:
-        where = " of each site" if within else ""
+        where = f" of each {within}" if within else ""
         return OperatorError(f"{term.name} is in all rows{where} or in none: leave out {term.column}")
 
-    where = " at each site" if within else ""
+    where = f" at each {within}" if within else ""
     return OperatorError(
         f"{term.name} is constant{where}, or its values fill too little of its range: "
         "leave it out, or narrow the range in the study"

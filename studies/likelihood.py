@@ -32,6 +32,7 @@ class Sample(NamedTuple):
         time: In a Cox regression, the row is at risk up to and including this time.
         entry: In a Cox regression, the row is at risk after this time.
         people: The number of the row's person.
+        stratum: In a Cox regression with strata, the number of the row's stratum.
     """
 
     x: Tensor
@@ -41,6 +42,18 @@ class Sample(NamedTuple):
     time: Tensor
     entry: Tensor
     people: Tensor
+    stratum: Tensor | None = None
+
+    def periods_at_risk(self) -> tuple[Tensor, Tensor]:
+        """Return `entry` and `time` on a scale on which rows of different strata are never at risk together.
+
+        Only the order of times matters to a Cox regression, so each stratum can follow the one before it.
+        """
+        if self.stratum is None:
+            return self.entry, self.time
+        distinct_times, ranks_2N = torch.stack([self.entry, self.time]).unique(return_inverse=True)
+        entry, time = ranks_2N + self.stratum * len(distinct_times)
+        return entry, time
 
 
 class Likelihood(NamedTuple):
@@ -191,18 +204,19 @@ class _RiskSets:
     """
 
     def __init__(self, rows: Sample) -> None:
+        entry_N, time_N = rows.periods_at_risk()
         events = rows.y.nonzero()[:, 0]
-        self.events = events[rows.time[events].argsort(stable=True)]
+        self.events = events[time_N[events].argsort(stable=True)]
         times_G, time_index_E, ties_G = torch.unique_consecutive(
-            rows.time[self.events], return_inverse=True, return_counts=True
+            time_N[self.events], return_inverse=True, return_counts=True
         )
         self._time_count = len(times_G)
         self._time_index_E = time_index_E
         self._ties_E = ties_G[time_index_E]  # the number of events at the same time, including this one
 
         # A row is at risk at the times with the numbers from its start to just below its stop.
-        self._start_N = torch.searchsorted(times_G, rows.entry, right=True)
-        self._stop_N = torch.searchsorted(times_G, rows.time, right=True)
+        self._start_N = torch.searchsorted(times_G, entry_N, right=True)
+        self._stop_N = torch.searchsorted(times_G, time_N, right=True)
 
         # For the k-th of d tied events, from 0, the share k / d of each of the d has left the risk set.
         earlier_events_G = ties_G.cumsum(0) - ties_G

@@ -38,7 +38,7 @@ from torch import Tensor
 
 from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.families import SANDWICHES
+from murmur.protocol.families import RISK_DIFFERENCE, SANDWICHES
 from murmur.protocol.fit_checks import Heterogeneity
 from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.study_results import Estimate, Fit
@@ -226,7 +226,7 @@ class Regression(Filtered):
             return self.errors
         if int(complete.people) != int(complete.rows):
             return "clustered"
-        if self.weights or self.design.family.robust:
+        if self.weights or self.design.family.robust or self.design.has_risk_differences:
             return "robust"
         return "model"
 
@@ -589,9 +589,9 @@ class Regression(Filtered):
         unpublished = [name for name in model if name.startswith((ADJUSTED, FOR_SITES))]
         model |= {name: torch.zeros_like(model[name]) for name in unpublished}
 
-        # With site effects, a site that has only one outcome adds nothing. Risk ratios do use sites with only events.
+        # With site effects, a site that has only one outcome adds nothing. Risk ratios and differences use it.
         one_outcome_sites = 0
-        if self.site_effects and not design.family.robust:  # only risk ratios are a `robust` family
+        if self.site_effects and not (design.family.robust or design.has_risk_differences):
             one_outcome_sites = state["facts"]["sites"] - state["informative"]
 
         return Fit(
@@ -601,7 +601,7 @@ class Regression(Filtered):
             derived=derived_columns(design.variables),
             formula=self.formula,
             family=self.family,
-            effect=design.family.effect,
+            effect=RISK_DIFFERENCE if design.has_risk_differences else design.family.effect,
             method=report.methods_text(design, state["errors"], site_effects=self.site_effects),
             **self._outcome_fields(design),
             **state["facts"],
@@ -612,6 +612,7 @@ class Regression(Filtered):
             site_effects=self.site_effects,
             one_outcome_sites=one_outcome_sites,
             time=design.formula.time and design.formula.time.name,
+            strata=[variable.name for variable in design.formula.strata],
             references=design.references,
             unused={name: [*codes] for name, codes in design.unused.items()},
             missing=self.missing(model),

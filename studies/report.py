@@ -110,7 +110,9 @@ class Fitted:
         terms_by_test = dict[str, list[int]]()
         for index, term in enumerate(self.design.terms):
             terms_by_test.setdefault(term.column, []).append(index)
-            if any(factor.piece for factor in term.factors):
+            # Only a basis that has the line itself separates the nonlinear part.
+            has_r_basis = any(factor.spline and factor.spline.has_r_basis for factor in term.factors)
+            if any(factor.is_curved for factor in term.factors) and not has_r_basis:
                 terms_by_test.setdefault(f"{term.column}, nonlinear", []).append(index)
 
         tests = list[JointTest]()
@@ -221,6 +223,8 @@ def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
     """
     formula = design.formula
     sentences = [design.family.method]
+    if formula.strata:
+        sentences.append(f"The model was also stratified by {' and '.join(map(_variable_label, formula.strata))}.")
     if formula.entry:
         sentences.append(f"Rows were at risk after {_variable_label(formula.entry)}.")
     if site_effects and not design.family.timed:
@@ -228,8 +232,8 @@ def methods_text(design: Design, errors: str, *, site_effects: bool) -> str:
     for offset in formula.offsets:
         sentences.append(f"{_variable_label(offset)} was an offset.")
     for variable in formula.variables:
-        if knots := formula.knots.get(variable.name):
-            knots_text = ", ".join(f"{knot:g}" for knot in knots)
+        if spline := formula.splines.get(variable.name):
+            knots_text = ", ".join(f"{knot:g}" for knot in spline.knots)
             sentences.append(f"{_variable_label(variable)} was a restricted cubic spline with knots at {knots_text}.")
     if design.row_weights:
         sentences.append(f"Rows were weighted by {_variable_label(design.row_weights)}.")
@@ -248,7 +252,7 @@ def paragraph(fit: Fit) -> str:
 
     # `note_values` yields the result's notes as keys of the templates in `NOTES`, with their values. "to_check" lists
     # the columns that sites still have to confirm; it is added below, without the names of the sites.
-    in_other_sentences = ("rows", "event", "to_check", "site_effects", "weights", f"{fit.errors}_errors")
+    in_other_sentences = ("rows", "event", "to_check", "site_effects", "strata", "weights", f"{fit.errors}_errors")
     notes = [PAPER_NOTES[key].format(**values) for key, values in fit.note_values() if key not in in_other_sentences]
     if fit.to_check:
         notes.append(PAPER_NOTES["to_check"].format(columns=", ".join(map(fit.label, fit.to_check))))
@@ -263,7 +267,7 @@ def paragraph(fit: Fit) -> str:
         *notes,
         fit.method or family.method,
         "Only masked sums over all sites were shared (Murmur, federated Newton's method).",
-        f"{family.effect.capitalize()}s with 95 % confidence intervals: {effects}.",
+        f"{fit.effect.capitalize()}s with 95 % confidence intervals: {effects}.",
     )
     return " ".join(filter(None, sentences))
 
@@ -276,7 +280,7 @@ def per(unit: str) -> str:
 
 def _has_unit(factor: Factor) -> bool:
     """Return whether a factor's coefficient is per unit of its variable, which those of a spline are not."""
-    return bool(factor.variable.column.unit) and not factor.knots
+    return bool(factor.variable.column.unit) and not factor.spline
 
 
 def _factor_label(factor: Factor) -> str:

@@ -31,6 +31,7 @@ from murmur.studies.describe import summarize_columns
 from murmur.studies.design import Array, scale_column
 from murmur.studies.disclosure.analysis import Analysis, Census
 from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pairs
+from murmur.tables.columns import Column
 
 # N = rows, K = columns, C = categories or cells of a column, O = categories of the outcome, Q = quartiles
 
@@ -101,7 +102,8 @@ class Statistics(Analysis):
         """Return each column's lines under its name, and the other groups that `begin` checks.
 
         These are the rows outside the site's one, two or `BARS` most common values ("varied"), the people who differ
-        between two categories ("apart"), and a number's rows by their distance from the site's median ("far").
+        between two categories ("apart"), a number's rows by their distance from the site's median ("far"), and the rows
+        that make it vary within its bars ("within bars").
         """
         cells: dict[Hashable, list[Array]] = {}
         for name, column in self.parsed_dictionary.columns.items():
@@ -116,6 +118,7 @@ class Statistics(Analysis):
                 cells["apart", name] = data.differing(lines)
             else:
                 cells["far", name] = _by_distance(self._positions(data, name), known_rows)
+                cells["within bars", name] = _variation_within_bars(data, name, lines)
         return cells
 
     def begin(self, server: Server, census: Census) -> None:
@@ -145,6 +148,8 @@ class Statistics(Analysis):
             if not column.categories:
                 moments_K[index] = _may_publish_moments(census, name, hidden)
                 window_K2[index] = _quartile_window(known, census.cells[name])
+                if moments_K[index] and _moments_divide_bars(census, name, column):
+                    lines_KC[index, :BARS] = HIDDEN
 
         server.state |= {
             "rows": int(all_rows.rows),
@@ -356,6 +361,27 @@ def _by_distance(positions: Array, rows: Array) -> list[Array]:
     distance = np.abs(positions - median)
     octaves = np.round(-np.log2(distance.clip(2.0**-OCTAVES)))
     return [rows & (octaves == octave) for octave in range(OCTAVES)]
+
+
+def _variation_within_bars(data: SiteData, name: str, bars: list[Array]) -> list[Array]:
+    """Return, for each bar, the rows without which this bar would have at most two values, and each other bar one."""
+    beyond_one_value = np.logical_or.reduce([data.unusual(name, bar) for bar in bars])
+    return [(beyond_one_value & ~bar) | data.unusual(name, bar, usual=2) for bar in bars]
+
+
+def _moments_divide_bars(census: Census, name: str, column: Column) -> bool:
+    """Return whether a number's histogram, mean and SD together could give a sum over a small part of a bar.
+
+    The mean and the SD are two equations for the counts of the values within bars. They isolate no small group if at
+    least two such counts remain unknown without that group. A site only knows its own values, so it may count too few
+    people, and even a count of 0 is not safe.
+    """
+    assert column.range, "only numbers with a range have statistics"
+    low, high = column.range
+    if column.type == "whole" and high - low < BARS:
+        return False  # each value has its own bar
+    variation = census.cells["within bars", name]
+    return bool((variation.small() | (variation.people == 0)).any())
 
 
 def _lines_to_suppress(census: Census, name: str, category_count: int) -> Tensor:

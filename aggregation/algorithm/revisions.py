@@ -30,10 +30,10 @@ REVISIONS = {
     "server_validation": 1,
     "study.curves": 5,
     "study.network": 5,
-    "study.regression": 5,
-    "study.statistics": 4,
-    "study.survival": 3,
-    "study.table": 3,
+    "study.regression": 6,
+    "study.statistics": 5,
+    "study.survival": 4,
+    "study.table": 4,
     "study.trees": 5,
 }
 

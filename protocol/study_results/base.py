@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from ..studies import MIN_PEOPLE, SiteStatus
 from .labels import without_unit
 from .outdated import Outdated
-from .texts import NOTES, SUPPRESSED, Note
+from .texts import HISTORY_WARNINGS, NOTES, SUPPRESSED, Note
 
 
 class Values(BaseModel):
@@ -112,6 +112,11 @@ class Result(Values):
     def notes(self) -> list[str]:
         """Sentences that say what was computed from which rows, and what to check."""
         return [NOTES[key].format(**values) for key, values in self.note_values()]
+
+    @property
+    def history_warnings(self) -> list[str]:
+        """The notes that say that the result is outdated, or may be."""
+        return [NOTES[key].format(**values) for key, values in self.note_values() if key in HISTORY_WARNINGS]
 
     def note_values(self) -> Iterator[Note]:
         """Yield each note as its key in NOTES and its values, so that pages can translate it."""

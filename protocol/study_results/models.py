@@ -85,6 +85,7 @@ class Fit(Model):
         effect: What the estimates' `effect` is, for example "odds ratio".
         estimates: The terms, beginning with the intercept if there is one.
         time: The column with the time until the event, in a Cox regression.
+        strata: The variables by which a Cox regression is stratified, besides the site.
         references: The reference category of each column that has categories.
         unused: The categories without usable rows, by column. They have no estimate.
         missing: The number of rows in which each column is missing; None if they are few, or all at one site.
@@ -109,6 +110,7 @@ class Fit(Model):
     effect: str
     estimates: list[Estimate]
     time: str | None = None
+    strata: list[str] = []
     references: dict[str, str] = {}
     unused: dict[str, list[str]] = {}
     missing: dict[str, int | None]
@@ -180,6 +182,8 @@ class Fit(Model):
         """Yield the notes on the time column, reference levels, levels without rows, and missing values."""
         if self.time:
             yield "time", {"time": self.label(self.time)}
+        if self.strata:
+            yield "strata", {"columns": ", ".join(map(self.label, self.strata))}
 
         if self.references:
             references = [self._category_text(column, code) for column, code in self.references.items()]

@@ -9,6 +9,7 @@ from typing import Any
 NOTES = {
     "event": "Event: {event}, {events} events.",
     "time": "Time: {time}.",
+    "strata": "Strata within each site: {columns}.",
     "references": "Reference levels: {categories}.",
     "rows": "{rows} rows from {sites} sites.",
     "site_names": "Participating sites: {sites}.",
@@ -107,6 +108,7 @@ NOTES = {
     "corrected later. Ask the question again, with up-to-date agents.",
 }
 HISTORY_WARNINGS = ("remapped", "redefined", "earlier_release", "unrecorded")  # predictions repeat these
+INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its readers which results to subtract
 # The notes that need someone's action.
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),

@@ -27,6 +27,8 @@ _FUNCTIONS = {
     "is.na": "x",
     "poly": "x degree raw?",
     "spline": "x knots",
+    "ns": "x df? knots? Boundary.knots?",
+    "strata": "x",
     "offset": "x",
     "code": "x",
     "label": "x",
@@ -44,14 +46,6 @@ def bind_arguments(call: Node) -> dict[str, Node]:
     """
     if call.value in ("mi", "mice", "impute"):
         raise OperatorError("Murmur has no multiple imputation: regressions use complete rows, and count the others")
-    if call.value == "strata":
-        raise OperatorError(
-            f"{call.source}: a Cox regression is always stratified by site, and by nothing else. Leave out a stratum "
-            "for the site. Add another variable as a term, or fit each of its levels with --where; neither is the "
-            "stratified model"
-        )
-    if call.value == "ns":
-        raise _natural_spline_refusal(call)
     if call.value not in _FUNCTIONS:
         raise OperatorError(f"there is no function {call.value}: use {', '.join(_FUNCTIONS)}")
 
@@ -112,25 +106,3 @@ def literal_flag(node: Node | None, *, default: bool) -> bool:
 def is_flag(node: Node) -> bool:
     """Return whether an argument is TRUE or FALSE."""
     return node.kind == "name" and node.value.upper() in _FLAGS
-
-
-def _natural_spline_refusal(call: Node) -> OperatorError:
-    """Return the error for R's `ns`, with the call of `spline` that fits the same curve."""
-    arguments = {part.key: part for part in call.parts}
-    x = call.parts[0].source if call.parts else "x"
-
-    if "knots" in arguments and "Boundary.knots" in arguments:
-        entries = (*list_entries(arguments["knots"]), *list_entries(arguments["Boundary.knots"]))
-        knots = ", ".join(entry.source for entry in sorted(entries, key=literal_number))
-        return OperatorError(
-            f"{call.source}: Murmur has another basis for natural splines. Write spline({x}, knots = [{knots}]), which "
-            "fits the same curve"
-        )
-
-    inner_knots = "…"
-    if "knots" in arguments:
-        inner_knots = ", ".join(entry.source for entry in list_entries(arguments["knots"]))
-    return OperatorError(
-        f"{call.source}: R takes knots from the pooled values, which no site has. Write spline({x}, knots = [LOW, "
-        f"{inner_knots}, HIGH]) with your own outer and inner knots. `murmur study stats` shows the quartiles"
-    )

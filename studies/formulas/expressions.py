@@ -21,7 +21,7 @@ from .variables import Variable as Variable
 from .variables import derived_columns as derived_columns
 
 _STRICT_IN = "strictly in"  # an operator like `in`, whose result is missing for a missing value
-_NOT_VALUES = ("text", "list", "~", ":", "spline", "poly", "offset", "code", "label")
+_NOT_VALUES = ("text", "list", "~", ":", "spline", "ns", "poly", "strata", "offset", "code", "label")
 _COMPARE: dict[str, np.ufunc] = dict(
     zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field, replace
 from itertools import product
 
@@ -10,8 +9,10 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node, read, roles
 from murmur.tables.study import Study
 
-from .arguments import bind_arguments, literal_flag, literal_number, rising_numbers
+from .arguments import bind_arguments, literal_flag, literal_number
+from .categories import factor
 from .expressions import variable_of
+from .splines import SPLINE_FUNCTIONS, Spline, read_spline
 from .variables import Variable, indicator_as_condition, require_number
 
 MOST_TERMS = 200  # coefficients of a model
@@ -30,7 +31,8 @@ class Formula:
         effects: The right side without the intercept: main effects first, then interactions by their order.
         has_intercept: Whether the model has an intercept.
         offsets: The variables that enter with a fixed coefficient of 1.
-        knots: The knots of each variable that is a spline, by its name.
+        splines: The spline of each variable that has one, by its name.
+        strata: The variables whose levels have their own baseline hazard at each site.
         time: The follow-up time of `Surv`.
         entry: The time of a late entry in `Surv`.
     """
@@ -39,7 +41,8 @@ class Formula:
     effects: tuple[Effect, ...]
     has_intercept: bool = True
     offsets: tuple[Variable, ...] = ()
-    knots: dict[str, list[float]] = field(default_factory=dict[str, list[float]])
+    splines: dict[str, Spline] = field(default_factory=dict[str, Spline])
+    strata: tuple[Variable, ...] = ()
     time: Variable | None = None
     entry: Variable | None = None
 
@@ -51,7 +54,7 @@ class Formula:
     @property
     def all_variables(self) -> tuple[Variable, ...]:
         """All variables that a complete row has, the outcome last."""
-        return tuple(filter(None, (*self.variables, *self.offsets, self.entry, self.time, self.outcome)))
+        return tuple(filter(None, (*self.variables, *self.offsets, *self.strata, self.entry, self.time, self.outcome)))
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -97,11 +100,12 @@ def parse_formula(text: str, study: Study) -> Formula:
         effects=tuple(effects),
         has_intercept=expansion.constant,
         offsets=tuple(expansion.offsets),
-        knots=expansion.knots,
+        splines=expansion.splines,
+        strata=tuple(expansion.strata),
         time=time,
         entry=entry,
     )
-    variables = filter(None, (*formula.variables, time, entry, outcome))
+    variables = filter(None, (*formula.variables, *formula.strata, time, entry, outcome))
     _check_distinct([variable.name for variable in variables], text)
     return formula
 
@@ -127,7 +131,8 @@ class _Expansion:
     Attributes:
         constant: Whether the model has an intercept. `effects` fills in this and the other attributes as it reads.
         offsets: The arguments of `offset`.
-        knots: The knots of each spline, by the name of its variable.
+        splines: Each spline, by the name of its variable.
+        strata: The arguments of `strata`, as categories.
     """
 
     def __init__(self, study: Study) -> None:
@@ -136,7 +141,8 @@ class _Expansion:
         self._polynomials = list[set[Variable]]()  # the powers of each
         self.constant = True
         self.offsets = list[Variable]()
-        self.knots = dict[str, list[float]]()
+        self.splines = dict[str, Spline]()
+        self.strata = list[Variable]()
 
     def effects(self, node: Node, *, is_summand: bool = True) -> list[Effect]:
         """Return the distinct effects that a part of the right side stands for. Record its intercept and offsets.
@@ -144,7 +150,7 @@ class _Expansion:
         Args:
             node: The part to expand.
             is_summand: Whether the part is added to the formula, and is neither inside an interaction nor removed.
-                Only a summand can be an offset, or add or remove the intercept.
+                Only a summand can be an offset or a stratum, or add or remove the intercept.
 
         Raises:
             OperatorError: The part is not a valid term, or has too many effects.
@@ -163,6 +169,12 @@ class _Expansion:
             case Node("call", "offset") if is_summand:
                 offset = variable_of(bind_arguments(node)["x"], self._study)
                 self.offsets.append(require_number(offset))
+                return []
+
+            case Node("call", "strata", parts=parts) if is_summand and parts and not any(part.key for part in parts):
+                for part in parts:
+                    variable = variable_of(part, self._study)
+                    self.strata.append(variable if variable.column.categories else factor(part, variable))
                 return []
 
             case Node("call", "poly"):
@@ -243,18 +255,17 @@ class _Expansion:
         Raises:
             OperatorError: The term is invalid, or its variable occurs with different knots, or with and without them.
         """
-        if (node.kind, node.value) == ("call", "spline"):
-            spline_arguments = bind_arguments(node)
-            variable = require_number(variable_of(spline_arguments["x"], self._study))
-            knots = rising_numbers(spline_arguments["knots"], fewest=3)
-            if variable.column.categories or not all(map(math.isfinite, knots)):
-                raise OperatorError(f"{node.source} needs a number and finite knots")
-            first_knots = self.knots.setdefault(variable.name, knots)
-            has_conflict = knots != first_knots or variable.name in self._without_spline
+        if node.kind == "call" and node.value in SPLINE_FUNCTIONS:
+            number, spline = read_spline(node)
+            variable = require_number(variable_of(number, self._study))
+            if variable.column.categories:
+                raise OperatorError(f"{node.source} needs a number")
+            first_spline = self.splines.setdefault(variable.name, spline)
+            has_conflict = spline != first_spline or variable.name in self._without_spline
         else:
             variable = variable_of(node, self._study)
             self._without_spline.add(variable.name)
-            has_conflict = variable.name in self.knots
+            has_conflict = variable.name in self.splines
 
         if has_conflict:
             raise OperatorError(f"a spline includes the line: write {variable.name} as the same spline everywhere")

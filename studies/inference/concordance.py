@@ -30,7 +30,7 @@ def pairs(rows: Sample, hazards: Tensor) -> Tensor:
         (2,): the concordant pairs, and all comparable pairs.
     """
     ranks_N = _dense_ranks(hazards.log().round(decimals=10))  # rounded, because equal rows may differ in the last bit
-    entry_N, time_N = _dense_ranks(torch.stack([rows.entry, rows.time]))
+    entry_N, time_N = _dense_ranks(torch.stack(rows.periods_at_risk()))
     is_event = rows.y.numpy() > 0
 
     # Doubled times break ties: events are at even times, and censorings and entries just after them.

@@ -130,7 +130,7 @@ def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
         # This raises if the cell has too few people or is at only one site, but not if it is empty.
         counts[index].require(f"an outcome in a category of {name}", _remedy(name))
 
-    if design.family.timed:  # a Cox regression is not checked for empty cells
+    if design.family.timed or design.family.gaussian:  # these are not checked for empty cells
         return
     estimated = {term.column for term in design.terms if term.categorical}
     for index, (name, category) in enumerate(labels):
@@ -192,9 +192,9 @@ def _variable_cells(design: Design, data: SiteData, complete_rows: Array) -> Cel
         else:
             masks["values", name] = [replace(data, columns={name: values}).unusual(name, complete_rows)]
 
-        if knots := design.formula.knots.get(name):
-            interval = np.searchsorted(knots, values)
-            masks["knots", name] = [complete_rows & (interval == index) for index in range(len(knots) + 1)]
+        if spline := design.formula.splines.get(name):
+            interval = np.searchsorted(spline.knots, values)
+            masks["knots", name] = [complete_rows & (interval == index) for index in range(len(spline.knots) + 1)]
     return masks
 
 
@@ -289,16 +289,16 @@ def _remedy(name: str) -> str:
     return f"leave out {name}, filter out the small category, or merge categories in the dictionary"
 
 
-def _variables_without_times(design: Design) -> list[Variable]:
-    """Return the variables except a Cox regression's times, which need no guard: only their order matters."""
-    times = (design.formula.time, design.formula.entry)
-    return [variable for variable in design.variables if variable not in times]
+def _variables_in_sums(design: Design) -> list[Variable]:
+    """Return the variables except a Cox regression's times and strata, which only decide who is compared."""
+    of_risk_sets = (design.formula.time, design.formula.entry, *design.formula.strata)
+    return [variable for variable in design.variables if variable not in of_risk_sets]
 
 
 def _guarded_variables(design: Design) -> list[Variable]:
     """Return the variables whose groups must be large enough, including the conditions inside derived variables."""
     conditions = [inner for variable in design.variables for inner in variable.inner if inner.column.categories]
-    return [*dict.fromkeys([*_variables_without_times(design), *conditions])]
+    return [*dict.fromkeys([*_variables_in_sums(design), *conditions])]
 
 
 def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Array]]:
@@ -308,7 +308,7 @@ def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Arra
     A column that only occurs inside a derived variable is not checked, so log(cost) can be used if cost can't.
     """
     candidates: list[Variable] = []
-    for variable in _variables_without_times(design):
+    for variable in _variables_in_sums(design):
         candidates += [variable, *variable.inner]
 
     for variable in dict.fromkeys(candidates):
@@ -317,15 +317,15 @@ def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Arra
             yield variable.name, variable.values(data.columns)
 
     for term in design.terms:
-        is_product_or_piece = len(term.factors) > 1 or any(factor.piece for factor in term.factors)
+        is_product_or_piece = len(term.factors) > 1 or any(factor.is_curved for factor in term.factors)
         if is_product_or_piece and not term.categorical:
             yield term.name, term.scaled_values(data.columns, len(data.people))
 
 
 def _outcome_masks(design: Design, data: SiteData) -> list[Array]:
-    """Return the rows with an event, and for a binary outcome also those without. A linear regression has neither."""
+    """Return the rows with an event, and for a binary outcome also those without. A measurement has neither."""
     events = design.outcome.scaled_values(data.columns, len(data.people)) > 0
-    if design.family.gaussian:
+    if design.family.gaussian and not design.binary:
         return []
     return [events, ~events] if design.binary else [events]
 

@@ -31,7 +31,7 @@ def propose(design: Design, terms: Sequence[int], information: Tensor) -> Tensor
     """Return a (P, P) matrix whose row for a term has its relation: 1 for itself, and whole numbers for the others.
 
     The numbers apply to the terms in their own units. A row is 0 if its relation stays within one variable, because
-    other guards cover that.
+    other guards cover that, unless the model has strata.
 
     Args:
         design: The design with all terms.
@@ -62,16 +62,24 @@ def declare(design: Design, blank: SiteData) -> Sent:
 def count_exceptions(design: Design, data: SiteData, complete_rows: Array, relations_PP: Tensor) -> Tensor:
     """Return a site's counts of each relation's exceptions: first of all, then of those with each outcome.
 
-    A row is an exception if the relation's value is not the site's most common one.
+    A row is an exception if the relation's value is not the most common one in its site and stratum.
     """
     widths_P = _widths(design)
     scaled_relations_PP = (relations_PP * widths_P / widths_P[:, None]).numpy()
     values_NP = (design.inputs(data.columns, len(complete_rows)) @ scaled_relations_PP.T).round(DECIMALS)
     outcomes = revealed_outcomes(design, data)
 
+    stratum_N = design.strata(data.columns, len(complete_rows))
+    # A stratum without events adds nothing to a Cox regression.
+    informative_rows = complete_rows & outcomes[0] if design.family.timed else complete_rows
+    strata = np.unique(stratum_N[informative_rows])
+
     counts: list[Tensor] = []
     for values_N in values_NP.T:
-        exceptions = replace(data, columns={"relation": values_N}).unusual("relation", complete_rows)
+        relation_data = replace(data, columns={"relation": values_N})
+        exceptions = np.zeros_like(complete_rows)
+        for stratum in strata:
+            exceptions |= relation_data.unusual("relation", complete_rows & (stratum_N == stratum))
         counts.append(data.count([exceptions, *(exceptions & outcome for outcome in outcomes)]))
     return torch.stack(counts)
 
@@ -108,5 +116,6 @@ def _widths(design: Design) -> Tensor:
 
 
 def _variables_in(design: Design, relation_P: Tensor) -> list[str]:
-    """Return the variables and interactions whose terms occur in a relation, each once."""
-    return [*dict.fromkeys(design.terms[index].column for index in relation_P.nonzero()[:, 0].tolist())]
+    """Return the variables and interactions whose terms occur in a relation, each once, and the strata."""
+    names = dict.fromkeys(design.terms[index].column for index in relation_P.nonzero()[:, 0].tolist())
+    return [*names, *(f"strata({variable.name})" for variable in design.formula.strata)]

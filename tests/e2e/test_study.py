@@ -144,6 +144,8 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
         assert "outdated" not in sites.told(*subgroup)
         predicted = murmur("predict", model, *new_rows, "--data", sites.data)
         assert "outdated: sites have since changed the mapping of rate (cleveland)" in predicted.out
+        for use in (("promote", model, "--as", "staging"), ("pull", model)):
+            assert "This result is outdated" in murmur("model", *use, "--data", sites.data).err
         sites.told("study", "result", model, "--save", "old.safetensors")
         assert "This result is outdated" in murmur("predict", "old.safetensors", *new_rows).out
 

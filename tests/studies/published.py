@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatch
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -83,11 +84,17 @@ class Reading:
             yield from self._isolated(topic, for_people=combined, for_sites=combined)
 
         if self.within_sites:
-            in_site = [self.row_sets["complete"] & (self.sites == site) for site in np.unique(self.sites)]
+            strata = self.analysis.design.strata(self.columns, len(self.sites))
+            in_site = [
+                self.row_sets["complete"] & (self.sites == site) & (strata == stratum)
+                for site, stratum in product(np.unique(self.sites), np.unique(strata))
+            ]
             centred = [
                 sum(rows * (term - term[rows].mean()) for rows in in_site if rows.any()) for term in self.within_sites
             ]
-            yield from self._isolated("terms within sites", for_people=self.within_sites + in_site, for_sites=centred)
+            # A stratum's own size is not published, so a small one is no disclosure.
+            large = [rows for rows in in_site if len(np.unique(self.people[rows])) >= self.result.min_people]
+            yield from self._isolated("terms within sites", for_people=self.within_sites + large, for_sites=centred)
 
     def _isolated(self, topic: str, for_people: list[np.ndarray], for_sites: list[Any]) -> Iterator[str]:
         by_person = np.array([np.bincount(self.people, values) for values in for_people])
@@ -195,7 +202,7 @@ class Reading:
         terms += [np.where(complete, values, 0) for values in weights]
         products = [term * outcome for term in terms]
         if design.family.timed:  # the estimates give the sums over events, but not those over the censored people
-            self.sums += [_Sum("terms", product) for product in products]
+            self.sums += [_Sum("terms", line) for line in products]
         else:
             self.sums += [_Sum("terms", line) for line in terms + products]
         if design.family.timed or self.result.site_effects:

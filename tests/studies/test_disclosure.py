@@ -52,6 +52,7 @@ dose = {{ type = "whole", range = [0, 100] }}
 pain = {{ type = "whole", range = [0, 40] }}
 fatigue = {{ type = "whole", range = [0, 40] }}
 score = {{ type = "whole", range = [0, 40] }}
+nausea = {{ type = "whole", range = [0, 10] }}
 virus = {{ categories = ["none", "hbv", "hiv"] }}
 stage = {{ categories = ["I", "II", "III"] }}
 robot = {{ type = "yes/no" }}
@@ -70,6 +71,7 @@ ORDINARY_QUESTIONS = [
     partial(plan.regression, formula="ill ~ age", where="age < 75 & grafts == 0", site_effects=True),
     partial(plan.regression, formula="ill ~ albumin + weight", where="age < 70"),
     partial(plan.regression, formula="Surv(days, ill) ~ smoker + weight"),
+    partial(plan.regression, formula="Surv(days, ill) ~ weight + strata(stage)"),
     partial(plan.survival, formula="Surv(days, ill) ~ smoker", where='virus != "hiv"'),
     *(partial(plan.risk_model, kind=kind, formula="ill ~ age + stage") for kind in ("curves", "trees", "network")),
 ]
@@ -78,11 +80,13 @@ RISKY_FORMULAS = (
     *("ill ~ cut(age, [50, 100])", "ill ~ spline(age, knots = [40, 100, 110, 115])", "ill ~ age + pmin(age, 100)"),
     *("age ~ smoker:cough", "grafts > 0 ~ age", "ill ~ I(2 * (stage == 'III'))", "ill ~ I(1 / (120.01 - age))"),
     *("age ~ ill + offset(1 / (120.01 - age))", "age ~ pain + fatigue + score", "age ~ smoker + statin"),
+    *("Surv(days, ill) ~ cough + strata(smoker)", "Surv(days, ill) ~ statin + strata(smoker)"),
 )
 RISKY_QUESTIONS = [
     *(partial(plan.regression, formula=formula) for formula in RISKY_FORMULAS),
     *(partial(plan.statistics, by=by, columns=["stage", "grafts"]) for by in ("virus", "robot")),
     *(partial(plan.survival, formula=f"Surv(days, ill) ~ {by}", where='virus != "hiv"') for by in ("stage", "robot")),
+    partial(plan.regression, formula="ill ~ stage", family="linear"),
     partial(plan.regression, formula="age ~ ill", weights="1 / (120.01 - age)"),
     partial(plan.regression, formula="age ~ ill", where="virus == 'hiv'"),
 ]
@@ -135,6 +139,10 @@ def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
     for rows in tables.values():
         for row in rows[10:14]:
             row["albumin"] = None
+    for index, row in enumerate(chain(*tables.values())):
+        row["nausea"] = (0, 1, 3, 5, 9)[index % 5]
+    for rows in tables.values():
+        rows[0]["nausea"] = 10  # in the same bar as 9
     for row in few(virus="hiv", age=120):
         tables[row["id"][0]] += [dict(row), dict(row)]
     dictionary = DICTIONARY.format(differences="pad" if seed % 2 else "log")
@@ -363,6 +371,10 @@ def _all_published_lines(table: Counts, published: torch.Tensor) -> torch.Tensor
     return table.rows[:-1, :-1].masked_fill(~published[:, None], statistics.HIDDEN)
 
 
+def _exceptions_without_strata(design: Any, *arguments: Any, count: Any = relations.count_exceptions) -> Any:
+    return count(replace(design, formula=replace(design.formula, strata=())), *arguments)
+
+
 def _nothing(*_: Any, **__: Any) -> None:
     return None
 
@@ -377,6 +389,8 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "refusals": (0, Counts, "require", _nothing),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "numbers with nearly two values": (0, SiteData, "unusual", _varied_only_with_hidden_bars),
+    "rare values within bars": (0, statistics, "_moments_divide_bars", lambda *_: False),
+    "variation within strata": (0, relations, "count_exceptions", _exceptions_without_strata),
     "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
     "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", _nothing),

@@ -25,6 +25,7 @@ from murmur.protocol.fit_checks import RiskGroup
 from murmur.protocol.study_results import ColumnSummary, Fit, Result
 from murmur.studies import plan
 from murmur.studies.report import paragraph
+from murmur.study_results import result_of
 from murmur.web.paper.drawing import COLOURS
 from murmur.web.paper.evaluation import scores_notes, scores_parts
 from murmur.web.paper.figures import SQUARE_BOTTOM, SQUARE_SIDE, calibration_plot
@@ -132,6 +133,14 @@ def test_the_warning_about_similar_results_stays_out_of_the_files(study: Federat
     assert paragraph(near[0]) == paragraph(fits[0])
     assert len(report_sections(near)[0].warnings) == len(report_sections(fits)[0].warnings) + 1
     assert report_files("heart", near, day=date(2030, 1, 2)) == report_files("heart", fits, day=date(2030, 1, 2))
+
+
+def test_a_regressions_csv_file_has_no_warning_about_similar_results(study: Federation, tmp_path: Path):
+    study.fit("ill ~ lab")
+    result = result_of(study.model)
+    result.to_csv(tmp_path / "plain.csv")
+    result.model_copy(update={"near": True}).to_csv(tmp_path / "near.csv")
+    assert (tmp_path / "near.csv").read_text() == (tmp_path / "plain.csv").read_text()
 
 
 def test_each_figure_of_the_word_file_has_a_bitmap_with_its_text(study: Federation):

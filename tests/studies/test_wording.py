@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results.base import Exclusion
 from murmur.studies import plan
 from murmur.studies.formulas.expressions import parse_variable
@@ -65,10 +64,9 @@ def test_ones_and_zeros_suit_a_logistic_regression_and_give_risk_differences(tmp
     assert (logistic.events, logistic.estimates[0].coefficient) == (60, pytest.approx(-0.693147))
     assert study.run(plan.analysis_of(study.study, question_of(logistic))).events == 60
 
-    with pytest.raises(OperatorError, match=r"write as.numeric\(status == 2\) as the outcome"):
-        study.fit("status == 2 ~ drug", "linear")
-    linear = study.run(plan.regression(study.study, "as.numeric(status == 2) ~ drug", "linear", errors="robust"))
-    assert [estimate.coefficient for estimate in linear.estimates] == pytest.approx([1 / 3, 0], abs=1e-9)
+    for outcome in ("status == 2", "as.numeric(status == 2)"):
+        linear = study.fit(f"{outcome} ~ drug", "linear")
+        assert [estimate.coefficient for estimate in linear.estimates] == pytest.approx([1 / 3, 0], abs=1e-9)
 
 
 @pytest.mark.parametrize("where", ["age >= 65", "age in [70]"])

@@ -22,7 +22,7 @@ from murmur.clients.site.policy_form import policy_fields
 from murmur.clients.site.stop_switch import OUT_OF_DATE
 from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
-from murmur.protocol.families import FAMILY_DESCRIPTIONS
+from murmur.protocol.families import FAMILY_DESCRIPTIONS, RISK_DIFFERENCE
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
 from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
@@ -88,7 +88,7 @@ def _tables() -> Iterator[str]:
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())
     yield from corrections.STUDY_LABELS.values()
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
-    yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values())
+    yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values(), RISK_DIFFERENCE)
     for family in FAMILY_DESCRIPTIONS.values():
         yield from (family.label, f"{family.title} regression", family.effect)
     yield from (*evaluation.METRICS.values(), *evaluation.VERDICTS.values())

@@ -32,6 +32,7 @@ class QuestionForm(BaseModel):
     errors: str = "auto"
     weights: str = ""
     site_effects: bool = False
+    tests: bool = False
     kind: str = "curves"
     purpose: str = Field(default="", max_length=2000)
 
@@ -44,7 +45,7 @@ class QuestionForm(BaseModel):
         where = self.where.strip()
         match self.ask:
             case "stats":
-                return StatsQuestion(by=self.by, columns=self.columns, where=where)
+                return StatsQuestion(by=self.by, columns=self.columns, where=where, tests=self.tests)
             case "survival":
                 if not self.outcome or not self.time:
                     raise OperatorError(_("Choose the outcome and the follow-up time."))

@@ -79,6 +79,10 @@ def model_name(fit: Fit) -> str:
     """Return the kind of regression and how it treats the sites, as in "Cox regression stratified by site"."""
     name = f"{fit.family_title} regression"  # catalogues have this text for each family
     model = _(name)
+    if fit.strata:
+        return _(
+            "{model} stratified by site and by {strata}", model=model, strata=enumeration([*map(fit.label, fit.strata)])
+        )
     if fit.site_effects:
         return _("{model} with site effects", model=model)
     if fit.time:

@@ -30,10 +30,10 @@ class ReportedFit:
     Attributes:
         number: The number of its section.
         fit: The regression.
-        scale: What its estimates measure: the dictionary, sites, family, outcome, event, times, offsets and weights.
+        scale: What its estimates measure: dictionary, sites, family, outcome, event, times, offsets, strata, weights.
         conditions: Its filter.
         columns: The `column` of the estimates of each of its effects.
-        splines: The calls of `spline` in its formula.
+        splines: The calls of `spline` and `ns` in its formula.
     """
 
     number: int
@@ -120,6 +120,7 @@ def _reported_fit(number: int, fit: Fit) -> ReportedFit:
         _variable(fit, fit.time) if fit.time else None,
         _normalized(parts.entry) if parts.entry else None,
         frozenset(call for call in calls if call.value == "offset"),
+        frozenset(_variable(fit, name) for name in fit.strata),
         _variable(fit, fit.weights) if fit.weights else None,
     )
     return ReportedFit(
@@ -128,7 +129,7 @@ def _reported_fit(number: int, fit: Fit) -> ReportedFit:
         scale=scale,
         conditions=frozenset(_conditions(_variable(fit, fit.where))) if fit.where else frozenset(),
         columns={frozenset(_variable(fit, name) for name in names): column for column, names in effects(fit).items()},
-        splines=frozenset(call for call in calls if call.value == "spline"),
+        splines=frozenset(call for call in calls if call.value in ("spline", "ns")),
     )
 
 

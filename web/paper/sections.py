@@ -19,7 +19,7 @@ from murmur.protocol.study_results import (
     SurvivalCurves,
     p_text,
 )
-from murmur.protocol.study_results.texts import format_fixed
+from murmur.protocol.study_results.texts import INTERNAL_WARNINGS, format_fixed
 
 from ..charts.forest import forest
 from ..text.language import _
@@ -30,8 +30,6 @@ from .flow_chart import flow_chart
 from .parts import INDENT, Figure, Record, Section, Table, effect_text, interval_text, with_minus_signs
 from .survival import survival_parts, survival_records
 from .wording import term_labels
-
-INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its readers which results to subtract
 
 
 def section(result: Result) -> Section:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +17,7 @@ from murmur.options import Json
 from murmur.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
+    from murmur import Client
     from murmur.protocol.views.registry import AliasView
 
 model = typer.Typer(
@@ -112,6 +114,7 @@ def pull(
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
         client.pull(view.sha256, to)
+        _warn_if_outdated(client, view.run)
 
     if json_:
         return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
@@ -135,6 +138,7 @@ def promote(
 
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
+        _warn_if_outdated(client, view.run)
         change = client.promote(view.run, view.n, alias)
         previous = change.before or change.version  # a new alias has no previous version
         new_sites = client.lineage(change.version.run, change.version.n).sites
@@ -282,6 +286,19 @@ def retention(
 model.command()(export)
 model.command()(evaluate)
 model.command()(ask)
+
+
+def _warn_if_outdated(client: Client, run_id: str) -> None:
+    """Print the warnings of a study's result that a later change has outdated. Other runs have none."""
+    from murmur.protocol.errors import NotFound
+    from murmur.protocol.run_kinds import RunKind
+
+    run = client.run(run_id, rounds=0).run
+    if run.recipe.run_kind is not RunKind.ANALYSIS or run.state != "finished":
+        return
+    with suppress(NotFound):  # without its study or its last version, there is nothing to compare
+        for warning in client.study(run.recipe.task).result(run_id).history_warnings:
+            err.print(plain(warning), style="yellow", soft_wrap=True)
 
 
 def _print_alias_change(change: AliasView, as_json: bool) -> None:

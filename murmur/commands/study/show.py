@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from murmur.output import out, plain, print_json, print_table
+from murmur.protocol.families import LINEAR
 from murmur.protocol.study_results import RISK_TITLES, WARNINGS, Estimate, p_text
 from murmur.protocol.study_results.texts import SUPPRESSED
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
@@ -163,7 +164,7 @@ def _print_estimates(fit: RegressionResult) -> None:
         rows.append(row)
 
     title = f"{plain(fit.formula)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
-    header = ["term", "coefficient", "SE", "p"]
+    header = ["term", fit.effect if fit.family == LINEAR.name else "coefficient", "SE", "p"]
     if has_ratios:
         header.append(fit.effect)
     header.append("95 % CI")
@@ -195,7 +196,7 @@ def _print_effects(fit: RegressionResult) -> None:
         effect, low, high = estimate.effect_texts
         rows.append([_term_name(fit, estimate), effect, f"{low} to {high}", _format_p(estimate.p)])
 
-    effect_name = fit.effect if any(estimate.ratio is not None for estimate in estimates) else "coefficient"
+    effect_name = fit.effect if any(estimate.column for estimate in estimates) else "coefficient"
     title = f"{plain(fit.target)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
     if fit.where:
         title += f", where {plain(fit.where_text)}"

@@ -146,6 +146,7 @@ def test_another_study_is_replaced_only_after_a_warning(
     ("fields", "planner", "arguments"),
     [
         ({"ask": "stats"}, "statistics", {}),
+        ({"ask": "stats", "by": "state", "tests": "on"}, "statistics", {"by": "state", "tests": True}),
         ({"ask": "stats", "by": "state", "where": "days > 3"}, "statistics", {"by": "state", "where": "days > 3"}),
         (
             {"outcome": "state", "columns": ["age <years>", "smoker"], "site_effects": "on"},
