@@ -176,7 +176,9 @@ class Design:
 
     def strata(self, columns: Columns, rows: int) -> Array:
         """Return the (N,) number of each row's stratum within its site. Without strata, all are 0."""
-        levels = [np.zeros(rows), *(variable.values(columns) for variable in self.formula.strata)]
+        if not self.formula.strata:
+            return np.zeros(rows, np.int64)
+        levels = [variable.values(columns) for variable in self.formula.strata]
         _, stratum_N = np.unique(np.nan_to_num(levels, nan=-1), axis=1, return_inverse=True)
         return stratum_N.reshape(rows)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol, TextIO
 
@@ -49,11 +49,6 @@ class FittedModel(Protocol):
         ...
 
     @property
-    def unused(self) -> Mapping[str, Sequence[str]]:
-        """The categories that it has no estimate for, by column. They count as missing."""
-        ...
-
-    @property
     def conditions(self) -> Sequence[Variable]:
         """The conditions of the filter that selected its rows."""
         ...
@@ -68,6 +63,7 @@ class RegressionModel:
     """A regression as a `FittedModel`.
 
     Its `inputs` are the columns of its terms and offsets, and its `weights` the coefficients of the scaled terms.
+    `unused` has the categories without an estimate, by variable.
     """
 
     name: str
@@ -88,14 +84,18 @@ class RegressionModel:
         names = {condition.name for condition in unchecked}
         return replace(self, conditions=[condition for condition in self.conditions if condition.name not in names])
 
+    def has_unused_level(self, variable: Variable, columns: Mapping[str, Array]) -> Array:
+        """Return the (N,) mask of the rows with a level of this variable that has no estimate."""
+        unused_levels = [variable.column.categories.index(code) for code in self.unused.get(variable.name, ())]
+        return np.isin(variable.values(columns), unused_levels)
+
     def __call__(self, columns: Mapping[str, Array]) -> Array:
         design = self.design
         rows = len(columns[self.columns[0]])
         linear_predictor = design.inputs(columns, rows) @ self.weights.numpy() + design.offset(columns, rows)
 
         for variable in design.formula.variables:
-            unused_levels = [variable.column.categories.index(code) for code in self.unused.get(variable.name, ())]
-            linear_predictor[np.isin(variable.values(columns), unused_levels)] = np.nan
+            linear_predictor[self.has_unused_level(variable, columns)] = np.nan
         for condition in self.conditions:
             linear_predictor[condition.values(columns) != 1] = np.nan
 
@@ -111,7 +111,6 @@ class BinnedModel:
     columns: tuple[str, ...]
     analysis: RiskModel
     version: Mapping[str, Tensor]
-    unused: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     conditions: Sequence[Variable] = ()
 
     def __call__(self, columns: Mapping[str, Array]) -> Array:
@@ -202,9 +201,6 @@ def write_predictions(
                 if name in labelled_cells:
                     labelled_cells[name].update(cells)
                 values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
-                # A category for which the model has no estimate counts as missing.
-                if unused := model.unused.get(name):
-                    values = [None if value in unused else value for value in values]
                 columns[name] = encode_column(study.columns[name], values)
 
             if not row_count:  # the first block decides the file's format
@@ -315,8 +311,14 @@ def _check_units_and_labels(table: Blocks, study: Study, sources: Mapping[str, S
 
 
 def _gaps(model: FittedModel, columns: Mapping[str, Array]) -> dict[str, list[bool]]:
-    """Return which rows lack each column's value, and which fail each condition, by the text that says so."""
+    """Return which rows lack a usable value, and which fail each condition, by the text that says so."""
     masks = {name: np.isnan(values) for name, values in columns.items()}
+    if isinstance(model, RegressionModel):
+        for variable in (*model.design.formula.variables, *model.design.formula.offsets):
+            lacks_column = np.any([np.isnan(columns[name]) for name in variable.columns], axis=0)
+            is_undefined = np.isnan(variable.values(columns)) & ~lacks_column
+            is_missing = masks.get(variable.name, False)
+            masks[variable.name] = is_missing | is_undefined | model.has_unused_level(variable, columns)
     for condition in model.conditions:
         masks[f"outside the filter {condition.name}"] = condition.values(columns) == 0
     return {text: mask.tolist() for text, mask in masks.items() if mask.any()}

@@ -48,7 +48,7 @@ from murmur.studies.disclosure.analysis import Census, limit_of
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.estimable import check_terms, spread
 from murmur.studies.families import family_named
-from murmur.studies.formulas.expressions import derived_columns
+from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.inference import concordance, guards, missing_values, performance, relations, sites
 from murmur.studies.inference.covariance import sandwich_covariance, sandwich_meat, small_sample_factor
@@ -129,6 +129,10 @@ class Regression(Filtered):
         return _parse_design(self.formula, self.dictionary, self.family, self.weights)
 
     @property
+    def variables(self) -> tuple[Variable, ...]:
+        return self.design.variables
+
+    @property
     def most_sums(self) -> int:
         return MOST_STEPS + 2
 
@@ -190,7 +194,7 @@ class Regression(Filtered):
         state["informative"] = int(varying.sites[0])
         state["small_table"] = guards.has_small_table(census)
         if self._has_site_intercepts(MAIN):
-            _check_variation_within_sites(design, varying)
+            _check_variation_within_sites(design, varying, census)
 
         missing_rows = missing_values.published_counts(
             census, has_flow_chart=bool(self.where), unused_rows=state["selection"].get("incomplete")
@@ -719,7 +723,7 @@ def _likelihood_shapes(model: Tensors) -> Shapes:
     return shapes
 
 
-def _check_variation_within_sites(design: Design, varying: Counts) -> None:
+def _check_variation_within_sites(design: Design, varying: Counts, census: Census) -> None:
     """Raise OperatorError if comparing rows within sites would leave a term's estimate to too few sites or people."""
     for index, term in enumerate(design.terms):
         if not varying[index].small(FEWEST_SITES):
@@ -731,6 +735,12 @@ def _check_variation_within_sites(design: Design, varying: Counts) -> None:
             raise OperatorError(f"{cause}: omit --site-effects")
         remedy = "leave out this term" if index else "add sites that have events"
         raise OperatorError(f"{cause}, and a Cox regression only compares rows within sites: {remedy}")
+
+    if names := guards.compared_at_few_sites(census):
+        raise OperatorError(
+            f"fewer than {FEWEST_SITES} sites, or too few people, compare some categories of {names[0]} with the "
+            "others within a site or stratum: leave out this term, merge categories, or filter them out"
+        )
 
 
 def _check_sample_size(design: Design, facts: Mapping[str, int], errors: str) -> None:

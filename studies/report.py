@@ -32,6 +32,7 @@ PAPER_NOTES = NOTES | {
     "to_check": "Not all sites had confirmed the coding of {columns}.",
     "padded": "To protect privacy, the sites left out a few randomly chosen people (padding), so that no two results "
     "differ by fewer than {limit} people.",
+    "missing_as_unlisted": "Rows in which {label} is missing were analysed as not having a listed value.",
     "near": "",
     "near_question": "",
     "waiting": "",

@@ -100,7 +100,8 @@ class StudyTable(Dataset[Any]):
             sum.
 
         Raises:
-            OperatorError: The site has accepted another dictionary, or one of the columns does not fit it.
+            OperatorError: The site has accepted another dictionary, one of the columns does not fit it, or reading a
+                corrected column would also take in changes that wait for a release.
         """
         mapping, dictionary = _load_mapping_and_dictionary(self._path)
         _check_dictionary(run_dictionary, sha256, dictionary)
@@ -117,6 +118,8 @@ class StudyTable(Dataset[Any]):
             if self.memory and has_all_columns and is_first_sum:
                 changed = changed_people(table, current)
             else:
+                if self.memory and not is_new_release:
+                    _check_other_columns(table, current)
                 table = self.memory.freeze(current, release) if self.memory else current
                 self._latest = table
         elif self.memory and is_new_release:
@@ -187,6 +190,15 @@ def _check_dictionary(run_dictionary: Study, sha256: str, accepted: Study) -> No
         if name not in accepted.columns or accepted.columns[name].model_copy(update={"event": column.event}) != column:
             message = f"the run defines {name} differently from the accepted dictionary: publish the change"
             raise OperatorError(message).without_data()
+
+
+def _check_other_columns(frozen: Snapshot, current: Snapshot) -> None:
+    """Raise OperatorError if new rows would replace the frozen ones, while their results still count as current."""
+    if changed_people(frozen, current):
+        raise OperatorError(
+            "this question needs a new or corrected column, but the site's rows have changed too: run murmur study "
+            "release, then ask this question first"
+        ).without_data()
 
 
 def _column_key(name: str, dictionary: Study, mapping: TableMapping) -> str:

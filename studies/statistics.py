@@ -98,6 +98,10 @@ class Statistics(Analysis):
         crossed = {f"crossed {name}": data.known(name, self.parsed_dictionary.outcome) for name in self.crossed}
         return {ALL: data.known(), **known, **crossed}
 
+    def enclosing_sets(self) -> dict[str, str]:
+        known = {f"known {name}": ALL for name in self.parsed_dictionary.columns}
+        return known | {f"crossed {name}": ALL for name in self.crossed}
+
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return each column's lines under its name, and the other groups that `begin` checks.
 

@@ -64,6 +64,10 @@ class Survival(Filtered):
         return parse_formula(self.formula, self.parsed_dictionary)
 
     @property
+    def variables(self) -> tuple[Variable, ...]:
+        return self.parsed.all_variables
+
+    @property
     def time(self) -> Variable:
         time = self.parsed.time
         assert time, "plan.survival has checked it"

@@ -48,6 +48,11 @@ class Table(Filtered):
         return parse_variable(self.by, self.parsed_dictionary) if self.by else None
 
     @property
+    def variables(self) -> tuple[Variable, ...]:
+        grouping = self.grouping
+        return (grouping,) if grouping else ()
+
+    @property
     def group_codes(self) -> dict[str, str]:
         """Each group's category, by the prefix of its part."""
         grouping = self.grouping
@@ -90,6 +95,9 @@ class Table(Filtered):
             return {}
         _everyone, *names = self.statistics.blank().rows
         return {TOTAL + name: [group + name for group in self.group_codes] for name in names}
+
+    def enclosing_sets(self) -> dict[str, str]:
+        return {part + name: part + ALL for part in self.parts for name in self.statistics.enclosing_sets()}
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return the filter's exclusions, each part's cells, and the people who differ between two groups.

@@ -7,6 +7,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from ..formula_syntax import quoted
 from ..studies import MIN_PEOPLE, SiteStatus
 from .labels import without_unit
 from .outdated import Outdated
@@ -65,6 +66,7 @@ class Result(Values):
         incomplete: The number of rows that met the condition, but were not used; None if it is suppressed.
         derived: The label and categories of each variable that was computed from columns, as in `dictionary`. If the
             analyst chose the label, `meaning` has the definition in the dictionary's labels.
+        missing_as_unlisted: The variables with missing values that `in` has counted as not in its list.
         min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
@@ -88,6 +90,7 @@ class Result(Values):
     exclusions: list[Exclusion] = []
     incomplete: int | None = None
     derived: dict[str, dict[str, Any]] = {}
+    missing_as_unlisted: list[str] = []
     min_people: int = MIN_PEOPLE
     padded: bool = False
     near: bool = False
@@ -137,6 +140,9 @@ class Result(Values):
         for definition in self.derived.values():
             if "meaning" in definition:
                 yield "meaning", {"label": definition["label"], "meaning": definition["meaning"]}
+        for name in self.missing_as_unlisted:
+            spelling = quoted(name) if name in self.dictionary["columns"] else name
+            yield "missing_as_unlisted", {"label": self.label(name), "condition": f"!is.na({spelling})"}
 
         if self.padded:
             yield "padded", {"limit": self.min_people}

@@ -189,6 +189,13 @@ class Fit(Model):
             references = [self._category_text(column, code) for column, code in self.references.items()]
             yield "references", {"categories": "; ".join(references)}
 
+        effects = [*dict.fromkeys(estimate.column for estimate in self.estimates if estimate.column)]
+        interacting = [
+            name for name in effects if any(f":{name}:" in f":{other}:" for other in effects if other != name)
+        ]
+        if interacting:
+            yield "interactions", {"terms": ", ".join(map(self.label, interacting))}
+
         unused: list[str] = []
         for column, codes in self.unused.items():
             unused += [self._category_text(column, code) for code in codes]
@@ -232,6 +239,8 @@ class Fit(Model):
         if self.rows < FEW_ROWS * len(self.estimates):
             yield "few_rows", {"few": FEW_ROWS}
 
+        if self.proportional_hazards:
+            yield "hazards_method", {}
         labels = {estimate.term: estimate.label for estimate in self.estimates}
         changing_terms = [labels.get(test.term, test.term) for test in self.proportional_hazards if test.p < 0.05]
         if changing_terms:
@@ -250,6 +259,8 @@ class Fit(Model):
         yield from alert_notes(self.alerts)
         if self.validation:
             yield "validation", self.validation.auc_texts
+        if self.validation or (self.performance and self.site_effects):
+            yield "auc_weights", {}
 
 
 class RiskFit(Model):

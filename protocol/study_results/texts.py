@@ -21,6 +21,13 @@ NOTES = {
     "failed_or_unknown": "{failure}, or unknown",
     "unknown_whether": "Unknown whether {condition}",
     "meaning": "“{label}” stands for {meaning}.",
+    "missing_as_unlisted": "Rows in which {label} is missing were analysed as not having a listed value, as in R. To "
+    "leave them out, add the filter {condition}.",
+    "interactions": "Because of the interaction, the estimates and tests of {terms} alone are not overall effects. "
+    "Each holds where the interaction's other variables are at their reference level, or 0.",
+    "hazards_method": "Proportional hazards were tested against untransformed time with Grambsch and Therneau's "
+    "approximation, as in lifelines. The score test of R's cox.zph gives other p-values.",
+    "auc_weights": "The AUC within sites weights each site by events × non-events / n (van Elteren).",
     "site_effects": "With site effects, each site has its own baseline, so the estimates compare rows within sites.",
     "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",
     "site_warning": "Differences between sites change the conclusion about {terms}. Fit the model with site effects.",
@@ -90,7 +97,7 @@ NOTES = {
     "hidden_moments": "The mean and SD of {columns} are suppressed, because they would reveal a few extreme values or "
     "a suppressed count.",
     "hidden_quartiles": "The quartiles of {columns} are suppressed, because they need at least {people} people.",
-    "padded": "Sites left out a few more people, so that no two results differ by fewer than {limit}.",
+    "padded": "Sites left out a few randomly chosen people, so that no two results differ by fewer than {limit}.",
     "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
     "reveal their values. Each site has logged this.",
     "near_question": "This result differs by fewer than {limit} people from the answer to “{question}”. Subtraction "
@@ -112,6 +119,7 @@ INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its reade
 # The notes that need someone's action.
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
+    *("no_site_check", "missing_as_unlisted"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

@@ -234,6 +234,10 @@ class Analysis(Algorithm, ABC):
         """Return each row set that is the union of other row sets, with these. They are padded together."""
         return {}
 
+    def enclosing_sets(self) -> Mapping[str, str]:
+        """Return each row set that is a part of another, with that one. Whoever it loses to padding, the part loses."""
+        return {}
+
     def check_options(self, min_people: int) -> None:
         """Raise OperatorError at a site if an option is below the site's minimum cell size."""
 
@@ -439,7 +443,10 @@ class Analysis(Algorithm, ABC):
 
         padded_sets = padding.leave_out(memory, data.people, [*row_sets.values()], verdict["salts"], verdict["padding"])
         padded_sets = totals.join(padded_sets, self._totals(), verdict["joined"])
-        return replace(data, rows=dict(zip(row_sets, padded_sets, strict=True)))
+        padded_by_name = dict(zip(row_sets, padded_sets, strict=True))
+        for part, whole in self.enclosing_sets().items():
+            padded_by_name[part] = padded_by_name[part] & padded_by_name[whole]
+        return replace(data, rows=padded_by_name)
 
 
 def _next_verdict(server: Server, total: Tensors, sets: Counts, groups_of_totals: totals.Totals) -> Tensors:

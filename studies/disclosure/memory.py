@@ -118,6 +118,8 @@ def members(table: Snapshot, rows: Array) -> Array:
 def changed_people(before: Snapshot, after: Snapshot) -> int:
     """Return a lower bound on the people who were added, removed or edited. The order of rows doesn't count."""
     columns = sorted((before.keys() & after.keys()) - {PEOPLE, ROW_IDS, RELEASE})
+    if not columns:
+        return 0
     old = _count_records(before, columns)
     new = _count_records(after, columns)
     return max((old - new).total(), (new - old).total())

@@ -68,7 +68,9 @@ def calculate(node: Node, operation: str, operands: Sequence[Variable]) -> Varia
         test = operands[0].value_words
         words = test if branches[0] else wording.negation(test)
 
-    column = Column(type="whole" if operation == "floor" else "number", range=value_range)
+    column = Column(
+        type="whole" if operation == "floor" else "number", unit=_unit(operation, operands), range=value_range
+    )
     derived = derive(node, column, function, operands, words, keep_missing=operation != "ifelse")
     bounded = derived.bounded and len(finite) == trials.size
     inner = _inner_variables(node, operation, operands)
@@ -96,6 +98,12 @@ def scale(node: Node, variable: Variable, arguments: Mapping[str, Node]) -> Vari
                 f"stats`, and write scale({arguments['x'].source}, center = MEAN, scale = SD)"
             )
     return scaled
+
+
+def _unit(operation: str, operands: Sequence[Variable]) -> str:
+    """Return the unit of a limited value or of a difference, such as a follow-up time. Other results have none."""
+    units = {operand.column.unit for operand in operands if operand.columns}
+    return units.pop() if operation in ("pmin", "pmax", "-") and len(units) == 1 else ""
 
 
 def _inner_variables(node: Node, operation: str, operands: Sequence[Variable]) -> tuple[Variable, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import date
 
@@ -123,13 +124,15 @@ def _membership(node: Node, variable: Variable, choices: Node) -> Variable:
         numbers = [variable.column.categories.index(code) for code in codes]
         words = wording.among_categories(variable.words, variable.column, codes, missing_fails=missing_fails)
     else:
-        numbers = [literal_number(entry) for entry in entries]
+        read_entry = _literal_day if variable.column.type == "date" else literal_number
+        numbers = [read_entry(entry) for entry in entries]
         words = wording.among(variable.words, [entry.source for entry in entries], missing_fails=missing_fails)
 
     def is_listed(values: Array) -> Array:
         return np.isin(values, numbers)
 
-    return derive(node, CONDITION, is_listed, [variable], words, keep_missing=not missing_fails)
+    condition = derive(node, CONDITION, is_listed, [variable], words, keep_missing=not missing_fails)
+    return replace(condition, listed=(*condition.listed, variable))
 
 
 def _comparison(node: Node, operation: str, left: Variable, right: Variable) -> Variable:
@@ -213,14 +216,27 @@ def _right_side(node: Node, left: Variable, right_node: Node, study: Study) -> V
             )
 
     if left.column.type == "date" and right_node.kind == "text":
-        try:
-            day = date.fromisoformat(right_node.value).toordinal()
-        except ValueError:
-            raise OperatorError(f'{right_node.source} is not a date: write it as "2024-12-31"') from None
-        return constant(right_node.value, day, left.column)
+        return constant(right_node.value, _literal_day(right_node), left.column)
 
     right = _compile(right_node, study)
     only_one_is_date = (left.column.type == "date") != (right.column.type == "date")
     if only_one_is_date or left.column.categories != right.column.categories:
         raise OperatorError(f"{node.source} compares values of different kinds; put categories and dates in quotes")
+
+    for code, label in left.column.labels.items():
+        other_label = right.column.labels.get(code, label)
+        if other_label.casefold() != label.casefold():
+            misreading = (
+                f"{node.source}: the code {code} is {label!r} in {left.name} and {other_label!r} in {right.name}. "
+                "Compare each column with a category, and join these conditions with & and |"
+            )
+            return replace(right, misreading=misreading)
     return right
+
+
+def _literal_day(node: Node) -> int:
+    """Return the ordinal day of a date in quotes, or raise OperatorError."""
+    if node.kind == "text":
+        with suppress(ValueError):
+            return date.fromisoformat(node.value).toordinal()
+    raise OperatorError(f'{node.source} is not a date: write it as "2024-12-31"')

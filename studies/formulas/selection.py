@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Hashable
 from typing import Any
 
@@ -10,7 +11,7 @@ import numpy as np
 from murmur import Server
 from murmur.protocol.formula_syntax import Node, read
 from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
-from murmur.studies.disclosure.cells import SiteData
+from murmur.studies.disclosure.cells import CELL_SITES, SiteData
 from murmur.tables.study import Study
 
 from .expressions import variable_of, with_strict_lists
@@ -23,6 +24,7 @@ from .wording import negation
 EXCLUDED = "excluded"  # the rows that a condition excludes
 FAILED = "failed"  # those of them that are known to fail it
 UNDECIDED = "undecided"  # the others, for which a missing value leaves it unknown
+UNLISTED = "unlisted"  # the analysed rows whose missing value counts as "not in the list"
 
 
 class Filtered(Analysis):
@@ -33,6 +35,11 @@ class Filtered(Analysis):
     """
 
     where: str = ""
+
+    @property
+    @abstractmethod
+    def variables(self) -> tuple[Variable, ...]:
+        """The variables of the formula or of the groups."""
 
     def selected_rows(self, data: SiteData) -> Array:
         """Return the (N,) mask of the rows that meet the filter."""
@@ -48,17 +55,18 @@ class Filtered(Analysis):
         Returns:
             Under `EXCLUDED`, a mask of the rows that each condition newly excludes, and a last mask of the rows that
             are selected but not analysed. `FAILED` and `UNDECIDED` divide the rows of each condition. Without a
-            filter, there are no cells.
+            filter, there are only the cells `UNLISTED`.
         """
         before = self._rows_after_each_condition(data)
-        if not self.where:
-            return {}
-
         final_rows = before[-1] if analysed is None else analysed
+        unlisted = [final_rows & np.isnan(variable.values(data.columns)) for variable in self._listed_variables()]
+        if not self.where:
+            return {UNLISTED: unlisted}
+
         after = [*before[1:], final_rows]
         excluded = [rows & ~remaining for rows, remaining in zip(before, after, strict=True)]
 
-        cells: dict[Hashable, list[Array]] = {EXCLUDED: excluded, FAILED: [], UNDECIDED: []}
+        cells: dict[Hashable, list[Array]] = {EXCLUDED: excluded, FAILED: [], UNDECIDED: [], UNLISTED: unlisted}
         for condition, rows in zip(_strict_conditions(self.where, self.parsed_dictionary), excluded[:-1], strict=True):
             is_unknown = np.isnan(condition.values(data.columns))
             cells[FAILED].append(rows & ~is_unknown)
@@ -72,6 +80,9 @@ class Filtered(Analysis):
         suppressed, because it is small or would reveal a small one.
         """
         server.state["selection"] = {}
+        unlisted_rows = zip(self._listed_variables(), census.cells[UNLISTED].rows, strict=True)
+        if names := [variable.name for variable, rows in unlisted_rows if rows]:
+            server.state["selection"]["missing_as_unlisted"] = names
         if not self.where:
             return
 
@@ -82,21 +93,25 @@ class Filtered(Analysis):
         *excluded_rows, incomplete_rows = published
 
         # The screened rows minus all published counts are the suppressed cells together. If these may be too few
-        # people, the number of screened rows is suppressed too.
+        # people or one site's, the number of screened rows is suppressed too.
         reveals_small_group = False
         if suppressed.any():
             people = counts.people[suppressed]
             fewest_people = max(people.max(), people.sum() - counts.repeated)  # a person can be in several cells
-            reveals_small_group = fewest_people < counts.limit
+            reveals_small_group = fewest_people < counts.limit or counts.sites[suppressed].max() < CELL_SITES
 
         whole_filter = variable_of(read(self.where), self.parsed_dictionary)
-        server.state["selection"] = {
+        server.state["selection"] |= {
             "where": self.where,
             "where_label": _condition_label(whole_filter, with_meaning=True),
             "screened": None if reveals_small_group else int(census.rows[EVERYONE].rows),
             "exclusions": self._exclusions(census, excluded_rows),
             "incomplete": incomplete_rows,
         }
+
+    def _listed_variables(self) -> list[Variable]:
+        """Return what the formula or the groups look up in a list with `in`, each once."""
+        return [*dict.fromkeys(listed for variable in self.variables for listed in variable.listed)]
 
     def _exclusions(self, census: Census, excluded_rows: list[int | None]) -> list[dict[str, Any]]:
         """Return the fields of each `Exclusion`, given its published number of rows.

@@ -38,6 +38,7 @@ class Variable:
         reference: The reference category. If it is empty, the first category is the reference.
         misreading: Why a new question can't use it: R reads its text differently. It is empty if R agrees. Stored
             models keep the meaning that they were fitted with, so the variable can still be computed.
+        listed: The variables that it looks up in a list with `in`. Their missing values don't make it missing.
         is_indicator: Whether it is a number that is 1 if a condition holds, and otherwise 0.
     """
 
@@ -50,6 +51,7 @@ class Variable:
     inner: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     reference: str = ""
     misreading: str = field(default="", compare=False, repr=False)
+    listed: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     is_indicator: bool = field(default=False, compare=False, repr=False)
 
     @property
@@ -139,8 +141,11 @@ def derive(
     needed_columns = tuple(dict.fromkeys(name for operand in operands for name in operand.columns))
     bounded = bool(column.categories) or all(operand.bounded for operand in operands)
     misreading = next((operand.misreading for operand in operands if operand.misreading), "")
+    listed = tuple(variable for operand in operands for variable in operand.listed)
     labelled_column = column.model_copy(update={"label": words.text})
-    return Variable(node.source, labelled_column, needed_columns, compute, words, bounded, misreading=misreading)
+    return Variable(
+        node.source, labelled_column, needed_columns, compute, words, bounded, misreading=misreading, listed=listed
+    )
 
 
 def constant(text: str, value: float, column: Column) -> Variable:

@@ -12,6 +12,7 @@ count, `crossed_cells` and `distances` with their checks in the regression's fir
     "pair", first, second   for two categories of different variables, the rows in exactly one, and the other rows
     "both", first, second   the rows in both of these categories
     "varying"               for each term, all complete rows if it varies within the site, and otherwise none
+    "compared", name        the same for each way to divide the categories of a variable or interaction in two
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.studies import FEWEST_SITES
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
 from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_dominated
@@ -34,6 +36,7 @@ from murmur.studies.formulas.expressions import Variable
 # N = rows, K = numbers
 
 OCTAVES = 64  # of distances from a site's median, on each side of 1
+MOST_DIVIDED = 8  # categories for which all divisions in two are checked; of more, each is set against the rest
 Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, and by category
 Cells = dict[Hashable, list[Array]]  # (N,) masks by the keys above
 
@@ -55,6 +58,7 @@ def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
     masks |= _category_cells(design, data, groups)
     masks |= _pair_cells(groups, complete_rows)
     masks["varying"] = _varying_cells(design, data, complete_rows, masks["events"])
+    masks |= _comparison_cells(design, data, groups, informative_rows=masks["varying"][0])
     return masks
 
 
@@ -87,6 +91,18 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
     for key, counts in census.cells.items():
         _check_term_cells(key, counts)
     return unused
+
+
+def compared_at_few_sites(census: Census) -> list[str]:
+    """Return the variables and interactions of which only one or two sites compare some categories with the others."""
+    names: list[str] = []
+    for key, counts in census.cells.items():
+        match key:
+            case ("compared", name) if counts.small(FEWEST_SITES).any():
+                names.append(str(name))
+            case _:
+                pass
+    return names
 
 
 def has_small_table(census: Census) -> bool:
@@ -239,6 +255,28 @@ def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcome
     inputs = design.inputs(data.columns, len(complete_rows))[complete_rows]
     varies = [(column != column[:1]).any() for column in inputs.T[1:]]
     return [informative_rows, *(informative_rows & term_varies for term_varies in varies)]
+
+
+def _comparison_cells(design: Design, data: SiteData, groups: Groups, informative_rows: Array) -> Cells:
+    """Return the cells "compared". Each term may vary at many sites, although only one site has the reference too."""
+    stratum_N = design.strata(data.columns, len(informative_rows))
+
+    masks: Cells = {}
+    for name, categories in groups.items():
+        strata_by_category = {category: set(np.unique(stratum_N[rows])) for category, rows in categories.items()}
+        masks["compared", name] = []
+        for sides in _divisions([*categories]):
+            left, right = ({stratum for category in side for stratum in strata_by_category[category]} for side in sides)
+            masks["compared", name].append(informative_rows & np.isin(stratum_N, [*left & right]))
+    return masks
+
+
+def _divisions(categories: list[str]) -> Iterator[tuple[set[str], set[str]]]:
+    """Yield the ways to divide categories in two."""
+    largest_part = len(categories) // 2 if len(categories) <= MOST_DIVIDED else 1
+    for size in range(1, largest_part + 1):
+        for part in combinations(categories, size):
+            yield set(part), set(categories) - set(part)
 
 
 def _check_variable(design: Design, variable: Variable, counts: Counts) -> None:

@@ -50,7 +50,7 @@ def test_near_sets_are_exact_and_logged_unless_a_site_demands_padding(tmp_path: 
     assert logged.endswith(f" Logistic regression of ill on weight; too near: {other}\n")
     (tmp_path / "other").mkdir()
     fit = made(tmp_path / "other", missing={"weight": [7]}, b={"require_padding": True}).fit("ill ~ weight")
-    assert fit.rows <= 195 and fit.padded and not fit.near and "Sites left out a few more people" in " ".join(fit.notes)
+    assert fit.rows <= 195 and fit.padded and not fit.near and "Sites left out a few randomly" in " ".join(fit.notes)
 
 
 def test_a_warning_names_no_question_that_a_site_does_not_know(tmp_path: Path):
@@ -145,6 +145,21 @@ def test_a_corrected_mapping_takes_effect_at_once(tmp_path: Path):
     for mapping in study.folder.glob("?.toml"):
         mapping.write_text(mapping.read_text() + "[columns]\nweight = { times = 2 }\n")
     assert study.stats().columns["weight"].mean == pytest.approx(2 * before)
+
+
+def test_a_corrected_column_takes_in_no_other_changes_without_a_release(tmp_path: Path):
+    study = made(tmp_path)
+    study.fit("ill ~ age")
+    del study.tables["a"][:10]
+    study.write("a")
+    with (study.folder / "a.toml").open("a") as mapping:
+        mapping.write("[columns]\nweight = { times = 2 }\n")
+
+    with pytest.raises(OperatorError, match="run murmur study release"):
+        study.fit("ill ~ weight")
+    assert study.fit("ill ~ age").rows == 200
+    study.release = 2
+    assert study.fit("ill ~ weight").rows == 190
 
 
 def test_a_site_that_lacks_a_column_has_to_agree(tmp_path: Path):

@@ -26,6 +26,7 @@ from murmur.studies import table as table_one
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
+from murmur.studies.formulas import selection
 from murmur.studies.inference import guards, missing_values, relations
 from murmur.studies.network import Network
 from murmur.studies.regression import Regression
@@ -66,6 +67,7 @@ ORDINARY_QUESTIONS = [
     plan.statistics,
     partial(plan.statistics, by="ill", columns=["stage", "grafts", "weight", "albumin"]),
     partial(plan.statistics, by="smoker", where="age < 75 & grafts == 0", columns=["weight", "virus"]),
+    partial(plan.statistics, where="!robot", columns=["age"]),
     partial(plan.regression, formula="ill ~ age"),
     partial(plan.regression, formula="ill ~ age + weight"),
     partial(plan.regression, formula="ill ~ age", where="age < 75 & grafts == 0", site_effects=True),
@@ -168,11 +170,17 @@ def drawn_visits(folder: Path, seed: int) -> Federation:
 
 
 def drawn_trial(folder: Path, seed: int) -> Federation:
-    """A padded trial whose arms lack a few weights. The dose is high at two sites, and varies at only one."""
+    """A padded trial whose arms lack a few weights. The dose is high at two sites, and varies at only one.
+
+    Only one site compares stage I with another stage.
+    """
     rng = random.Random(seed)
-    tables = {site: [_person(f"{site}{n}", rng) for n in range(50)] for site in "abcd"}
+    tables = {site: [_person(f"{site}{n}", rng) for n in range(50)] for site in "abcde"}
     for row in tables["a"] + tables["b"][:25]:
         row["dose"] = 20
+    stages = {"a": ("I", "II"), "e": ("I",)}
+    for row in chain(*tables.values()):
+        row["stage"] = rng.choice(stages.get(row["id"][0], ("II", "III")))
 
     smokers = [row for row in chain(*tables.values()) if row["smoker"] == "yes"]
     others = [row for row in chain(*tables.values()) if row["smoker"] == "no"]
@@ -213,9 +221,8 @@ def readings(folder: Path, seed: int) -> Iterator[Reading]:
 
     trial = drawn_trial(folder, seed)
     yield from _readings(trial, [partial(plan.statistics, by="smoker", columns=["weight"])], may_be_refused=False)
-    yield from _readings(
-        trial, [partial(plan.regression, formula="Surv(days, ill) ~ I(dose > 10)")], may_be_refused=True
-    )
+    cox_models = [partial(plan.regression, formula=f"Surv(days, ill) ~ {term}") for term in ("I(dose > 10)", "stage")]
+    yield from _readings(trial, cox_models, may_be_refused=True)
 
 
 def faults_in_one_result(folder: Path, seed: int) -> Iterator[str]:
@@ -402,6 +409,8 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "hidden in all groups": (0, table_one, "_hide_across_groups", _nothing),
     "missing values in a flow chart": (0, missing_values, "published_counts", _missing_without_rests),
     "totals padded with their groups": (0, table_one.Table, "groups_of_totals", lambda self: {}),
+    "levels compared within sites": (0, guards, "compared_at_few_sites", _nothing),
+    "one site in a flow chart": (0, selection, "CELL_SITES", 1),
     "variation within sites": (0, regression, "_check_variation_within_sites", _nothing),
 }
 OTHER_GUARDS: Guards = {

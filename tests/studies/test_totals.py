@@ -29,6 +29,7 @@ GAPS = {
     "both groups are near": {"weight": [0, 100, 200, 1, 101, 201]},
     "only the total is near": {"arm": [0, 101]},
     "the total and a group are near": {"arm": [0], "weight": [101]},
+    "a column has its own gaps": {"arm": [0], "weight": [1, 3, 101, 103, 201, 203]},
 }
 
 
@@ -59,6 +60,7 @@ def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, 
         sums = summed_people(study, analysis, row_set)
         assert not isolated_people(sums, LIMIT)
         assert np.array_equal(sums[0], sums[1:].sum(0))
+    assert (summed_people(study, analysis, "known weight") <= summed_people(study, analysis, "all rows")).all()
     assert table.rows == sum(group.rows for group in table.groups)
     assert study.run(analysis) == table
 

@@ -166,7 +166,7 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
 def sample_text(result: Result) -> str:
     """Return the counts that a result publishes about its rows, as in "n = 658, 313 events, 3 sites".
 
-    The text of a padded result says so.
+    The text of a padded or outdated result says so.
     """
     counts = [f"n\xa0=\xa0{result.rows:,}"]
     if isinstance(result, Model) and result.events is not None:
@@ -174,6 +174,8 @@ def sample_text(result: Result) -> str:
     counts.append(many(result.sites, "site"))
     if result.padded:
         counts.append(_("padded"))
+    if result.outdated:
+        counts.append(_("outdated"))
     return ", ".join(counts)
 
 

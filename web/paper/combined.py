@@ -16,19 +16,23 @@ from .wording import enumeration
 METHOD_NOTES = ("weights", "people", "repeated", "few_rows", *(key for key in NOTES if key.endswith("_errors")))
 PADDED_MARK = "*"
 PADDED_NOTE = f"{PADDED_MARK} Padded: the sites left out a few randomly chosen people (see Methods)."
+OUTDATED_MARK = "†"
+OUTDATED_NOTE = f"{OUTDATED_MARK} Outdated by a later correction."
 
 
 def with_sources(content: Section, sources: Sequence[ReportedFit]) -> Section:
     """Return a section with the warnings of these regressions, and their notes on weights and standard errors.
 
-    Each sentence appears once, after the numbers of the results that have it. If a source is padded, the captions
-    explain its mark, so that a table or figure can be copied alone.
+    Each sentence appears once, after the numbers of the results that have it. If a source is padded or outdated, the
+    captions explain its mark, so that a table or figure can be copied alone.
     """
     parts = content.parts
     notes = [*content.notes, *_with_numbers(sources, _method_notes)]
     if padded := [source.number for source in sources if source.fit.padded]:
         parts = [replace(part, caption=f"{part.caption} {PADDED_NOTE}") for part in parts]
         notes.append(f"Padded ({PADDED_MARK}): {results_text(padded)}.")
+    if any(source.fit.outdated for source in sources):
+        parts = [replace(part, caption=f"{part.caption} {OUTDATED_NOTE}") for part in parts]
 
     warnings = _with_numbers(sources, lambda fit: section(fit).paper_warnings)
     return replace(content, parts=parts, notes=notes, warnings=warnings)
@@ -45,13 +49,17 @@ def counts_heading(fit: Fit) -> str:
 
 
 def counts_text(fit: Fit) -> str:
-    """Return a regression's events and rows, as in "90/349", with a mark if it is padded."""
+    """Return a regression's events and rows, as in "90/349", with marks if it is padded or outdated."""
     counts = f"{fit.rows:,}" if fit.events is None else f"{fit.events:,}/{fit.rows:,}"
-    return marked_if_padded(counts, fit)
+    return with_marks(counts, fit)
 
 
-def marked_if_padded(number: str, fit: Fit) -> str:
-    return number + PADDED_MARK if fit.padded else number
+def with_marks(number: str, fit: Fit) -> str:
+    if fit.padded:
+        number += PADDED_MARK
+    if fit.outdated:
+        number += OUTDATED_MARK
+    return number
 
 
 def estimate_record(source: ReportedFit, estimate: Estimate) -> Record:

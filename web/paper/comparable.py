@@ -20,6 +20,7 @@ Conditions = frozenset[Node]  # the parts of a filter between its `&`
 Effect = frozenset[Node]  # one variable, or those of an interaction
 
 _OPPOSITES = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "==": "!=", "!=": "=="}
+_INFINITY = Node("number", "Inf")
 _MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "==": "==", "!=": "!="}
 
 
@@ -185,6 +186,9 @@ def _literals(definition: dict[str, Any], code: str) -> Iterator[Node]:
             yield Node("call", function, (literal,))
             if meanings == {code}:
                 yield literal
+    if definition["categories"] == ["no", "yes"]:
+        yield Node("number", "1" if code == "yes" else "0")
+        yield Node("name", "TRUE" if code == "yes" else "FALSE")
 
 
 def _comparisons_of_levels(variable: Node, codes: Sequence[str]) -> dict[str, Conditions]:
@@ -194,6 +198,7 @@ def _comparisons_of_levels(variable: Node, codes: Sequence[str]) -> dict[str, Co
 
     match variable:
         case Node("call", "cut", parts=(Node(key="") as number, Node("list", parts=breaks), *options)):
+            breaks = [point for point in breaks if _INFINITY not in (point, *point.parts)]
             has_other_options = any(option.key != "right" for option in options)
             if has_other_options or len(breaks) + 1 != len(codes):  # or breaks outside the number's range
                 return {}

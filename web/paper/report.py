@@ -52,6 +52,8 @@ METHODS = {
     "of {limit}. People censored between two times counted as half at risk. Intervals use the log-log transformation "
     "and Greenwood's variance, and were widened to include the largest possible error of the grid and the rounding.",
     "log_rank": "The log-rank test used exact times and was stratified by site.",
+    "performance": "Intervals of the area under the ROC curve (AUC) follow DeLong's method.",
+    "heterogeneity": "Random-effects estimates over sites follow DerSimonian and Laird's method.",
     "adjusted": "Crude and adjusted estimates are from separate models, each fitted to its own complete cases.",
     "subgroups": "We fitted the model separately in each subgroup, and compared subgroups by the Wald test of an "
     "interaction in one model for all of them. These tests are not adjusted for multiple comparisons.",
@@ -100,7 +102,7 @@ def report_files(study: str, results: Sequence[Result], *, day: date | None = No
         "title": f"Statistical report of the study “{study}”",
         "byline": f"Generated on {day.isoformat()} with Murmur {__version__}",
         "sections": sections,
-        "methods": methods_text,
+        "methods": methods_text.split("\n\n"),
     }
     texts["report.html"] = _render("report.html", questions=texts["questions.toml"], **template_values)
 
@@ -123,7 +125,7 @@ def report_zip(study: str, results: Sequence[Result]) -> bytes:
 
 
 def methods(results: Sequence[Result]) -> str:
-    """Return a paragraph for a paper's methods section that covers these results, with each sentence once.
+    """Return a paper's methods for these results: paragraphs on the data, the descriptions and the regressions.
 
     It states the largest number of sites and the largest minimum cell size of any result.
     """
@@ -133,7 +135,12 @@ def methods(results: Sequence[Result]) -> str:
 
     padded = [number for number, result in enumerate(results, 1) if result.padded]
 
-    topics = ["all", "padded"] if padded else ["all"]
+    general_topics = ["all", "padded"] if padded else ["all"]
+    general = [
+        METHODS[topic].format(sites=site_count, limit=limit, padded=results_text(padded)) for topic in general_topics
+    ]
+
+    topics: list[str] = []
     for result in results:
         if isinstance(result, Summary):
             topics.append("summary")
@@ -145,15 +152,21 @@ def methods(results: Sequence[Result]) -> str:
             topics.append("survival")
             if result.log_rank:
                 topics.append("log_rank")
-    sentences = [METHODS[topic].format(sites=site_count, limit=limit, padded=results_text(padded)) for topic in topics]
+    descriptions = [METHODS[topic].format(limit=limit) for topic in topics]
 
-    sentences += _regression_methods([result for result in results if isinstance(result, Fit)])
+    regressions = [result for result in results if isinstance(result, Fit)]
+    models = [*_regression_methods(regressions)]
+    if any(fit.performance for fit in regressions):
+        models.append(METHODS["performance"])
+    if any(fit.heterogeneity for fit in regressions):
+        models.append(METHODS["heterogeneity"])
     fits = reported_fits(results)
     if adjusted_sections(fits):
-        sentences.append(METHODS["adjusted"])
+        models.append(METHODS["adjusted"])
     if subgroup_sections(fits):
-        sentences.append(METHODS["subgroups"])
-    return " ".join(dict.fromkeys(sentences))
+        models.append(METHODS["subgroups"])
+    paragraphs = [" ".join(dict.fromkeys(sentences)) for sentences in (general, descriptions, models) if sentences]
+    return "\n\n".join(paragraphs)
 
 
 def table_csv(table: Table, content: Section) -> str:
@@ -219,19 +232,19 @@ def _number_captions(sections: Iterable[Section]) -> Iterator[Section]:
 
     Questions about the same rows share one flow chart, so a chart that an earlier section has is left out.
     """
-    earlier_figures = set[Figure]()
+    earlier_figures = set[str]()
     count_by_kind = Counter[str]()
     for content in sections:
         numbered_parts: list[Table | Figure] = []
         for part in content.parts:
-            is_repeated_flow_chart = isinstance(part, Figure) and part.name == "flow" and part in earlier_figures
+            is_repeated_flow_chart = isinstance(part, Figure) and part.name == "flow" and part.svg in earlier_figures
             if is_repeated_flow_chart:
                 continue
             kind = type(part).__name__
             count_by_kind[kind] += 1
             numbered_parts.append(replace(part, caption=f"{kind} {count_by_kind[kind]}. {part.caption}"))
 
-        earlier_figures.update(part for part in content.parts if isinstance(part, Figure))
+        earlier_figures.update(part.svg for part in content.parts if isinstance(part, Figure))
         yield replace(content, parts=numbered_parts)
 
 

@@ -126,9 +126,11 @@ def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[
         yield _("Mean (SD)"), [*_means_and_sds(columns)]
         yield _("Median (IQR)"), [*_medians_and_iqrs(columns)]
 
+    if summary.columns[name].known == summary.rows:
+        return
     if summary.padded:
         yield _("Values analysed"), [f"{column.known:,}" if column.known else "" for column in columns]
-    elif summary.columns[name].known != summary.rows:
+    else:
         yield _("Missing"), [_missing_count(group.columns[name], group.rows) for group in groups]
 
 

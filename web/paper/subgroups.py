@@ -13,7 +13,7 @@ from murmur.protocol.formula_syntax import Node
 from murmur.protocol.study_results import Estimate, p_text
 
 from . import captions
-from .combined import counts_heading, counts_text, estimate_record, marked_if_padded, results_text, with_sources
+from .combined import counts_heading, counts_text, estimate_record, results_text, with_marks, with_sources
 from .comparable import Conditions, ReportedFit, level_filters
 from .parts import INDENT, Figure, Record, Section, Table, effect_text
 from .subgroup_plot import SubgroupRow, subgroup_plot
@@ -113,6 +113,8 @@ def _section(overall: ReportedFit, exposure: Node, modifiers: Sequence[_Modifier
     for index, estimate in enumerate(estimates):
         rows = [*_rows(overall, exposure, index, modifiers)]
         caption = _caption(overall, estimate)
+        if len(estimates) > 1:
+            caption += f" Counts and tests of interaction cover all levels of {fit.label(column)}, not only these two."
         name = "subgroups" if len(estimates) == 1 else f"subgroups-{index + 1}"
         parts.append(Figure(name, f"Forest plot. {caption}", subgroup_plot(header, rows)))
         parts.append(Table(name, caption, [header, *(row.cells for row in rows)]))
@@ -126,8 +128,6 @@ def _section(overall: ReportedFit, exposure: Node, modifiers: Sequence[_Modifier
         f"Subgroups: {results_text(source.number for source in subgroup_fits)}.",
         *(_interaction_note(modifier) for modifier in modifiers),
     ]
-    if len(estimates) > 1:
-        notes.append(f"Each test of interaction covers all levels of {fit.label(column)}.")
     if None in subgroups:
         notes.append(f"A subgroup is “{NOT_ESTIMATED}” if the report has no matching regression for it.")
 
@@ -147,7 +147,7 @@ def _rows(overall: ReportedFit, exposure: Node, index: int, modifiers: Sequence[
         return SubgroupRow([label, counts_text(source.fit), effect_text(estimate), ""], estimate)
 
     for modifier in modifiers:
-        p = marked_if_padded(p_text(modifier.p, named=False), modifier.interaction.fit)
+        p = with_marks(p_text(modifier.p, named=False), modifier.interaction.fit)
         yield SubgroupRow([modifier.label, "", "", p], None)
         for level, subgroup in modifier.subgroups.items():
             if subgroup:

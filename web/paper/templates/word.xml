@@ -14,7 +14,7 @@
 <w:style w:type="paragraph" w:styleId="{{ id }}"><w:name w:val="{{ name }}"/><w:pPr><w:keepNext w:val="{{ 1 if bold or id == "Cell" else 0 }}"/><w:spacing w:before="{{ before }}" w:after="{{ after }}"/></w:pPr><w:rPr><w:rFonts w:ascii="Arial" w:hAnsi="Arial"/><w:b w:val="{{ bold }}"/><w:sz w:val="{{ size }}"/></w:rPr></w:style>
 {% endfor %}</w:styles>
 <?file word/document.xml?><w:document xmlns:w="{{ schemas }}/wordprocessingml/2006/main" xmlns:r="{{ relation }}" xmlns:wp="{{ schemas }}/drawingml/2006/wordprocessingDrawing" xmlns:a="{{ schemas }}/drawingml/2006/main" xmlns:pic="{{ schemas }}/drawingml/2006/picture"><w:body>
-{{ p(title, "Title") }}{{ p(byline, "Note") }}{{ p("Methods", "Heading1") }}{{ p(methods) }}
+{{ p(title, "Title") }}{{ p(byline, "Note") }}{{ p("Methods", "Heading1") }}{% for paragraph in methods %}{{ p(paragraph) }}{% endfor %}
 {% for section in sections %}
 {{ p(loop.index ~ ". " ~ section.title, "Heading1") }}{% for warning in section.warnings %}{{ p("Warning: " ~ warning, options="<w:keepNext/>") }}{% endfor %}
 {% for part in section.parts %}
