@@ -193,13 +193,13 @@ def write_predictions(
         if threshold is not None:
             header.append("alert")
 
-        labelled_cells = {name: set[str]() for name in model.columns if study.columns[name].labels}
+        category_cells = {name: set[str]() for name in model.columns if study.columns[name].categories}
         for block in table.blocks:
             columns: dict[str, Array] = {}
             for name, position in table.positions.items():
                 cells = [row[position] for row in block.rows]
-                if name in labelled_cells:
-                    labelled_cells[name].update(cells)
+                if name in category_cells:
+                    category_cells[name].update(cells)
                 values, sources[name] = _convert_cells(name, study.columns[name], cells, block, sources[name])
                 columns[name] = encode_column(study.columns[name], values)
 
@@ -226,7 +226,7 @@ def write_predictions(
             outside_count += _count_outside(model, columns)
 
     # Any block may have the value that tells codes from labels.
-    for name, distinct_cells in labelled_cells.items():
+    for name, distinct_cells in category_cells.items():
         file_labels = table.labels.get(table.positions[name], {})
         check_one_reading(name, study.columns[name], sources[name], distinct_cells, file_labels)
 

@@ -733,6 +733,8 @@ def _check_variation_within_sites(design: Design, varying: Counts, census: Censu
         cause = f"{name} varies within fewer than {FEWEST_SITES} sites"
         if not design.family.timed:
             raise OperatorError(f"{cause}: omit --site-effects")
+        if index and design.formula.strata:
+            cause = f"{name} varies within the strata of fewer than {FEWEST_SITES} sites"
         remedy = "leave out this term" if index else "add sites that have events"
         raise OperatorError(f"{cause}, and a Cox regression only compares rows within sites: {remedy}")
 

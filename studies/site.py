@@ -204,10 +204,11 @@ def _check_other_columns(frozen: Snapshot, current: Snapshot) -> None:
 def _column_key(name: str, dictionary: Study, mapping: TableMapping) -> str:
     """Return a column's key in a frozen table: a hash of its definition and of how it and the people are read.
 
-    The key changes with the column's meaning, so a corrected unit or code never leaves old values in use.
+    The key changes with the column's meaning, so a corrected unit or code never leaves old values in use. That
+    includes the categories' labels, because a table may have these instead of the codes.
     """
     column = dictionary.columns[name]
-    definition = column.model_dump(exclude_defaults=True, exclude={"label", "labels", "event", "usual"})
+    definition = column.model_dump(exclude_defaults=True, exclude={"label", "event", "usual"})
     sources = [mapping.source(name), mapping.source(dictionary.person)]
     source_settings = [source.model_dump(exclude_defaults=True, exclude={"guess", "confirmed"}) for source in sources]
     return sha256_hex(repr((name, definition, dictionary.person, source_settings, mapping.rows)).encode())

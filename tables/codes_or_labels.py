@@ -11,7 +11,7 @@ from murmur.protocol.category_names import two_readings
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
-from .columns import Column, Source
+from .columns import Column, Source, means_not_known
 from .values import Codes
 
 
@@ -27,7 +27,7 @@ def check_one_reading(
         cells: All of the column's cells.
         file_labels: The file's own label for each code. If it is the study's label, the cell is a code.
     """
-    if not column.labels:
+    if not column.labels and not column.codes:
         return
     as_codes = {code: code for code in column.categories}
     as_labels = {column.labels.get(code, code): code for code in column.categories}
@@ -36,7 +36,16 @@ def check_one_reading(
     declared = Codes({code: code for code in (*source.values, *source.missing, *column.missing)})
 
     code_by_cell = {cell: code for cell in set(cells) if (code := by_code.get(cell)) and declared.get(cell) is None}
-    if any(by_label.get(cell) is None for cell in code_by_cell):
+    for code in sorted(code_by_cell.values()):
+        if column.codes.get(code, code) != code:
+            raise OperatorError(
+                f"{code} is a category of {name}, and in the study's codes it stands for {column.codes[code]}. Set "
+                f"values = {toml.value(as_codes)} for the former, or values = {toml.value(column.codes)} for the latter"
+            )
+
+    # A table of labels may still write "not assessed" as 9.
+    known_cells = [cell for cell, code in code_by_cell.items() if not means_not_known(column.labels.get(code, ""))]
+    if any(by_label.get(cell) is None for cell in known_cells):
         return  # one cell can only be a code, so all are
 
     for cell, code in sorted(code_by_cell.items()):

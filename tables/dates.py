@@ -91,6 +91,20 @@ def is_date_range(first: str, last: str) -> bool:
     return first < last and all(possible_dates(day) == {day} for day in (first, last))
 
 
+def has_short_year(order: str) -> bool:
+    """Return whether a format such as DD/MM/YY leaves out the century."""
+    return order.upper() in _SHORT_YEAR_ORDERS
+
+
+def in_century_of(day: str, date_range: tuple[str, str]) -> str:
+    """Return a date whose century was not written, moved by a century if only that puts it into the range."""
+    first, last = date_range
+    candidates = (f"{int(day[:4]) + years}{day[4:]}" for years in (0, -100, 100))
+    return next(
+        (candidate for candidate in candidates if first <= candidate <= last and possible_dates(candidate)), day
+    )
+
+
 def is_placeholder(day: str) -> bool:
     """Return whether a date, given as YYYY-MM-DD, is a usual placeholder or lies centuries from today."""
     return day in PLACEHOLDER_DATES or not _EARLIEST_DATE <= day <= _LATEST_DATE
@@ -154,6 +168,8 @@ def _parse_all(day_texts: Mapping[str, str], pattern: str) -> dict[str, str] | N
 
 def _parse_day(text: str, pattern: str) -> date | None:
     """Return the date, or None if the pattern doesn't fit. A year of two digits is never in the future."""
+    if pattern == "%Y%m%d" and len(text) != 8:  # `strptime` would read 202012 as 2 January
+        return None
     try:
         day = datetime.strptime(text, pattern).date()
     except ValueError:

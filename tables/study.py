@@ -23,7 +23,7 @@ from .files.database import is_database
 from .read import Format, Table, column_positions, read_table
 from .redcap_export import select_with_redcap_rules
 from .units import find_conversion, unit_in_name
-from .values import Value, category_codes, convert
+from .values import Codes, Value, category_codes, convert
 
 Model = TypeVar("Model", bound=BaseModel)
 ROLES = ("outcome", "time", "event", "person")  # keys of a study that name a column
@@ -241,15 +241,21 @@ def check_units(units: Dict[str, str], name: str, column: Column, source: Source
 def check_labels(labels: Dict[str, str], name: str, column: Column, source: Source) -> None:
     """Raise OperatorError if the file labels a code as another category than the one that it would become."""
     categories = category_codes(column)
+    study_labels = Codes({label: code for code, label in column.labels.items()})
+    corrections: dict[str, str] = {}
     for code, label in labels.items():
-        by_label = categories.get(label)
+        by_label = study_labels.get(label) or categories.get(label)
         by_code = categories.get(code)
-        disagree = by_label and by_code and by_label != by_code
-        if disagree and code not in source.values and not label.strip().isdigit():
-            remedy = toml.value({code: by_label})
-            raise OperatorError(
-                f"{name}: in the file, {code} means {label!r}, unlike in the study: set values = {remedy}"
-            )
+        disagree = by_code not in (None, by_label) and column.labels.get(str(by_code)) != label
+        if by_label and disagree and code not in source.values:
+            corrections[code] = by_label
+
+    if corrections:
+        code = next(iter(corrections))
+        remedy = toml.value(source.values | corrections)
+        raise OperatorError(
+            f"{name}: in the file, {code} means {labels[code]!r}, unlike in the study: set values = {remedy}"
+        )
 
 
 def column_values(table: Table, name: str, column: Column, source: Source) -> list[Value]:

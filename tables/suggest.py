@@ -476,7 +476,7 @@ def _suggest_codes(
     for code in codes:
         text = file_labels.get(code, code)
         has_numeric_label = code in file_labels and text.isdigit()
-        category = by_label.get(text) if has_numeric_label else categories.get(text)
+        category = by_label.get(text) if has_numeric_label and column.labels else categories.get(text)
         if not category:
             category = _category_of_sex(column, text)
             if category:

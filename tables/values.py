@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 from .columns import YES_NO, Column, Source
-from .dates import is_placeholder, possible_dates, read_dates
+from .dates import has_short_year, in_century_of, is_placeholder, possible_dates, read_dates
 from .grid import Written, clean
 from .units import Conversion, find_conversion
 
@@ -375,20 +375,28 @@ def _read_dates(
     Raises the error of `refuse` for a date outside the column's range. So it does for a placeholder such as 1900-01-01,
     unless the mapping's `values` give that date.
     """
-    cleaned_texts = {cell: clean(text) for cell, text in texts.items()}
+    # The mapping may write a replacement as YYYY-MM-DD, whatever format the table has.
+    replaced_dates = {cell: text for cell, text in texts.items() if text != cell and possible_dates(text) == {text}}
+    cleaned_texts = {cell: clean(text) for cell, text in texts.items() if cell not in replaced_dates}
     dates = read_dates(cleaned_texts, source.date, refuse)
+    lacks_century = has_short_year(source.date)
+    if lacks_century and column.date_range:
+        dates = {cell: in_century_of(day, column.date_range) for cell, day in dates.items()}
+    dates |= replaced_dates
 
     missing_dates = _missing_dates(column, source, dates, refuse)
     known_dates = {cell: day for cell, day in dates.items() if day not in missing_dates}
 
     replacements = Codes(source.values)
     stated_dates = {day for cell, day in known_dates.items() if replacements.get(cell) is not None}
+    # Without its century, 1900-01-01 looks like 2000-01-01.
+    short_placeholders = {day[2:] for day in ("1900-01-01", "9999-12-31", *missing_dates) if lacks_century}
     for cell, day in known_dates.items():
         first, last = column.date_range or (day, day)
         if not first <= day <= last:
             remedy = f'correct it, or set missing = ["{day}"] if it means not known'
             raise refuse(cell, f"{day} is outside {first} to {last}: {remedy}")
-        if is_placeholder(day) and day not in stated_dates:
+        if (is_placeholder(day) or day[2:] in short_placeholders) and day not in stated_dates:
             quoted = toml.value(cell.strip())
             remedy = (
                 f'set missing = ["{day}"] if it means not known, or values = {{ {quoted} = {quoted} }} if it is real'

@@ -9,7 +9,7 @@ from typing import Literal
 from ..families import FAMILY_DESCRIPTIONS
 from ..fit_checks import Heterogeneity, JointTest, Performance, PrecisionRecall
 from .base import Model, Values
-from .texts import SUPPRESSED, Note, exponent, format_number, p_text
+from .texts import SUPPRESSED, Note, exponent, format_fixed, format_number, p_text
 
 FEW_ROWS = 10  # with fewer rows per term, a regression warns that its standard errors may be too small
 RARE_SHARE = 0.05  # with a smaller share of events, a regression shows its average precision and alert thresholds
@@ -55,13 +55,18 @@ class Estimate(Values):
         effect, low, high = self.effect
         no_effect = 0.0 if self.ratio is None else 1.0
 
+        # Differences near 0 need no further digits, so all three numbers get the same decimals.
+        write = format_fixed if self.ratio is None else format_number
+
         def rounds_to_no_effect(end: float, decimals: int) -> bool:
-            return end != no_effect and float(format_number(end, decimals)) == no_effect
+            return end != no_effect and float(write(end, decimals)) == no_effect
 
         decimals = 1 - exponent(high - low)
+        if self.ratio is None:
+            decimals = max(decimals, 2 if max(-low, high) < 100 else 0)
         while rounds_to_no_effect(low, decimals) or rounds_to_no_effect(high, decimals):
             decimals += 1
-        return [format_number(number, decimals) for number in (effect, low, high)]
+        return [write(number, decimals) for number in (effect, low, high)]
 
     @property
     def text(self) -> str:

@@ -23,6 +23,8 @@ def check_formula(formula: Formula, study: Study) -> None:
     for variable in formula.all_variables:
         check_variable(variable, study)
 
+    _check_margins(formula)
+
     # Joint tests find the terms of an effect by its name.
     for effect in formula.effects:
         name = ":".join(variable.name for variable in effect)
@@ -47,3 +49,15 @@ def check_variable(variable: Variable, study: Study) -> None:
             f"{variable.name} is both a column and an expression: write {quoted(variable.name)} for the column, or "
             "change the spaces in the expression"
         )
+
+
+def _check_margins(formula: Formula) -> None:
+    """Raise OperatorError for a formula such as `x:z + x:group`, in which R takes `x:z` for the missing term `x`."""
+    for position, effect in enumerate(formula.effects):
+        earlier_effects = [set(earlier) for earlier in formula.effects[:position]]
+        for variable in effect:
+            margin = set(effect) - {variable}
+            is_missing = bool(variable.column.categories and margin) and margin not in earlier_effects
+            if is_missing and any(margin < earlier for earlier in earlier_effects):
+                name = ":".join(other.name for other in effect if other in margin)
+                raise OperatorError(f"several interactions have {name}, and R would fit other terms: add + {name}")

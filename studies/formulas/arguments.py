@@ -81,7 +81,11 @@ def rising_numbers(node: Node, fewest: int) -> list[float]:
 
 
 def list_entries(node: Node) -> tuple[Node, ...]:
-    """Return the entries of a list. Anything else counts as a list with one entry."""
+    """Return the entries of a list, or of a sequence such as 1:3. Anything else counts as a list with one entry."""
+    if node.kind == ":" and all(part.kind == "number" and part.value.isdecimal() for part in node.parts):
+        first, last = (int(part.value) for part in node.parts)
+        if 0 < last - first < MOST_CATEGORIES:
+            return tuple(Node("number", str(number), source=str(number)) for number in range(first, last + 1))
     return node.parts if node.kind == "list" else (node,)
 
 

@@ -13,7 +13,7 @@ from murmur.tables.columns import Column
 
 from . import wording
 from .arguments import is_flag, literal_flag, literal_number
-from .variables import CONDITION, Array, Variable, constant, derive, require_condition, require_number
+from .variables import CONDITION, Array, Variable, constant, derive, require_condition, require_number, unit_mismatch
 
 MOST_DAYS = 50_000.0  # between two dates of a life
 _GRID_POINTS = 33  # values of each operand at which a function is tried, to find the range of its result
@@ -72,6 +72,8 @@ def calculate(node: Node, operation: str, operands: Sequence[Variable]) -> Varia
         type="whole" if operation == "floor" else "number", unit=_unit(operation, operands), range=value_range
     )
     derived = derive(node, column, function, operands, words, keep_missing=operation != "ifelse")
+    if operation in ("+", "-", "pmin", "pmax") and not derived.misreading:
+        derived = replace(derived, misreading=unit_mismatch(node, operands[0], operands[-1]))
     bounded = derived.bounded and len(finite) == trials.size
     inner = _inner_variables(node, operation, operands)
     return replace(derived, bounded=bounded, inner=inner, is_indicator=is_indicator)

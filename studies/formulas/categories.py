@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -15,6 +16,7 @@ from murmur.tables.columns import YES_NO, Column
 
 from .arguments import MOST_CATEGORIES, bind_arguments
 from .variables import CONDITION, Array, Variable, derive, require_number
+from .wording import among_categories
 
 
 def category_code(variable: Variable, node: Node) -> str:
@@ -50,8 +52,17 @@ def find_category(name: str, column: Column, text: str) -> str | None:
     if text in column.categories:
         return text
 
+    if meaning := column.codes.get(text):
+        usual_meaning = code_by_alias.get(text.lower(), meaning)
+        if usual_meaning != meaning:
+            raise OperatorError(
+                f"{text} usually means {usual_meaning}, but in the codes of {name} it means {meaning}: write "
+                f"{in_quotes(usual_meaning)} or {in_quotes(meaning)}"
+            )
+
     labels = [*column.labels.values()]
-    code_by_alias = code_by_alias | {label: code for code, label in column.labels.items() if labels.count(label) == 1}
+    code_by_alias = code_by_alias | column.codes
+    code_by_alias |= {label: code for code, label in column.labels.items() if labels.count(label) == 1}
     code = code_by_alias.get(text) or code_by_alias.get(text.lower())
     if code in column.categories:
         return code
@@ -77,7 +88,7 @@ def relevel(node: Node, variable: Variable, reference_node: Node) -> Variable:
 
     reference_in_r = levels[int(float(reference_node.value)) - 1]
     if reference_in_r == reference:
-        return relevelled
+        return replace(relevelled, reference_is_position=True)
     misreading = (
         f"{node.source}: R reads {reference_node.value} as a position, which is the category {reference_in_r}. "
         f"Write ref = code({in_quotes(reference_in_r)}) for that, or ref = code({in_quotes(reference)}) for the "
@@ -112,8 +123,10 @@ def as_numeric(node: Node, variable: Variable, argument: Node) -> Variable:
 
     inner = (variable, *variable.inner)
     is_factor_call = argument.kind == "call" and argument.value in ("factor", "as.factor", "relevel")
-    if column.type == "yes/no" and not is_factor_call:
-        indicator = derive(node, Column(type="whole", range=(0, 1)), np.positive, [variable], variable.value_words)
+    if column.type == "yes/no" and "yes" in column.categories and not is_factor_call:
+        is_yes = partial(np.equal, column.categories.index("yes"))
+        words = among_categories(variable.words, column, ["yes"])
+        indicator = derive(node, Column(type="whole", range=(0, 1)), is_yes, [variable], words)
         return replace(indicator, inner=inner, is_indicator=True)
 
     # R's factor puts the reference first.

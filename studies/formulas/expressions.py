@@ -17,12 +17,12 @@ from murmur.tables.study import Study
 from . import arithmetic, categories, wording
 from .arguments import bind_arguments, list_entries, literal_number
 from .intervals import cut
-from .variables import CONDITION, Array, constant, derive, require_condition, require_number
+from .variables import CONDITION, Array, constant, derive, require_condition, require_number, unit_mismatch
 from .variables import Variable as Variable
 from .variables import derived_columns as derived_columns
 
 _STRICT_IN = "strictly in"  # an operator like `in`, whose result is missing for a missing value
-_NOT_VALUES = ("text", "list", "~", ":", "spline", "ns", "poly", "strata", "offset", "code", "label")
+_NOT_VALUES = ("text", "list", "~", ":", "spline", "ns", "poly", "offset", "code", "label")
 _COMPARE: dict[str, np.ufunc] = dict(
     zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
 )
@@ -71,6 +71,10 @@ def _compile(node: Node, study: Study) -> Variable:
         return _column_variable(node.value, study)
     if operation == "number":
         return constant(node.value, float(node.value), Column())
+    if operation == "strata":
+        raise OperatorError(
+            f"{node.source} can't be used here: add it with +. For an effect in each stratum, fit each with --where"
+        )
     if operation in _NOT_VALUES:
         raise OperatorError(f"{node.source} can't be used here: a column, a number or a condition is needed")
 
@@ -146,7 +150,8 @@ def _comparison(node: Node, operation: str, left: Variable, right: Variable) -> 
             words = wording.negation(words)
     else:
         words = wording.comparison(operation, left.words, right.words, left.column.unit)
-    return derive(node, CONDITION, _COMPARE[operation], [left, right], words)
+    condition = derive(node, CONDITION, _COMPARE[operation], [left, right], words)
+    return replace(condition, misreading=condition.misreading or unit_mismatch(node, left, right))
 
 
 def _combine(node: Node, operation: str, operands: Sequence[Variable]) -> Variable:

@@ -12,6 +12,7 @@ import numpy as np
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node
 from murmur.tables.columns import Column
+from murmur.tables.units import find_conversion
 
 from .wording import Words, among_categories
 
@@ -36,6 +37,7 @@ class Variable:
         bounded: Whether all values are within the range. If x can be 0, the range of log(x) is only typical.
         inner: The intermediate variables of a computed number, which disclosure control also checks.
         reference: The reference category. If it is empty, the first category is the reference.
+        reference_is_position: Whether R reads the reference as a position, which depends on the levels that have rows.
         misreading: Why a new question can't use it: R reads its text differently. It is empty if R agrees. Stored
             models keep the meaning that they were fitted with, so the variable can still be computed.
         listed: The variables that it looks up in a list with `in`. Their missing values don't make it missing.
@@ -50,6 +52,7 @@ class Variable:
     bounded: bool = True
     inner: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     reference: str = ""
+    reference_is_position: bool = field(default=False, compare=False, repr=False)
     misreading: str = field(default="", compare=False, repr=False)
     listed: tuple[Variable, ...] = field(default=(), compare=False, repr=False)
     is_indicator: bool = field(default=False, compare=False, repr=False)
@@ -111,6 +114,20 @@ def require_number(variable: Variable) -> Variable:
         remedy = "use days(start, end)" if column.type == "date" else "compare it with =="
         raise OperatorError(f"{variable.name} is a {column.type}, not a number: {remedy}")
     return variable
+
+
+def unit_mismatch(node: Node, left: Variable, right: Variable) -> str:
+    """Return the refusal for comparing or subtracting numbers in units such as days and months, or an empty text."""
+    left_unit = left.column.unit
+    right_unit = right.column.unit
+    conversion = find_conversion(right_unit, left_unit) if left_unit and right_unit else None
+    if not conversion or conversion.is_identity:
+        return ""
+
+    converted = f"({right.name}) * {conversion.times:.10g}"
+    if conversion.plus:
+        converted = f"({converted} + {conversion.plus:.10g})"
+    return f"{node.source}: {left.name} is in {left_unit}, and {right.name} in {right_unit}. Write {converted} instead"
 
 
 def derive(

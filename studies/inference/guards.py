@@ -11,7 +11,8 @@ count, `crossed_cells` and `distances` with their checks in the regression's fir
     "varied", name          in each category, the rows without the site's most common value of a numeric outcome
     "pair", first, second   for two categories of different variables, the rows in exactly one, and the other rows
     "both", first, second   the rows in both of these categories
-    "varying"               for each term, all complete rows if it varies within the site, and otherwise none
+    "beyond", name          by outcome, the rows in which a term lacks its most common, its lowest and its highest value
+    "varying"               for each term, all complete rows of the site, or its strata, if it varies there
     "compared", name        the same for each way to divide the categories of a variable or interaction in two
 """
 
@@ -57,6 +58,7 @@ def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
     groups = _category_groups(design, data, complete_rows)
     masks |= _category_cells(design, data, groups)
     masks |= _pair_cells(groups, complete_rows)
+    masks |= _beyond_cells(design, data, complete_rows)
     masks["varying"] = _varying_cells(design, data, complete_rows, masks["events"])
     masks |= _comparison_cells(design, data, groups, informative_rows=masks["varying"][0])
     return masks
@@ -78,6 +80,15 @@ def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
 
         categories = variable.column.categories
         empty = [category for index, category in enumerate(categories) if not counts.people[index]]
+        if (
+            variable.reference_is_position
+            and empty
+            and categories.index(empty[0]) <= categories.index(variable.reference)
+        ):
+            raise OperatorError(
+                f"R reads the reference of {variable.name} as a position among the levels that have rows, and "
+                f'{empty[0]} has none: name the level in quotes, as in ref = "{variable.reference}"'
+            )
         if empty and len(categories) - len(empty) >= 2:
             unused[variable.name] = empty
 
@@ -118,6 +129,13 @@ def revealed_outcomes(design: Design, data: SiteData) -> list[Array]:
     """Return the rows with each outcome whose count in a group the estimates reveal: in a Cox model, only events."""
     outcomes = _outcome_masks(design, data)
     return outcomes[:1] if design.family.timed else outcomes
+
+
+def strata_of(design: Design, data: SiteData, rows: Array) -> list[Array]:
+    """Return these rows by stratum, or as one. In a Cox regression, strata without events are left out."""
+    stratum_N = design.strata(data.columns, len(rows))
+    informative_rows = rows & _outcome_masks(design, data)[0] if design.family.timed else rows
+    return [rows & (stratum_N == stratum) for stratum in np.unique(stratum_N[informative_rows])]
 
 
 def crossed_cells(design: Design, data: SiteData, complete_rows: Array) -> list[CrossedCell]:
@@ -242,6 +260,29 @@ def _pair_cells(groups: Groups, complete_rows: Array) -> Cells:
     return masks
 
 
+def _beyond_cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
+    """Return the cells "beyond". A number with two values, or a dose that is mostly 0, also forms groups."""
+    strata = strata_of(design, data, complete_rows)
+    outcomes = revealed_outcomes(design, data) or [complete_rows]
+
+    masks: Cells = {}
+    for term in design.terms[1:]:
+        if term.categorical and not design.formula.strata:
+            continue  # `crossed_cells` has these
+        values = term.scaled_values(data.columns, len(complete_rows))
+        term_data = replace(data, columns={"term": values})
+        unusual = np.zeros_like(complete_rows)
+        above_lowest = np.zeros_like(complete_rows)
+        below_highest = np.zeros_like(complete_rows)
+        for rows in strata:
+            unusual |= term_data.unusual("term", rows)
+            above_lowest[rows] = values[rows] > values[rows].min()
+            below_highest[rows] = values[rows] < values[rows].max()
+        by_outcome = [side & outcome for side in (unusual, above_lowest, below_highest) for outcome in outcomes]
+        masks.setdefault(("beyond", term.column), []).extend(by_outcome)
+    return masks
+
+
 def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcomes: list[Array]) -> list[Array]:
     """Return a mask for each term whose count of sites says at how many sites the term can be estimated.
 
@@ -252,14 +293,17 @@ def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcome
     needed_outcomes = outcomes if needs_both else outcomes[:1]
     informative_rows = complete_rows & all(rows.any() for rows in needed_outcomes)
 
-    inputs = design.inputs(data.columns, len(complete_rows))[complete_rows]
-    varies = [(column != column[:1]).any() for column in inputs.T[1:]]
-    return [informative_rows, *(informative_rows & term_varies for term_varies in varies)]
+    inputs = design.inputs(data.columns, len(complete_rows))[:, 1:]
+    varies = np.zeros(inputs.shape, bool)
+    for rows in strata_of(design, data, informative_rows):
+        varies[rows] = np.ptp(inputs[rows], axis=0) > 0
+    return [informative_rows, *varies.T]
 
 
 def _comparison_cells(design: Design, data: SiteData, groups: Groups, informative_rows: Array) -> Cells:
     """Return the cells "compared". Each term may vary at many sites, although only one site has the reference too."""
     stratum_N = design.strata(data.columns, len(informative_rows))
+    informative_rows = informative_rows & np.any(strata_of(design, data, informative_rows), axis=0)
 
     masks: Cells = {}
     for name, categories in groups.items():
@@ -314,6 +358,9 @@ def _check_term_cells(key: Hashable, counts: Counts) -> None:
             counts.require(group, _remedy(str(name)))
         case ("apart", name):
             group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
+            counts.require(group, f"leave out {name}")
+        case ("beyond", name):
+            group = f"{name} is nearly constant within sites or strata for an outcome. The group with other values"
             counts.require(group, f"leave out {name}")
         case ("knots", name):
             counts.require(f"an interval between or beyond the knots of {name}", "move the knots", ONE_SITE)

@@ -20,7 +20,7 @@ from murmur.protocol.studies import FEWEST_SITES
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.cells import CELL_SITES, Counts, SiteData
 
-from .guards import revealed_outcomes
+from .guards import revealed_outcomes, strata_of
 
 # N = rows, P = terms
 
@@ -31,7 +31,7 @@ def propose(design: Design, terms: Sequence[int], information: Tensor) -> Tensor
     """Return a (P, P) matrix whose row for a term has its relation: 1 for itself, and whole numbers for the others.
 
     The numbers apply to the terms in their own units. A row is 0 if its relation stays within one variable, because
-    other guards cover that, unless the model has strata.
+    other guards cover that.
 
     Args:
         design: The design with all terms.
@@ -68,18 +68,14 @@ def count_exceptions(design: Design, data: SiteData, complete_rows: Array, relat
     scaled_relations_PP = (relations_PP * widths_P / widths_P[:, None]).numpy()
     values_NP = (design.inputs(data.columns, len(complete_rows)) @ scaled_relations_PP.T).round(DECIMALS)
     outcomes = revealed_outcomes(design, data)
-
-    stratum_N = design.strata(data.columns, len(complete_rows))
-    # A stratum without events adds nothing to a Cox regression.
-    informative_rows = complete_rows & outcomes[0] if design.family.timed else complete_rows
-    strata = np.unique(stratum_N[informative_rows])
+    strata = strata_of(design, data, complete_rows)
 
     counts: list[Tensor] = []
     for values_N in values_NP.T:
         relation_data = replace(data, columns={"relation": values_N})
         exceptions = np.zeros_like(complete_rows)
-        for stratum in strata:
-            exceptions |= relation_data.unusual("relation", complete_rows & (stratum_N == stratum))
+        for rows in strata:
+            exceptions |= relation_data.unusual("relation", rows)
         counts.append(data.count([exceptions, *(exceptions & outcome for outcome in outcomes)]))
     return torch.stack(counts)
 
@@ -116,6 +112,5 @@ def _widths(design: Design) -> Tensor:
 
 
 def _variables_in(design: Design, relation_P: Tensor) -> list[str]:
-    """Return the variables and interactions whose terms occur in a relation, each once, and the strata."""
-    names = dict.fromkeys(design.terms[index].column for index in relation_P.nonzero()[:, 0].tolist())
-    return [*names, *(f"strata({variable.name})" for variable in design.formula.strata)]
+    """Return the variables and interactions whose terms occur in a relation, each once."""
+    return [*dict.fromkeys(design.terms[index].column for index in relation_P.nonzero()[:, 0].tolist())]

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain, combinations, pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ import torch
 from murmur.protocol.errors import OperatorError
 from murmur.studies import curves, plan, regression, statistics, survival, tree_tensors
 from murmur.studies import table as table_one
+from murmur.studies.design import Design
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
@@ -54,6 +56,7 @@ pain = {{ type = "whole", range = [0, 40] }}
 fatigue = {{ type = "whole", range = [0, 40] }}
 score = {{ type = "whole", range = [0, 40] }}
 nausea = {{ type = "whole", range = [0, 10] }}
+advanced = {{ type = "whole", range = [0, 9] }}
 virus = {{ categories = ["none", "hbv", "hiv"] }}
 stage = {{ categories = ["I", "II", "III"] }}
 robot = {{ type = "yes/no" }}
@@ -82,6 +85,7 @@ RISKY_FORMULAS = (
     *("ill ~ cut(age, [50, 100])", "ill ~ spline(age, knots = [40, 100, 110, 115])", "ill ~ age + pmin(age, 100)"),
     *("age ~ smoker:cough", "grafts > 0 ~ age", "ill ~ I(2 * (stage == 'III'))", "ill ~ I(1 / (120.01 - age))"),
     *("age ~ ill + offset(1 / (120.01 - age))", "age ~ pain + fatigue + score", "age ~ smoker + statin"),
+    "ill ~ advanced",
     *("Surv(days, ill) ~ cough + strata(smoker)", "Surv(days, ill) ~ statin + strata(smoker)"),
 )
 RISKY_QUESTIONS = [
@@ -143,6 +147,7 @@ def drawn(folder: Path, seed: int) -> tuple[Federation, int]:
             row["albumin"] = None
     for index, row in enumerate(chain(*tables.values())):
         row["nausea"] = (0, 1, 3, 5, 9)[index % 5]
+        row["advanced"] = int(row["stage"] == "III")
     for rows in tables.values():
         rows[0]["nausea"] = 10  # in the same bar as 9
     for row in few(virus="hiv", age=120):
@@ -378,8 +383,9 @@ def _all_published_lines(table: Counts, published: torch.Tensor) -> torch.Tensor
     return table.rows[:-1, :-1].masked_fill(~published[:, None], statistics.HIDDEN)
 
 
-def _exceptions_without_strata(design: Any, *arguments: Any, count: Any = relations.count_exceptions) -> Any:
-    return count(replace(design, formula=replace(design.formula, strata=())), *arguments)
+def _cells_without_strata(self: Regression, data: SiteData, cells: Any = Regression.cells) -> Any:
+    with patch.object(Design, "strata", lambda self, columns, rows: np.zeros(rows, int)):
+        return cells(self, data)
 
 
 def _nothing(*_: Any, **__: Any) -> None:
@@ -397,7 +403,8 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "numbers with nearly two values": (0, SiteData, "unusual", _varied_only_with_hidden_bars),
     "rare values within bars": (0, statistics, "_moments_divide_bars", lambda *_: False),
-    "variation within strata": (0, relations, "count_exceptions", _exceptions_without_strata),
+    "variation within strata": (0, Regression, "cells", _cells_without_strata),
+    "numbers by outcome": (0, Regression, "cells", _without("beyond")),
     "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
     "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", _nothing),

@@ -13,6 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results.outdated import Outdated
 from murmur.studies import plan
 from murmur.study_results import result_of
+from murmur.tables.study import load_study
 from murmur.web.paper.report import report_sections
 from murmur.web.paper.sections import section
 
@@ -25,6 +26,10 @@ drug = { type = "yes/no" }
 died = { type = "yes/no" }
 score = { categories = [0, 1, 2] }
 days = { unit = "days", range = [0, 4000] }
+months = { unit = "months", range = [0, 200] }
+coded = { type = "yes/no", codes = { 1 = "no", 2 = "yes" } }
+reversed = { type = "yes/no", categories = ["yes", "no"] }
+grade = { type = "whole", range = [1, 3] }
 seen = { type = "date" }
 local = { categories = [1, 2], labels = { 1 = "Positive", 2 = "Negative" } }
 central = { categories = [1, 2], labels = { 1 = "Negative", 2 = "Positive" } }
@@ -38,7 +43,11 @@ def patient(index: int) -> Row:
         "score": (0, 1, 2, 2, None)[index % 5],
         "days": 30 * index,
         "seen": f"2020-01-0{1 + index % 4}",
-        "local": 1 + index // 50,
+        "months": index % 13,
+        "coded": 1 + index % 2,
+        "reversed": index % 2,
+        "grade": 2 + index // 40 % 2 if index else None,
+        "local": "Positive" if index < 50 else "Negative",
         "central": 2 - index // 60,
     }
 
@@ -108,7 +117,7 @@ def test_an_outdated_estimate_is_marked_where_it_is_printed(trial: Federation):
 
 @pytest.mark.parametrize(
     ("modifier", "filters"),
-    [("drug", ["drug == 0", "drug == TRUE"]), ("cut(days, c(-Inf, 1500, Inf))", ["days <= 1500", "days > 1500"])],
+    [("drug", ["drug == 0", "drug == TRUE"]), ("cut(days, c(-Inf, 1500, 9000))", ["days <= 1500", "days > 1500"])],
 )
 def test_subgroups_are_found_in_the_spellings_of_r(trial: Federation, modifier: str, filters: list[str]):
     fits = [trial.fit("died ~ score"), trial.fit(f"died ~ score * {modifier}")]
@@ -116,3 +125,46 @@ def test_subgroups_are_found_in_the_spellings_of_r(trial: Federation, modifier: 
     subgroups = report_sections(fits)[-1]
     assert "Subgroups: results 3 and 4." in subgroups.notes
     assert "cover all levels of score" in subgroups.parts[0].caption
+
+
+@pytest.mark.parametrize(
+    ("refused", "message", "remedy"),
+    [
+        ("I(coded == 1)", "in the codes of coded it means no", 'I(coded == "no")'),
+        ("relevel(factor(grade), ref = 2)", "1 has none", 'relevel(factor(grade), ref = "2")'),
+        ("days:months + days:drug", r"add \+ days", "days:months + days:drug + days"),
+        ("I(days - months)", r"Write \(months\) \* 30.4", "I(days - (months) * 30.4375)"),
+        ("I(days > months)", "days is in days, and months in months", "I(days > (months) * 30.4375)"),
+    ],
+)
+def test_a_term_with_two_meanings_is_refused_with_a_remedy(trial: Federation, refused: str, message: str, remedy: str):
+    with pytest.raises(OperatorError, match=message):
+        trial.fit(f"died ~ {refused}")
+    assert trial.fit(f"died ~ {remedy}").estimates
+
+
+@pytest.mark.parametrize("term", ["I(coded == 2)", "as.numeric(reversed)", "I(as.numeric(drug) %in% 1:3)"])
+def test_each_spelling_of_yes_gives_the_same_estimate(trial: Federation, term: str):
+    expected = trial.fit("days ~ drug").estimates[1].coefficient
+    assert trial.fit(f"days ~ {term}").estimates[1].coefficient == pytest.approx(expected) == 30
+
+
+def test_corrected_labels_read_a_table_of_labels_again(trial: Federation):
+    before = trial.fit('days ~ I(local == "Positive")').estimates[1].coefficient
+    path = trial.folder / "study.toml"
+    path.write_text(DICTIONARY.replace('1 = "Positive", 2 = "Negative"', '2 = "Positive", 1 = "Negative"'))
+    trial.study = load_study(path)
+    assert trial.fit('days ~ I(local == "Positive")').estimates[1].coefficient == pytest.approx(before) == -1500
+
+
+@pytest.mark.parametrize("terms", ["poly(days, 2, raw = TRUE) + drug", "days + drug + I(drug * days)"])
+def test_a_slope_that_holds_only_at_zero_is_no_adjusted_estimate(trial: Federation, terms: str):
+    assert len(report_sections([trial.fit("died ~ days"), trial.fit(f"died ~ {terms}")])) == 2
+
+
+def test_subgroups_that_miss_a_few_people_have_no_counts(trial: Federation):
+    fits = [trial.fit("died ~ drug"), trial.fit("died ~ drug * factor(grade)")]
+    fits += [trial.run(plan.regression(trial.study, "died ~ drug", where=f"grade == {grade}")) for grade in (2, 3)]
+    subgroups = report_sections(fits)[-1]
+    assert [row[1] for row in subgroups.parts[1].rows[2:]] == ["suppressed", "suppressed", "132/300"]
+    assert "not the subgroups' own results" in subgroups.internal_warnings[0]

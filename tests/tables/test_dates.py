@@ -126,3 +126,24 @@ def test_a_missing_code_with_two_readings_is_refused_if_a_row_has_one_of_them():
         read(["1950-02-01"], missing=("01/02/1950",))
     assert read(["1950-02-01"], missing=("1950-02-01",)) == [None]
     assert read(["1950-03-01"], missing=("01/02/1950",)) == ["1950-03-01"]
+
+
+def test_a_month_without_its_day_is_no_date():
+    with pytest.raises(OperatorError, match="'202012' is not a date"):
+        read(["20200314", "202012"])
+    assert read(["20200314", "202012"], values={"202012": "2020-12-15"}) == ["2020-03-14", "2020-12-15"]
+
+
+def test_a_placeholder_without_its_century_is_refused():
+    with pytest.raises(OperatorError, match=r'set missing = \["2000-01-01"\]'):
+        read(["01/01/00"], missing=("1900-01-01",), date="DD/MM/YY")
+    assert read(["01/01/00"], missing=("2000-01-01",), date="DD/MM/YY") == [None]
+    assert read(["01/01/00"], values={"01/01/00": "01/01/00"}, date="DD/MM/YY") == ["2000-01-01"]
+
+
+def test_the_range_decides_the_century():
+    column = Column(type="date", date_range=("1905-01-01", "2004-12-31"))
+    assert convert("born", column, ["13/03/21", "13/03/02"], [2, 3], Source(date="DD/MM/YY")) == [
+        "1921-03-13",
+        "2002-03-13",
+    ]

@@ -107,3 +107,19 @@ def test_one_clear_code_or_the_files_labels_decide():
     assert check(scores("123"), "mrs", SCALE).values == ["1", "2", "3"]
     assert check(scores("12", SCALE.labels), "mrs", SCALE).values == ["1", "2"]
     assert check(scores("12", {"1": "1", "2": "2"}), "mrs", SCALE).level == Level.RED
+
+
+@pytest.mark.parametrize(
+    ("column", "table", "expected"),
+    [
+        # Stata's `encode` numbers texts in their alphabetical order.
+        (Column(categories=("1", "2", "10")), scores("12", {"1": "1", "2": "10"}), ["1", "10"]),
+        (Column(categories=("0", "1"), codes={"1": "0", "2": "1"}), scores("12"), ["0", "1"]),
+        (Column(categories=(*"1239",), labels=SCALE.labels | {"9": "Not assessed"}), scores("129"), ["2", "3", "9"]),
+    ],
+)
+def test_numbers_that_may_stand_for_other_numbers_need_a_mapping(column: Column, table: Table, expected: list[str]):
+    refused = check(table, "mrs", column)
+    assert refused.level == Level.RED
+    last_remedy = tomllib.loads(re.findall(r"values = \{.*?\}", refused.message)[-1])
+    assert check(table, "mrs", column, **last_remedy).values == expected

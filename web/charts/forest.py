@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
-from murmur.protocol.study_results import Estimate, Fit, Model, ReferenceLevel, Result
+from murmur.protocol.study_results import Estimate, Fit, Model, ReferenceLevel, Result, Summary
 
 from ..svg import INKS, axis, log_ticks
 from ..text.language import _, many
@@ -169,6 +169,8 @@ def sample_text(result: Result) -> str:
     The text of a padded or outdated result says so.
     """
     counts = [f"n\xa0=\xa0{result.rows:,}"]
+    if isinstance(result, Model | Summary) and result.people and result.people < result.rows:
+        counts = [_("{rows} rows of {people} people", rows=f"{result.rows:,}", people=f"{result.people:,}")]
     if isinstance(result, Model) and result.events is not None:
         counts.append(many(result.events, "event"))
     counts.append(many(result.sites, "site"))

@@ -35,7 +35,7 @@ def with_sources(content: Section, sources: Sequence[ReportedFit]) -> Section:
         parts = [replace(part, caption=f"{part.caption} {OUTDATED_NOTE}") for part in parts]
 
     warnings = _with_numbers(sources, lambda fit: section(fit).paper_warnings)
-    return replace(content, parts=parts, notes=notes, warnings=warnings)
+    return replace(content, parts=parts, notes=notes, warnings=[*content.warnings, *warnings])
 
 
 def results_text(numbers: Iterable[int]) -> str:

@@ -6,6 +6,8 @@ might mean different things, they count as different.
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -20,7 +22,6 @@ Conditions = frozenset[Node]  # the parts of a filter between its `&`
 Effect = frozenset[Node]  # one variable, or those of an interaction
 
 _OPPOSITES = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "==": "!=", "!=": "=="}
-_INFINITY = Node("number", "Inf")
 _MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<=", "==": "==", "!=": "!="}
 
 
@@ -51,11 +52,12 @@ class ReportedFit:
 
     @property
     def plain_variables(self) -> list[Node]:
-        """The variables that are in no interaction and no spline, so that their estimates stand alone."""
-        in_interactions = {variable for effect in self.columns if len(effect) > 1 for variable in effect}
-        in_splines = {argument for spline in self.splines for argument in spline.parts}
-        variables = [variable for effect in self.columns for variable in effect]
-        return [variable for variable in variables if variable not in in_interactions | in_splines]
+        """The variables whose estimates stand alone: their columns are in no other term, and in no spline."""
+        columns = self.fit.dictionary["columns"].keys()
+        parts = [*(variable for effect in self.columns for variable in effect), *self.splines]
+        uses = Counter(name for part in parts for name in part.names & columns)
+        main_effects = [variable for effect in self.columns if len(effect) == 1 for variable in effect]
+        return [variable for variable in main_effects if all(uses[name] == 1 for name in variable.names & columns)]
 
     def column(self, variable: Node) -> str:
         """Return the name of a variable with a main effect, as the regression spells it."""
@@ -151,6 +153,10 @@ def _normalized(node: Node) -> Node:
     return Node(node.kind, "" if node.kind == "list" else node.value, parts, key=node.key)
 
 
+def _number(node: Node) -> float:
+    return -_number(node.parts[0]) if node.kind == "-" else float(node.value)
+
+
 def _negated(condition: Node) -> Node:
     if condition.kind in _OPPOSITES:
         return replace(condition, kind=_OPPOSITES[condition.kind])
@@ -198,9 +204,11 @@ def _comparisons_of_levels(variable: Node, codes: Sequence[str]) -> dict[str, Co
 
     match variable:
         case Node("call", "cut", parts=(Node(key="") as number, Node("list", parts=breaks), *options)):
-            breaks = [point for point in breaks if _INFINITY not in (point, *point.parts)]
+            # A break outside the number's range is in the name of no level.
+            named_breaks = {float(end) for code in codes for end in re.findall(r"-?\d[\d.e+-]*", code)}
+            breaks = [point for point in breaks if _number(point) in named_breaks]
             has_other_options = any(option.key != "right" for option in options)
-            if has_other_options or len(breaks) + 1 != len(codes):  # or breaks outside the number's range
+            if has_other_options or len(breaks) + 1 != len(codes):
                 return {}
             is_left_closed = any(option.value.upper() in ("FALSE", "F") for option in options)
             below = [Node("<" if is_left_closed else "<=", parts=(number, point)) for point in breaks]

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from murmur.protocol.formula_syntax import Node
 from murmur.protocol.study_results import Estimate, p_text
+from murmur.protocol.study_results.texts import SUPPRESSED
 
 from . import captions
 from .combined import counts_heading, counts_text, estimate_record, results_text, with_marks, with_sources
@@ -37,6 +38,11 @@ class _Modifier:
     interaction: ReportedFit
     p: float
     subgroups: dict[str, ReportedFit | None]
+
+    def leaves_few_people(self, overall: ReportedFit) -> bool:
+        """Return whether the overall counts minus those of the subgroups describe too few people."""
+        subgroup_rows = sum(subgroup.fit.rows for subgroup in self.subgroups.values() if subgroup)
+        return 0 < abs(overall.fit.rows - subgroup_rows) < overall.fit.min_people
 
 
 def subgroup_sections(fits: Sequence[ReportedFit]) -> list[Section]:
@@ -131,8 +137,16 @@ def _section(overall: ReportedFit, exposure: Node, modifiers: Sequence[_Modifier
     if None in subgroups:
         notes.append(f"A subgroup is “{NOT_ESTIMATED}” if the report has no matching regression for it.")
 
+    warnings = [
+        f"The subgroups of {modifier.label} together differ from the overall model by fewer than {fit.min_people} "
+        "people, whose outcomes follow from the counts. Publish this section's table and plot, which suppress those "
+        "counts, but not the subgroups' own results."
+        for modifier in modifiers
+        if modifier.leaves_few_people(overall)
+    ]
+
     title = captions.with_filter(f"Subgroups: {fit.outcome_text} by {fit.label(column)}", fit)
-    content = Section(f"{title} (from result {overall.number})", parts, records, notes, warnings=[])
+    content = Section(f"{title} (from result {overall.number})", parts, records, notes, warnings, warnings)
     return with_sources(content, [overall, *interactions, *subgroup_fits])
 
 
@@ -142,16 +156,17 @@ def _rows(overall: ReportedFit, exposure: Node, index: int, modifiers: Sequence[
     `index` chooses one of the exposure's estimates.
     """
 
-    def estimate_row(label: str, source: ReportedFit) -> SubgroupRow:
+    def estimate_row(label: str, source: ReportedFit, *, hides_counts: bool = False) -> SubgroupRow:
         estimate = source.estimates(exposure)[index]
-        return SubgroupRow([label, counts_text(source.fit), effect_text(estimate), ""], estimate)
+        counts = with_marks(SUPPRESSED, source.fit) if hides_counts else counts_text(source.fit)
+        return SubgroupRow([label, counts, effect_text(estimate), ""], estimate)
 
     for modifier in modifiers:
         p = with_marks(p_text(modifier.p, named=False), modifier.interaction.fit)
         yield SubgroupRow([modifier.label, "", "", p], None)
         for level, subgroup in modifier.subgroups.items():
             if subgroup:
-                yield estimate_row(INDENT + level, subgroup)
+                yield estimate_row(INDENT + level, subgroup, hides_counts=modifier.leaves_few_people(overall))
             else:
                 yield SubgroupRow([INDENT + level, "", NOT_ESTIMATED, ""], None)
     yield estimate_row("Overall", overall)
