@@ -55,6 +55,8 @@ def check_terms(design: Design, information: Tensor, *, site_intercepts: bool) -
             remedy = "leave it out"
             if term.categorical and len(term.factors) > 1:
                 remedy += ", or write the interaction as a * b"
+            elif any(factor.variable.derived and not factor.category for factor in term.factors):
+                remedy += ", or subtract a typical value before you take powers"
             raise OperatorError(f"{term.name} follows from the terms before it: {remedy}")
 
 

@@ -189,9 +189,10 @@ def write_predictions(
         separator = ";" if table.separator == ";" else ","
         sources = {name: mapping.source(name) for name in model.columns}
         _check_units_and_labels(table, study, sources)
-        header = [*table.header, model.name, "missing"]
+        new_names = [model.name, "missing"]
         if threshold is not None:
-            header.append("alert")
+            new_names.append("alert")
+        header = [*(f"{name} (input)" if name in new_names else name for name in table.header), *new_names]
 
         category_cells = {name: set[str]() for name in model.columns if study.columns[name].categories}
         for block in table.blocks:

@@ -50,7 +50,7 @@ from murmur.studies.estimable import check_terms, spread
 from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.selection import Filtered
-from murmur.studies.inference import concordance, guards, missing_values, performance, relations, sites
+from murmur.studies.inference import concordance, guards, missing_values, performance, relations, sites, term_values
 from murmur.studies.inference.covariance import sandwich_covariance, sandwich_meat, small_sample_factor
 from murmur.studies.likelihood import Evaluation, Likelihood, Sample
 from murmur.studies.newton import MOST_STEPS, Newton, Verdict
@@ -162,6 +162,7 @@ class Regression(Filtered):
 
         cells |= missing_values.cells(self.design, data, self.selected_rows(data), complete_rows)
         cells |= guards.cells(self.design, data, complete_rows)
+        cells |= term_values.cells(self.design, data, complete_rows)
         cells |= self.exclusion_cells(data, complete_rows)
         return cells
 
@@ -179,6 +180,7 @@ class Regression(Filtered):
         self.record_exclusions(server, census)
 
         state["unused"] = guards.check_cells(full_design, census)
+        term_values.check_cells(census)
         design = full_design.without(state["unused"])
         state["places"] = [full_design.terms.index(term) for term in design.terms]
         state["facts"] = {
@@ -586,9 +588,7 @@ class Regression(Filtered):
             check_fields["heterogeneity"] = _heterogeneity(server, design, estimates, random_sums)
         if design.family.timed and not self.weights:
             check_fields |= _cox_fields(state, estimates)
-        for field in self._performance_fields(model):
-            field_sums = Tensors(state["checks"]).under(f"{field}/")
-            check_fields[field] = performance.performance(field_sums, limit_of(model))
+        check_fields |= self._published_performance(server, design)
 
         unpublished = [name for name in model if name.startswith((ADJUSTED, FOR_SITES))]
         model |= {name: torch.zeros_like(model[name]) for name in unpublished}
@@ -624,6 +624,16 @@ class Regression(Filtered):
             estimates=estimates,
             tests=fitted[MAIN].tests(),
         )
+
+    def _published_performance(self, server: Server, design: Design) -> dict[str, Any]:
+        """Return the result's fields `performance` and `validation`, or the field that says they are suppressed."""
+        sums = Tensors(server.state["checks"])
+        limit = limit_of(server.model)
+        histogram = sums.get("performance/cells")
+        if histogram is not None and performance.reveals_small_cell(histogram, design, limit):
+            return {"performance_suppressed": True}
+        fields = self._performance_fields(server.model)
+        return {field: performance.performance(sums.under(f"{field}/"), limit) for field in fields}
 
     def _fitted_model(self, server: Server, design: Design, fit: str) -> report.Fitted:
         """Return a fit's coefficients and covariance. Only a linear model with its own errors gets t and F tests."""

@@ -96,13 +96,11 @@ def has_short_year(order: str) -> bool:
     return order.upper() in _SHORT_YEAR_ORDERS
 
 
-def in_century_of(day: str, date_range: tuple[str, str]) -> str:
-    """Return a date whose century was not written, moved by a century if only that puts it into the range."""
+def centuries_in_range(day: str, date_range: tuple[str, str]) -> list[str]:
+    """Return the dates within a range that a date may stand for, if its century was not written."""
     first, last = date_range
-    candidates = (f"{int(day[:4]) + years}{day[4:]}" for years in (0, -100, 100))
-    return next(
-        (candidate for candidate in candidates if first <= candidate <= last and possible_dates(candidate)), day
-    )
+    candidates = (f"{int(day[:4]) + years}{day[4:]}" for years in (-100, 0, 100))
+    return [candidate for candidate in candidates if first <= candidate <= last and possible_dates(candidate)]
 
 
 def is_placeholder(day: str) -> bool:

@@ -18,7 +18,7 @@ from .columns import Column, event_of, means_not_known
 from .dates import is_date_range, possible_dates
 from .files.limits import DICTIONARY_BYTES, check_bytes
 from .grid import Written, find, loosen_name
-from .infer import PERSONAL, declared_missing, infer_column, names_identifier, value_notes
+from .infer import PERSONAL, choose_person, declared_missing, infer_column, names_identifier, names_person, value_notes
 from .read import Table, read_table
 from .redcap_export import STRUCTURE_NAMES
 from .units import stated_unit, unit_in_name
@@ -112,13 +112,17 @@ def import_dictionary(path: Path) -> Imported:
 
 
 def propose_columns(table: Table) -> Imported:
-    """Guess a study's columns from a table of data. An identifier is kept only as the first column, for the person."""
-    imported = Imported()
-    for position, name in enumerate(table.columns):
+    """Guess a study's columns from a table of data. Of its identifiers, only that of the person is kept."""
+    identifiers = {
+        name: len(set(cells))
+        for position, (name, cells) in enumerate(table.columns.items())
+        if names_person(name) or (position == 0 and names_identifier(name))
+    }
+    imported = Imported(person=choose_person(identifiers))
+    for name in table.columns:
         loose_name = loosen_name(name)
         is_identifier = names_identifier(name)
-        if position == 0 and is_identifier:
-            imported.person = name
+        if name == imported.person:
             imported.columns[name] = Column(type="text")
             imported.notes.append(f"{name} is taken to identify people")
         elif is_identifier or PERSONAL.fullmatch(loose_name) or loose_name in STRUCTURE_NAMES:
@@ -188,7 +192,7 @@ def _add_redcap_field(imported: Imported, redcap_field: _RedcapField) -> None:
         choices = _parse_choices(redcap_field.choices)
         imported.add(name, {"type": "category", "categories": list(choices), "labels": choices, "label": label})
     elif redcap_field.validation.startswith(("date_", "datetime_")):
-        imported.add(name, {"type": "date", "label": label} | _date_range_key(redcap_field.low, redcap_field.high))
+        _add_date(imported, name, {"label": label}, redcap_field.low, redcap_field.high)
     elif kind in ("calc", "slider") or redcap_field.validation.startswith(("number", "integer")):
         number_type = "whole" if redcap_field.validation == "integer" else "number"
         implied_low, implied_high = _implied_limits(redcap_field, imported.columns)
@@ -241,13 +245,16 @@ def _range_key(low: Any, high: Any) -> dict[str, Any]:
     return {} if None in limits else {"range": limits}
 
 
-def _date_range_key(first: Any, last: Any) -> dict[str, Any]:
-    """Return a date's key `range`, or no key unless both limits are unambiguous dates, which "today" is not."""
+def _add_date(imported: Imported, name: str, keys: dict[str, Any], first: Any, last: Any) -> None:
+    """Add a date, with a range if both limits are fixed dates. Other limits, such as "today", get a note."""
     match [*possible_dates(str(first))], [*possible_dates(str(last))]:
         case [first_day], [last_day] if is_date_range(first_day, last_day):
-            return {"range": [first_day, last_day]}
+            keys = keys | {"range": [first_day, last_day]}
         case _:
-            return {}
+            if first or last:
+                limits = f"{first or 'any date'} to {last or 'any date'}"
+                imported.notes.append(f"{name}: the limits {limits} are not checked: set range to two fixed dates")
+    imported.add(name, {"type": "date", **keys})
 
 
 def _unit_key(*texts: str) -> dict[str, str]:
@@ -324,8 +331,7 @@ def _add_schema_field(imported: Imported, schema_field: dict[str, Any], schema: 
         high = constraints.get("maximum", constraints.get("exclusiveMaximum"))
         imported.add(name, {"type": number_type, **common_keys} | _range_key(low, high) | unit_key)
     elif kind in ("date", "datetime"):
-        range_key = _date_range_key(constraints.get("minimum"), constraints.get("maximum"))
-        imported.add(name, {"type": "date", **common_keys} | range_key)
+        _add_date(imported, name, common_keys, constraints.get("minimum"), constraints.get("maximum"))
     else:
         imported.left_out[name] = f"it is free text (type {kind}, no categories)"
 

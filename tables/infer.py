@@ -36,6 +36,17 @@ def names_identifier(name: str) -> bool:
     return names_person(name) or bool(ends_with_id)
 
 
+def choose_person(distinct_counts: dict[str, int]) -> str:
+    """Return which identifier is that of people, given each one's number of distinct values, or "" if there is none.
+
+    A name like patient_id decides. Otherwise it is the identifier with the most distinct values, because others may be
+    those of wards or doctors.
+    """
+    named = [name for name in distinct_counts if names_person(name)]
+    specific = [name for name in named if name.casefold() != "id"]  # next to one of these, id may number the visits
+    return max(specific or named or distinct_counts, key=distinct_counts.__getitem__, default="")
+
+
 def infer_column(name: str, table: Table) -> dict[str, Any] | str:
     """Propose a study's column for a column of a table.
 

@@ -11,7 +11,7 @@ from murmur.protocol.system import toml
 from .columns import Column
 from .dictionaries import Imported, propose_columns
 from .grid import clean, find
-from .infer import known_numbers, names_identifier, names_person, value_notes
+from .infer import choose_person, known_numbers, names_identifier, names_person, value_notes
 from .read import Table
 
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
@@ -65,20 +65,14 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "") -> Imported
 
 
 def _find_person(sites_by_name: Mapping[str, Sequence[_SiteColumn]], outcome: str) -> str:
-    """Return the column that identifies people, or "" if there seems to be none.
-
-    A name like patient_id decides. Otherwise it is the identifier with the most distinct values, because others may be
-    those of wards or doctors.
-    """
+    """Return the column that identifies people, or "" if there seems to be none."""
     distinct_counts: dict[str, int] = {}
     for position, (name, sites) in enumerate(sites_by_name.items()):
         is_identifier = names_identifier(name) or (position == 0 and _is_serial_number(sites))
         if is_identifier and name != outcome and not _is_constant(sites):
             distinct_counts[name] = sum(site.distinct_count for site in sites)
 
-    named = [name for name in distinct_counts if names_person(name)]
-    specific = [name for name in named if name.casefold() != "id"]  # next to one of these, id may number the visits
-    return max(specific or named or distinct_counts, key=distinct_counts.__getitem__, default="")
+    return choose_person(distinct_counts)
 
 
 def _is_constant(sites: Sequence[_SiteColumn]) -> bool:

@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 from .columns import YES_NO, Column, Source
-from .dates import has_short_year, in_century_of, is_placeholder, possible_dates, read_dates
+from .dates import centuries_in_range, has_short_year, is_placeholder, possible_dates, read_dates
 from .grid import Written, clean
 from .units import Conversion, find_conversion
 
@@ -131,6 +131,7 @@ def convert(
     text_cells = list(dict.fromkeys(cell for cell in cells if type(cell) is not Written))
     # `source.values` maps values in the site's table to the study's. They are replaced before parsing.
     replacements = Codes(source.values)
+    column = _without_possible_values(name, column, source, [*text_cells, *written_cells], refuse)
     is_missing = _missing_value_test(column, source, [*text_cells, *written_cells])
 
     def read(distinct_cells: list[str], *, as_written: bool) -> Mapping[str, Value]:
@@ -172,6 +173,32 @@ def numbers_or_text(name: str, cells: Sequence[str], rows: Sequence[int]) -> lis
     return [cell.strip() for cell in cells]
 
 
+def _without_possible_values(name: str, column: Column, source: Source, cells: list[str], refuse: Refuse) -> Column:
+    """Return the column without the study's missing codes that are possible values only in the site's unit.
+
+    99 can't be a haemoglobin in g/dL, but it can in g/L. If a cell has such a code, the mapping must say what it means.
+    """
+    if not column.range or not column.missing:
+        return column
+    low, high = column.range
+    conversion = to_study_unit(name, column, source)
+
+    def is_possible_here(code: str) -> bool:
+        number = _parse_number(code, ".", unit="")
+        return number is not None and low <= conversion(number) <= high and not low <= number <= high
+
+    possible_codes = Codes({code: code for code in column.missing if is_possible_here(code)})
+    decided_codes = Codes({code: code for code in (*source.missing, *source.values)})
+    for cell in cells:
+        if possible_codes.get(cell) and decided_codes.get(cell) is None:
+            quoted = toml.value(cell.strip())
+            remedy = (
+                f"set missing = [{quoted}] if it means not known, or values = {{ {quoted} = {quoted} }} if it is real"
+            )
+            raise refuse(cell, f"{cell} is a missing code of the study, but a possible value in this unit: {remedy}")
+    return column.model_copy(update={"missing": tuple(code for code in column.missing if not is_possible_here(code))})
+
+
 def _missing_value_test(column: Column, source: Source, distinct_cells: list[str]) -> Callable[[str], bool]:
     """Return a function that tells whether a cell of this column means "not known".
 
@@ -185,7 +212,10 @@ def _missing_value_test(column: Column, source: Source, distinct_cells: list[str
 
     # In a table that uses the categories' codes, NA is not the label of a category.
     own_codes = Codes({code: code for code in column.categories})
-    uses_codes = bool(column.labels) and any(map(own_codes.get, distinct_cells))
+    own_labels = Codes({label: code for code, label in column.labels.items()})
+    uses_codes = bool(column.labels) and any(
+        own_codes.get(cell) and not own_labels.get(cell) for cell in distinct_cells
+    )
     categories = own_codes if uses_codes else category_codes(column)
 
     def is_missing(cell: str) -> bool:
@@ -381,7 +411,11 @@ def _read_dates(
     dates = read_dates(cleaned_texts, source.date, refuse)
     lacks_century = has_short_year(source.date)
     if lacks_century and column.date_range:
-        dates = {cell: in_century_of(day, column.date_range) for cell, day in dates.items()}
+        for cell, day in dates.items():
+            dates[cell], *other_days = centuries_in_range(day, column.date_range) or [day]
+            if other_days:
+                remedy = "export years with four digits, or narrow the study's range to 100 years"
+                raise refuse(cell, f"{cell} may be {dates[cell]} or {other_days[0]}: {remedy}")
     dates |= replaced_dates
 
     missing_dates = _missing_dates(column, source, dates, refuse)

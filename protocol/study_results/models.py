@@ -107,6 +107,7 @@ class Fit(Model):
         heterogeneity: With site effects, how each estimate differs between sites, if four or more can fit the model.
         performance: How well a logistic regression or a model of risk ratios predicts its own rows.
         validation: How well it predicts each site's rows if that site is left out of the fit, over all sites.
+        performance_suppressed: Whether these two are missing because they would reveal a small count.
     """
 
     kind: str = "regression"
@@ -132,6 +133,7 @@ class Fit(Model):
     heterogeneity: list[Heterogeneity] = []
     performance: Performance | None = None
     validation: Performance | None = None
+    performance_suppressed: bool = False
 
     @property
     def family_title(self) -> str:
@@ -255,6 +257,8 @@ class Fit(Model):
         """Yield the notes on how well the model predicts."""
         if self.concordance is not None:
             yield "concordance", {"concordance": f"{self.concordance:.3f}"}
+        if self.performance_suppressed:
+            yield "hidden_performance", {}
         if self.performance:
             key = "performance_within" if self.site_effects else "performance"
             yield key, self.performance.auc_texts

@@ -96,6 +96,8 @@ NOTES = {
     "with a value, or differs too little from another.",
     "hidden_moments": "The mean and SD of {columns} are suppressed, because they would reveal a few extreme values or "
     "a suppressed count.",
+    "hidden_performance": "The AUC, the Brier score and the calibration are suppressed, because together with the "
+    "estimates they would reveal a small count.",
     "hidden_quartiles": "The quartiles of {columns} are suppressed, because they need at least {people} people.",
     "padded": "Sites left out a few randomly chosen people, so that no two results differ by fewer than {limit}.",
     "near": "This result differs from another, or from the whole table, by fewer than {limit} people. Subtraction may "
@@ -119,7 +121,7 @@ INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its reade
 # The notes that need someone's action.
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
-    *("no_site_check", "missing_as_unlisted"),
+    *("no_site_check", "missing_as_unlisted", "people"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

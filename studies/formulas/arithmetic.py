@@ -72,8 +72,9 @@ def calculate(node: Node, operation: str, operands: Sequence[Variable]) -> Varia
         type="whole" if operation == "floor" else "number", unit=_unit(operation, operands), range=value_range
     )
     derived = derive(node, column, function, operands, words, keep_missing=operation != "ifelse")
-    if operation in ("+", "-", "pmin", "pmax") and not derived.misreading:
-        derived = replace(derived, misreading=unit_mismatch(node, operands[0], operands[-1]))
+    values = operands[1:] if operation == "ifelse" else operands
+    if operation in ("+", "-", "pmin", "pmax", "ifelse") and not derived.misreading:
+        derived = replace(derived, misreading=unit_mismatch(node, values[0], values[-1]))
     bounded = derived.bounded and len(finite) == trials.size
     inner = _inner_variables(node, operation, operands)
     return replace(derived, bounded=bounded, inner=inner, is_indicator=is_indicator)

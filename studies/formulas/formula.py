@@ -13,7 +13,7 @@ from .arguments import bind_arguments, literal_flag, literal_number
 from .categories import factor
 from .expressions import variable_of
 from .splines import SPLINE_FUNCTIONS, Spline, read_spline
-from .variables import Variable, indicator_as_condition, require_number
+from .variables import Variable, indicator_as_condition, require_number, unit_mismatch
 
 MOST_TERMS = 200  # coefficients of a model
 MOST_DEGREE = 5  # of a polynomial
@@ -84,6 +84,8 @@ def parse_formula(text: str, study: Study) -> Formula:
 
     time = require_number(variable_of(parts.time, study)) if parts.time else None
     entry = require_number(variable_of(parts.entry, study)) if parts.entry else None
+    if time and entry and parts.entry and not entry.misreading:
+        entry = replace(entry, misreading=unit_mismatch(parts.entry, time, entry))
     if time and (time.derived or (entry and entry.derived)):
         # Both are rounded, so that an entry and a time that are equal stay equal.
         time = _rounded_time(time)

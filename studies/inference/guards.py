@@ -11,7 +11,6 @@ count, `crossed_cells` and `distances` with their checks in the regression's fir
     "varied", name          in each category, the rows without the site's most common value of a numeric outcome
     "pair", first, second   for two categories of different variables, the rows in exactly one, and the other rows
     "both", first, second   the rows in both of these categories
-    "beyond", name          by outcome, the rows in which a term lacks its most common, its lowest and its highest value
     "varying"               for each term, all complete rows of the site, or its strata, if it varies there
     "compared", name        the same for each way to divide the categories of a variable or interaction in two
 """
@@ -58,7 +57,6 @@ def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
     groups = _category_groups(design, data, complete_rows)
     masks |= _category_cells(design, data, groups)
     masks |= _pair_cells(groups, complete_rows)
-    masks |= _beyond_cells(design, data, complete_rows)
     masks["varying"] = _varying_cells(design, data, complete_rows, masks["events"])
     masks |= _comparison_cells(design, data, groups, informative_rows=masks["varying"][0])
     return masks
@@ -260,29 +258,6 @@ def _pair_cells(groups: Groups, complete_rows: Array) -> Cells:
     return masks
 
 
-def _beyond_cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
-    """Return the cells "beyond". A number with two values, or a dose that is mostly 0, also forms groups."""
-    strata = strata_of(design, data, complete_rows)
-    outcomes = revealed_outcomes(design, data) or [complete_rows]
-
-    masks: Cells = {}
-    for term in design.terms[1:]:
-        if term.categorical and not design.formula.strata:
-            continue  # `crossed_cells` has these
-        values = term.scaled_values(data.columns, len(complete_rows))
-        term_data = replace(data, columns={"term": values})
-        unusual = np.zeros_like(complete_rows)
-        above_lowest = np.zeros_like(complete_rows)
-        below_highest = np.zeros_like(complete_rows)
-        for rows in strata:
-            unusual |= term_data.unusual("term", rows)
-            above_lowest[rows] = values[rows] > values[rows].min()
-            below_highest[rows] = values[rows] < values[rows].max()
-        by_outcome = [side & outcome for side in (unusual, above_lowest, below_highest) for outcome in outcomes]
-        masks.setdefault(("beyond", term.column), []).extend(by_outcome)
-    return masks
-
-
 def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcomes: list[Array]) -> list[Array]:
     """Return a mask for each term whose count of sites says at how many sites the term can be estimated.
 
@@ -358,9 +333,6 @@ def _check_term_cells(key: Hashable, counts: Counts) -> None:
             counts.require(group, _remedy(str(name)))
         case ("apart", name):
             group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
-            counts.require(group, f"leave out {name}")
-        case ("beyond", name):
-            group = f"{name} is nearly constant within sites or strata for an outcome. The group with other values"
             counts.require(group, f"leave out {name}")
         case ("knots", name):
             counts.require(f"an interval between or beyond the knots of {name}", "move the knots", ONE_SITE)

@@ -15,14 +15,16 @@ from torch import Tensor
 
 from murmur import Sent, Tensors
 from murmur.protocol.evaluation import curves, operating_points
-from murmur.protocol.evaluation.curves import EXAMPLES, RISK_SUM, Array
+from murmur.protocol.evaluation.curves import EXAMPLES, PEOPLE, RISK_SUM, Array
 from murmur.protocol.fit_checks import Performance
+from murmur.studies.design import Design
 from murmur.studies.report import NORMAL_CRITICAL_VALUE
 
 # N = rows, V = distinct risks
 
 REACH = 10.0  # the cells are equal steps of the log-odds, from -REACH to REACH
 MOST = 2.0**26  # rows at a site; a larger bound would leave fewer digits
+_ROUNDING = 1e-6  # of a masked sum of shares of people
 
 _TOTALS = Sent((4,), MOST)  # rows, events, expected events, squared errors
 _AREAS = Sent((3,), MOST)  # weight, weight * area, weight² * variance of the area
@@ -114,6 +116,22 @@ def performance(total: Tensors, limit: int) -> Performance:
         calibration=calibration,
         precision_recall=precision_recall,
     )
+
+
+def reveals_small_cell(histogram: Tensor, design: Design, limit: int) -> bool:
+    """Return whether a regression's performance could give the events at each risk, and one such count is small.
+
+    Each coefficient, each calibration group, the AUC and the Brier score is an equation for these counts. A model with
+    only a few categorical terms has no more different risks than equations.
+    """
+    has_numbers = not all(term.categorical for term in design.terms)
+    if has_numbers and _rounding_error(histogram.numpy()):
+        return False  # a weak predictor has many different risks in a few cells
+
+    people_2V = histogram[PEOPLE][:, histogram[EXAMPLES].sum(0) > 0.5]
+    equation_count = len(design.terms) + curves.GROUPS + 2
+    is_small = (people_2V > _ROUNDING) & (people_2V < limit - _ROUNDING)
+    return people_2V.shape[1] <= equation_count and bool(is_small.any())
 
 
 def _rounding_error(histogram: Array) -> float:

@@ -54,6 +54,7 @@ class Reading:
     def __init__(self, study: Federation, analysis: Any, result: Any) -> None:
         self.analysis = analysis
         self.result = result
+        self.coefficients = np.asarray(study.model.get("weights", ()))
         self.row_sets = study.row_sets(analysis)
         self.columns, self.people, self.sites = study.encoded_rows(analysis)
         self.everyone = np.ones(len(self.people), bool)
@@ -206,7 +207,15 @@ class Reading:
         else:
             self.sums += [_Sum("terms", line) for line in terms + products]
         if design.family.timed or self.result.site_effects:
-            self.within_sites = terms
+            self.within_sites = terms[1:]  # the sites or strata replace the intercept
+        elif self.result.performance and not weights:
+            self._read_brier_score(np.array(terms), outcome, complete)
+
+    def _read_brier_score(self, terms_PN: np.ndarray, outcome: np.ndarray, complete: np.ndarray) -> None:
+        """With the estimates, the Brier score gives the sum of the risks over the events."""
+        risks = 1 / (1 + np.exp(-self.coefficients @ terms_PN))
+        assert self.unread.pop("performance/brier") == pytest.approx(np.square(outcome - risks)[complete].mean())
+        self.sums.append(_Sum("terms", risks * outcome))
 
     def _read_risk_model(self) -> None:
         dictionary = self.analysis.parsed_dictionary

@@ -81,7 +81,7 @@ def test_captions_name_the_strata_and_the_risk_difference(tmp_path: Path):
     ("formula", "message", "remedy"),
     [
         ("died ~ drug + strata(stage)", "add stage as a term", "died ~ drug + stage"),
-        ("Surv(days, died) ~ drug + strata(pill)", "nearly constant within sites or strata", "Surv(days, died) ~ drug"),
+        ("Surv(days, died) ~ drug + strata(pill)", "an unusual value of drug", "Surv(days, died) ~ drug"),
     ],
 )
 def test_refused_strata_have_a_remedy(tmp_path: Path, formula: str, message: str, remedy: str):

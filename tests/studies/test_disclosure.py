@@ -29,7 +29,7 @@ from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
 from murmur.studies.formulas import selection
-from murmur.studies.inference import guards, missing_values, relations
+from murmur.studies.inference import guards, missing_values, performance, relations
 from murmur.studies.network import Network
 from murmur.studies.regression import Regression
 from murmur.studies.risk_model import RiskModel
@@ -85,7 +85,7 @@ RISKY_FORMULAS = (
     *("ill ~ cut(age, [50, 100])", "ill ~ spline(age, knots = [40, 100, 110, 115])", "ill ~ age + pmin(age, 100)"),
     *("age ~ smoker:cough", "grafts > 0 ~ age", "ill ~ I(2 * (stage == 'III'))", "ill ~ I(1 / (120.01 - age))"),
     *("age ~ ill + offset(1 / (120.01 - age))", "age ~ pain + fatigue + score", "age ~ smoker + statin"),
-    "ill ~ advanced",
+    *("ill ~ advanced", "as.numeric(ill) ~ advanced", "age ~ poly(nausea, 5, raw = TRUE)"),
     *("Surv(days, ill) ~ cough + strata(smoker)", "Surv(days, ill) ~ statin + strata(smoker)"),
 )
 RISKY_QUESTIONS = [
@@ -177,7 +177,7 @@ def drawn_visits(folder: Path, seed: int) -> Federation:
 def drawn_trial(folder: Path, seed: int) -> Federation:
     """A padded trial whose arms lack a few weights. The dose is high at two sites, and varies at only one.
 
-    Only one site compares stage I with another stage.
+    Only one site compares stage I with another stage. Only three smokers with hepatitis are ill.
     """
     rng = random.Random(seed)
     tables = {site: [_person(f"{site}{n}", rng) for n in range(50)] for site in "abcde"}
@@ -191,6 +191,8 @@ def drawn_trial(folder: Path, seed: int) -> Federation:
     others = [row for row in chain(*tables.values()) if row["smoker"] == "no"]
     for row in rng.sample(smokers, 6) + rng.sample(others, rng.randint(1, 4)):
         row["weight"] = None
+    for index, row in enumerate(row for row in smokers if row["virus"] == "hbv"):
+        row["ill"] = "yes" if index in (0, 10, 20) else "no"
     return Federation(folder / "trial", DICTIONARY.format(differences="pad"), tables)
 
 
@@ -226,6 +228,7 @@ def readings(folder: Path, seed: int) -> Iterator[Reading]:
 
     trial = drawn_trial(folder, seed)
     yield from _readings(trial, [partial(plan.statistics, by="smoker", columns=["weight"])], may_be_refused=False)
+    yield from _readings(trial, [partial(plan.regression, formula="ill ~ smoker + virus")], may_be_refused=False)
     cox_models = [partial(plan.regression, formula=f"Surv(days, ill) ~ {term}") for term in ("I(dose > 10)", "stage")]
     yield from _readings(trial, cox_models, may_be_refused=True)
 
@@ -405,6 +408,8 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "rare values within bars": (0, statistics, "_moments_divide_bars", lambda *_: False),
     "variation within strata": (0, Regression, "cells", _cells_without_strata),
     "numbers by outcome": (0, Regression, "cells", _without("beyond")),
+    "curves through few values": (0, Regression, "cells", _without("curve")),
+    "performance with few risks": (0, performance, "reveals_small_cell", _nothing),
     "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
     "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
     "derived numbers": (0, guards, "check_distances", _nothing),

@@ -134,6 +134,9 @@ def test_subgroups_are_found_in_the_spellings_of_r(trial: Federation, modifier: 
         ("relevel(factor(grade), ref = 2)", "1 has none", 'relevel(factor(grade), ref = "2")'),
         ("days:months + days:drug", r"add \+ days", "days:months + days:drug + days"),
         ("I(days - months)", r"Write \(months\) \* 30.4", "I(days - (months) * 30.4375)"),
+        ("ifelse(drug, days, months)", "months in months", "ifelse(drug, days, (months) * 30.4375)"),
+        ("poly(grade, 2, raw = TRUE)", "use fewer terms of grade", "grade"),
+        ("poly(months + 1990, 2, raw = TRUE)", "subtract a typical value", "poly(months, 2, raw = TRUE)"),
         ("I(days > months)", "days is in days, and months in months", "I(days > (months) * 30.4375)"),
     ],
 )
@@ -168,3 +171,19 @@ def test_subgroups_that_miss_a_few_people_have_no_counts(trial: Federation):
     subgroups = report_sections(fits)[-1]
     assert [row[1] for row in subgroups.parts[1].rows[2:]] == ["suppressed", "suppressed", "132/300"]
     assert "not the subgroups' own results" in subgroups.internal_warnings[0]
+    assert [record["events"] for record in subgroups.records] == [None, None, 132]
+
+    fits[0] = fits[0].model_copy(update={"rows": 330})  # the three people have many rows
+    assert report_sections(fits)[-1].internal_warnings
+
+
+def test_entry_and_time_need_the_same_unit(trial: Federation):
+    with pytest.raises(OperatorError, match="days is in days, and months in months"):
+        plan.regression(trial.study, "Surv(months, days, died) ~ drug")
+
+
+def test_a_prediction_keeps_its_name_if_the_table_has_it_too(trial: Federation, tmp_path: Path):
+    trial.fit("died ~ drug")
+    (tmp_path / "new.csv").write_text("drug,risk\n0,high\n1,low\n")
+    result_of(trial.model).predict(tmp_path / "new.csv", tmp_path / "risks.csv")
+    assert (tmp_path / "risks.csv").read_text().splitlines()[0] == "drug,risk (input),risk,missing"

@@ -118,7 +118,9 @@ def test_a_range_needs_two_rising_dates(ends: list[object]):
 def test_a_dictionarys_limits_become_the_range(tmp_path: Path, last: str, ends: tuple[str, str] | None):
     field = {"name": "day", "type": "date", "constraints": {"minimum": "2020-01-01", "maximum": last}}
     (tmp_path / "schema.json").write_text(json.dumps({"fields": [field]}))
-    assert import_dictionary(tmp_path / "schema.json").columns["day"].date_range == ends
+    imported = import_dictionary(tmp_path / "schema.json")
+    assert imported.columns["day"].date_range == ends
+    assert bool(imported.notes) == (ends is None)
 
 
 def test_a_missing_code_with_two_readings_is_refused_if_a_row_has_one_of_them():
@@ -147,3 +149,9 @@ def test_the_range_decides_the_century():
         "1921-03-13",
         "2002-03-13",
     ]
+
+
+def test_a_year_that_fits_the_range_twice_is_refused():
+    column = Column(type="date", date_range=("1900-01-01", "2025-12-31"))
+    with pytest.raises(OperatorError, match="may be 1921-03-13 or 2021-03-13"):
+        convert("born", column, ["13/03/21"], [2], Source(date="DD/MM/YY"))

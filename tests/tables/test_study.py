@@ -174,3 +174,8 @@ def test_a_new_study_asks_whether_to_pad(folder: Path, answers: str, chosen: str
     done = murmur("study", "new", "other.toml", "--from", "redcap.csv", answers=answers)
     assert done.code == 0 and "data use agreement" in done.out
     assert load_study(folder / "other.toml").differences == chosen
+
+
+def test_the_person_is_found_in_any_column(tmp_path: Path):
+    (tmp_path / "visits.csv").write_text("visit_id,fits,subject\n1,5,1\n2,3,1\n3,4,2\n")
+    assert import_dictionary(tmp_path / "visits.csv").person == "subject"

@@ -160,3 +160,20 @@ def test_ratios_and_substances_with_similar_names_are_not_guessed(before: str, a
 )
 def test_the_s_of_a_plural_is_not_seconds(name: str, unit: str):
     assert unit_in_name(name) == unit
+
+
+def test_a_missing_code_that_is_possible_in_the_sites_unit_needs_a_decision():
+    column = Column(unit="g/dL", range=(3, 25), missing=("99", "-9"))
+
+    def read(**source: object) -> list[object]:
+        return convert("hb", column, ["99", "-9"], [2, 3], Source.model_validate({"unit": "g/L", **source}))
+
+    with pytest.raises(OperatorError, match="99 is a missing code of the study, but a possible value"):
+        read()
+    assert read(missing=["99"]) == [None, None]
+    assert read(values={"99": "99"}) == [pytest.approx(9.9), None]
+
+
+def test_the_label_unknown_is_a_category_among_labels_that_equal_their_codes():
+    column = Column(categories=("0", "1", "9"), labels={"0": "0", "1": "1", "9": "Unknown"})
+    assert convert("ecog", column, ["0", "1", "Unknown"], [2, 3, 4]) == ["0", "1", "9"]

@@ -41,8 +41,11 @@ class _Modifier:
 
     def leaves_few_people(self, overall: ReportedFit) -> bool:
         """Return whether the overall counts minus those of the subgroups describe too few people."""
-        subgroup_rows = sum(subgroup.fit.rows for subgroup in self.subgroups.values() if subgroup)
-        return 0 < abs(overall.fit.rows - subgroup_rows) < overall.fit.min_people
+        fits = [subgroup.fit for subgroup in self.subgroups.values() if subgroup]
+        other_rows = overall.fit.rows - sum(fit.rows for fit in fits)
+        # This is a lower bound, because a person can be in several subgroups.
+        other_people = (overall.fit.people or overall.fit.rows) - sum(fit.people or fit.rows for fit in fits)
+        return other_rows != 0 and other_people < overall.fit.min_people
 
 
 def subgroup_sections(fits: Sequence[ReportedFit]) -> list[Section]:
@@ -138,7 +141,7 @@ def _section(overall: ReportedFit, exposure: Node, modifiers: Sequence[_Modifier
         notes.append(f"A subgroup is “{NOT_ESTIMATED}” if the report has no matching regression for it.")
 
     warnings = [
-        f"The subgroups of {modifier.label} together differ from the overall model by fewer than {fit.min_people} "
+        f"The subgroups of {modifier.label} may differ from the overall model by fewer than {fit.min_people} "
         "people, whose outcomes follow from the counts. Publish this section's table and plot, which suppress those "
         "counts, but not the subgroups' own results."
         for modifier in modifiers
@@ -177,7 +180,8 @@ def _records(overall: ReportedFit, exposure: Node, index: int, modifiers: Sequen
         for level, subgroup in modifier.subgroups.items():
             if subgroup:
                 place = {"variable": modifier.label, "subgroup": level, "interaction_p": modifier.p}
-                yield place | estimate_record(subgroup, subgroup.estimates(exposure)[index])
+                record = place | estimate_record(subgroup, subgroup.estimates(exposure)[index])
+                yield record | {"rows": None, "events": None} if modifier.leaves_few_people(overall) else record
     place = dict.fromkeys(("variable", "subgroup", "interaction_p"))
     yield place | estimate_record(overall, overall.estimates(exposure)[index])
 
