@@ -241,3 +241,9 @@ def test_a_study_is_no_task_to_train(admin: TestClient, trial: dict[str, Any]):
 
 def test_a_viewer_gets_no_forms(viewer: TestClient, trial: dict[str, Any]):
     assert 'action="/studies' not in viewer.get("/studies").text + viewer.get("/studies/trial").text
+
+
+def test_the_range_of_a_date_is_shown_and_can_be_changed(admin: TestClient):
+    fields = upload(admin, "t.toml", TRIAL + b'seen = { type = "date", range = [2015-01-01, 2020-12-31] }')
+    assert admin.post("/studies", data=fields | {"0.event": "a", "4.high": "2024-12-31"}).status_code == 303
+    assert "2015-01-01 – 2024-12-31" in admin.get("/studies/trial").text
