@@ -30,8 +30,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from murmur.protocol.encoding import DIGEST, b64, canonical_json, parse_json, unb64
 from murmur.protocol.errors import BadRequest
+from murmur.protocol.refusals import refusal
 
-from .context import Context, refusal
+from .context import Context
 from .keys import KEY_BYTES, SEALED_BYTES, check_canonical
 from .shamir import SHARE_BYTES, parse_share
 

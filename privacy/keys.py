@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from murmur.protocol.encoding import canonical_json
+from murmur.protocol.refusals import refusal
 
-from .context import refusal
 from .shamir import PRIME, SHARE_BYTES
 
 KEY_BYTES = 32

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from .context import Context, refusal
+from murmur.protocol.reasons import Why
+from murmur.protocol.refusals import refusal
+from murmur.protocol.thresholds import holders, is_dense_enough, min_remaining_clients
+
+if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
+    from murmur.protocol.messages import SecureTerms
+
+    from .context import Context
+
+MIN_HONEST = 2  # clients in a sum: the others could subtract their updates, and would read that of a single one
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -15,8 +25,8 @@ class Policy:
     Attributes:
         min_clients: The minimum number of updates in a sum.
         min_threshold: The minimum number of shares that reconstruct a secret.
-        min_degree: The minimum number of neighbours, unless each client masks with all others.
-        colluders: How many holders of one client's secrets may collude with the coordinator, at any position.
+        min_degree: The minimum number of neighbours, if it is more than the cohort's size requires.
+        colluders: How many other clients may collude with the coordinator, at any position.
         trusted: The identity keys of the only clients that may take part, by id. None allows known and new keys.
     """
 
@@ -26,26 +36,48 @@ class Policy:
     colluders: int = 0
     trusted: Mapping[str, bytes] | None = None
 
-    def check(self, context: Context) -> None:
+    def check(self, terms: SecureTerms | Context) -> None:
         """Raise PrivacyRefusal for terms that this policy does not allow."""
-        t = context.threshold
-        holders = context.holders
-        if context.min_clients < self.min_clients:
-            detail = f"a sum of {context.min_clients} clients may be unmasked, the policy asks for {self.min_clients}"
-            raise refusal("policy_min_clients", detail)
-        if t < self.min_threshold:
-            raise refusal("policy_threshold", f"{t} shares unmask, the policy asks for {self.min_threshold}")
+        n = len(terms.cohort)
+        if n < self.min_clients:
+            raise refusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=n, asked=self.min_clients))
+        if terms.min_clients < self.min_clients:  # the smallest sum that may be unmasked after dropouts
+            raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=terms.min_clients, asked=self.min_clients))
 
-        is_sparse_graph = holders < len(context.cohort)
-        if is_sparse_graph and context.degree < self.min_degree:
-            detail = f"each client masks with {context.degree} others, the policy asks for {self.min_degree}"
-            raise refusal("policy_degree", detail)
+        self._check_threshold(n, terms.degree, terms.threshold)
+        self._check_graph(n, terms.degree, terms.threshold)
 
-        # An honest holder reveals its share of only one of a client's two secrets, a colluder both. So the coordinator
-        # can collect holders + colluders shares, and needs 2t to unmask that client.
-        if 2 * t <= holders + self.colluders:
-            detail = f"{t} of {holders} shares unmask: with {self.colluders} liars among their holders that is too few"
-            raise refusal("policy_colluders", detail)
+        smallest_sum = min_remaining_clients(n, terms.degree, terms.threshold, terms.min_clients)
+        needed = self.colluders + MIN_HONEST
+        if smallest_sum < needed:
+            raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=smallest_sum, asked=needed))
+
+    def _check_threshold(self, n: int, degree: int, threshold: int) -> None:
+        """Refuse a threshold with which a coordinator could get both secrets of a client.
+
+        It could tell some holders that the client has dropped out, and the others that it has delivered. An honest
+        holder reveals its share of only one secret, a colluder both. So it collects holders + colluders shares, and
+        needs twice the threshold.
+        """
+        if threshold < self.min_threshold:
+            raise refusal("policy_threshold", Why.THRESHOLD_TOO_LOW(n=threshold, asked=self.min_threshold))
+
+        shares = holders(n, degree)
+        would_unmask = f"{threshold} of {shares} shares would unmask"
+        if 2 * threshold <= shares:
+            raise refusal("threshold_low", f"{would_unmask}: two groups could be told different things")
+
+        # With one share more, it could cut a ring into two parts with separate sums: see `exposure_bound`.
+        is_ring = shares < n
+        if self.colluders and 2 * threshold <= shares + self.colluders + is_ring:
+            raise refusal("policy_colluders", f"{would_unmask}: too few if {self.colluders} of their holders lie")
+
+    def _check_graph(self, n: int, degree: int, threshold: int) -> None:
+        """Refuse a graph of masks that dropouts or colluders could cut into parts, each with a sum of its own."""
+        if holders(n, degree) < n and degree < self.min_degree:
+            raise refusal("policy_degree", Why.DEGREE_TOO_LOW(n=degree, asked=self.min_degree))
+        if not is_dense_enough(n, degree, threshold):
+            raise refusal("policy_degree", Why.MASKS_TOO_WEAK(degree=degree, n=n, threshold=threshold))
 
     def check_peer(self, peer: str, key: bytes) -> None:
         """Raise PrivacyRefusal for a client that may not take part with this identity key."""

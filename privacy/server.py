@@ -19,11 +19,12 @@ from functools import lru_cache
 
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, PrivacyRefusal
+from murmur.protocol.refusals import refusal
 from murmur.protocol.wire import ring_dtype
 
 from . import bodies, keys, shamir
 from .bodies import Advert, RevealedShares, Shares, Survivors
-from .context import Context, refusal
+from .context import Context
 from .graph import Neighbours, dealers_below_threshold, neighbours, select_clients_to_unmask
 from .masks import AUX, Array, apply
 

@@ -187,6 +187,11 @@ class Why(Enum):
     SUM_TOO_SMALL = "a sum of {n} updates could be unmasked, this site requires {asked}"
     THRESHOLD_TOO_LOW = "{n} clients could unmask together, this site requires {asked}"
     DEGREE_TOO_LOW = "each client masks with {n} others, this site requires {asked}"
+    MASKS_TOO_WEAK = (
+        "each of {n} clients masks with {degree} others and {threshold} shares unmask, so a part of the sum could be "
+        "read: remove secure.degree and secure.corrupt from the recipe"
+    )
+    MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
     SUMMED_BEFORE = "{what} was already summed with {n} clients; a sum with others could reveal it"
     UPDATE_OF_ROUND = "this site's update of round {n}"
     UPDATE_TO_MODEL = "this site's update to this model"

@@ -8,7 +8,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from .recipe_base import Section
-from .thresholds import MaskGraph, default_threshold, holders, mask_graph
+from .thresholds import CORRUPT, MaskGraph, holders, mask_graph, min_remaining_clients
 
 RINGS = (16, 24, 32)  # the possible bits of an element of a masked update
 CLIPPED = 1e-3  # share of a tensor's values; a warning is logged if more are clipped
@@ -55,17 +55,15 @@ class Secure(Section):
         ge=0,
         le=10_000,
         multiple_of=2,
-        description="Clients that each client shares masks with; 0: all, or a computed number above 50 clients",
+        description="Minimum number of clients that each shares masks with; up to 50 clients, it is always all",
     )
     corrupt: float = Field(
-        default=0.1,
+        default=CORRUPT,
         ge=0,
         lt=0.5,
-        description="Share of clients that may collude with the coordinator; sets degree if it is 0",
+        description="Share of more than 50 clients that may collude with the coordinator; less counts as 0.1",
     )
-    dropout: float = Field(
-        default=0.1, ge=0, lt=0.5, description="Share of clients that may drop out; sets degree if it is 0"
-    )
+    dropout: float = Field(default=0.1, ge=0, lt=0.5, description="Share of more than 50 clients that may drop out")
     groups: int = Field(
         default=0,
         ge=0,
@@ -74,16 +72,34 @@ class Secure(Section):
     )
 
     def graph(self, n: int, *, spare: float = 0.0) -> MaskGraph:
-        """Return the number of neighbours and the threshold of a round. The recipe's own settings take precedence.
+        """Return the number of neighbours and the threshold of a round.
+
+        Sites refuse a graph that is too sparse, so `degree` and `corrupt` can only strengthen it. A `threshold` without
+        a `degree` asks for the complete graph.
 
         Args:
             n: The number of clients.
             spare: The share of them that the round does not wait for. They count as dropouts.
         """
-        if not self.degree and not self.threshold:
-            return mask_graph(n, self.corrupt, max(self.dropout, spare))
-        degree = self.degree if self.degree < n - 1 else 0  # 0: the graph is complete
-        return MaskGraph(degree, self.threshold or default_threshold(holders(n, degree)))
+        if self.threshold and holders(n, self.degree) == n:
+            return MaskGraph(0, self.threshold)
+
+        corrupt = max(self.corrupt, CORRUPT)
+        dropout = max(self.dropout, spare)
+        graph = mask_graph(n, corrupt, dropout, min_degree=self.degree or 2)
+        threshold = max(graph.threshold, self.threshold)
+
+        # The recipe may have chosen its own graph so that a round can close early. A complete one allows that too.
+        awaited = round(n * (1 - spare))
+        needed = min_remaining_clients(n, graph.degree, threshold, min_clients=0)
+        if self.has_own_graph and max(n // 2 + 1, self.threshold) <= awaited < needed:
+            return MaskGraph(0, awaited)
+        return MaskGraph(graph.degree, threshold)
+
+    @property
+    def has_own_graph(self) -> bool:
+        """Whether the settings may ask for a sparser graph of masks than sites accept."""
+        return bool(self.degree) or self.corrupt < CORRUPT
 
     @property
     def fewest_groups(self) -> int:

@@ -5,6 +5,10 @@ Pages put "refused:" in front of them; "it" is the client that refused, or whose
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from .errors import PrivacyRefusal
+
 REASONS: dict[str, str] = {
     # the terms of the round
     "bad_terms": "no update can meet the settings of this round",
@@ -49,3 +53,12 @@ REASONS: dict[str, str] = {
     "second_question": "it received the same step twice with different content",
     "ended_before": "it has already left this round",
 }
+
+
+def refusal(reason: str, detail: str, *, clients: Sequence[str] = ()) -> PrivacyRefusal:
+    """Return a refusal with a known reason. `clients` names those who caused it and becomes part of its facts."""
+    assert reason in REASONS, reason
+    error = PrivacyRefusal(reason, detail)
+    if clients:
+        error.facts["clients"] = list(clients)
+    return error

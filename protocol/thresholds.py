@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 MAX_COMPLETE_GRAPH = 50  # clients up to which all mask with each other
 MAX_DEGREE = 1000  # largest number of neighbours to try
+CORRUPT = 0.1  # share of a larger cohort that every site assumes to collude with the coordinator
 PRIVACY = 2.0**-40  # accepted probability that a round reveals too much
 CORRECTNESS = 2.0**-20  # accepted probability that a round fails
 
@@ -59,7 +60,7 @@ def min_remaining_clients(n: int, degree: int, threshold: int, min_clients: int)
 
 
 @lru_cache(maxsize=256)
-def mask_graph(n: int, corrupt: float, dropout: float) -> MaskGraph:
+def mask_graph(n: int, corrupt: float, dropout: float, min_degree: int = 2) -> MaskGraph:
     """Return the graph of masks with the smallest degree that is secure and tolerates the dropouts.
 
     The graph is complete for up to 50 clients, and if no other will do. Degrees are even, because a client has equally
@@ -69,13 +70,21 @@ def mask_graph(n: int, corrupt: float, dropout: float) -> MaskGraph:
         n: The number of clients.
         corrupt: The share of them that may collude with the coordinator.
         dropout: The share of them that may drop out.
+        min_degree: The smallest degree to try, which must be even.
     """
     if n > MAX_COMPLETE_GRAPH:
-        for degree in range(2, min(n - 1, MAX_DEGREE + 1), 2):
+        for degree in range(min_degree, min(n - 1, MAX_DEGREE + 1), 2):
             threshold = _lowest_usable_threshold(n, degree, corrupt, dropout)
             if threshold is not None:
                 return MaskGraph(degree, threshold)
     return MaskGraph(0, default_threshold(n))
+
+
+def is_dense_enough(n: int, degree: int, threshold: int) -> bool:
+    """Return whether a graph of masks protects n clients at least as well as the one of a default recipe."""
+    if holders(n, degree) == n:
+        return True
+    return n > MAX_COMPLETE_GRAPH and exposure_bound(n, degree, threshold, CORRUPT) <= PRIVACY
 
 
 def _lowest_usable_threshold(n: int, degree: int, corrupt: float, dropout: float) -> int | None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from murmur.privacy import bodies
-from murmur.privacy.client import ClientSession, Policy
+from murmur.privacy.client import ClientSession
 from murmur.privacy.terms import context_of
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
@@ -61,12 +61,7 @@ class MaskedPart:
             self._context,
             me,
             identity.key,
-            policy=Policy(
-                min_clients=policy.min_clients,
-                min_threshold=policy.min_threshold,
-                min_degree=policy.min_degree,
-                colluders=policy.colluders,
-            ),
+            policy=policy.masking,
             known={},  # `PeerJournal.check_peers` decides, because it also knows the fingerprints in the policy
             joined=_JoinedAttempts(memory),
         )

@@ -114,43 +114,18 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
 def _check_terms(terms: SecureTerms, me: str, policy: SitePolicy) -> None:
     """Raise PrivacyRefusal if the terms of a masked round are inconsistent, or weaker than the policy requires.
 
-    Each client masks its update with `degree` neighbours, or with the whole cohort. It splits its secrets into shares
-    for them and itself, of which `threshold` can remove its masks. The `privacy` package checks most of this again, but
-    only after the download.
+    The round's session checks this again, but only after the download.
     """
     cohort_size = len(terms.cohort)
-    threshold = terms.threshold
-    shares = holders(cohort_size, terms.degree)
-
-    # The cohort. With two clients, each could subtract its own update from the sum.
     if len(set(terms.cohort)) != cohort_size:
         raise PrivacyRefusal("cohort_order", "the cohort names a client twice")
     if me not in terms.cohort:
         raise PrivacyRefusal("not_in_cohort", f"{me} is not in the cohort that it was asked to take part in")
-    if cohort_size < 3:
+    if cohort_size < 3:  # with two clients, each could subtract its own update from the sum
         raise PrivacyRefusal("cohort_small", Why.COHORT_READABLE(n=cohort_size))
 
-    # The policy's minimums.
-    if cohort_size < policy.min_clients:
-        raise PrivacyRefusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=cohort_size, asked=policy.min_clients))
-    if terms.min_clients < policy.min_clients:  # the smallest sum that may be unmasked after dropouts
-        raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=terms.min_clients, asked=policy.min_clients))
-    if threshold < policy.min_threshold:
-        raise PrivacyRefusal("policy_threshold", Why.THRESHOLD_TOO_LOW(n=threshold, asked=policy.min_threshold))
-    masks_with_neighbours_only = shares < cohort_size
-    if masks_with_neighbours_only and terms.degree < policy.min_degree:
-        raise PrivacyRefusal("policy_degree", Why.DEGREE_TOO_LOW(n=terms.degree, asked=policy.min_degree))
+    policy.masking.check(terms)
 
-    # Any two groups that reach the threshold must have an honest holder in common. Otherwise, a malicious coordinator
-    # could tell one group that a client has dropped out and the other that it has delivered, and remove all its masks.
-    if 2 * threshold <= shares:
-        raise PrivacyRefusal(
-            "threshold_low", f"{threshold} of {shares} shares would unmask: two groups could be told different things"
-        )
-    if 2 * threshold <= shares + policy.colluders:
-        raise PrivacyRefusal(
-            "policy_colluders",
-            f"{threshold} of {shares} shares would unmask: too few if {policy.colluders} of their holders lie",
-        )
-    if threshold > shares:
-        raise PrivacyRefusal("threshold_high", f"{threshold} shares would be needed, {shares} are dealt")
+    shares = holders(cohort_size, terms.degree)
+    if terms.threshold > shares:
+        raise PrivacyRefusal("threshold_high", f"{terms.threshold} shares would be needed, {shares} are dealt")

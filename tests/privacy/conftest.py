@@ -61,6 +61,13 @@ def make_context(n: int = 4, dim: int = 100, **changes: Any) -> Context:
     return Context(**values | changes)
 
 
+class AnyGraph(Policy):
+    """Accepts a ring of a few clients, which no site does, so that tests of rings stay small."""
+
+    def _check_graph(self, n: int, degree: int, threshold: int) -> None:
+        pass
+
+
 class Fleet:
     """A coordinator and its clients; each phase stores its messages like the coordinator's database."""
 
@@ -68,7 +75,7 @@ class Fleet:
         self.context = context
         self.seed = seed
         self.server = ServerSession(context, {u: public_of(u) for u in context.cohort})
-        policy = policy or Policy(min_clients=2)
+        policy = policy or AnyGraph(min_clients=2)
         self.clients = {
             u: ClientSession(
                 context,

@@ -340,18 +340,26 @@ def test_shares_for_others_than_the_neighbours_are_refused(ring12, forge):
 @pytest.mark.parametrize(
     ("policy", "reason"),
     [
-        ({"min_degree": 6}, "policy_degree"),
-        ({"min_threshold": 5}, "policy_threshold"),
-        ({"colluders": 3}, "policy_colluders"),  # 2 * 4 = 8 is not above 5 + 3
-        ({"min_degree": 4, "min_threshold": 4, "colluders": 2}, None),
+        ({"min_degree": 28}, "policy_degree"),
+        ({"min_threshold": 22}, "policy_threshold"),
+        ({"colluders": 14}, "policy_colluders"),  # with 21 - 13 - 1 = 7 in each of two gaps, they cut the ring
+        ({"min_degree": 26, "min_threshold": 21, "colluders": 13}, None),
     ],
 )
 def test_a_client_keeps_to_its_own_floors(context, join, policy, reason):
-    terms = context(9, degree=4, threshold=4)
+    terms = context(51, degree=26, threshold=21)
     if reason:
         refuses(reason, lambda: join(terms, policy=Policy(min_clients=2, **policy)))
     else:
         join(terms, policy=Policy(min_clients=2, **policy))
+
+
+@pytest.mark.parametrize(
+    ("n", "degree", "threshold"),
+    [(10, 2, 2), (10, 8, 9), (50, 46, 47), (100, 2, 3), (100, 22, 18), (100, 42, 22), (100, 42, 31)],
+)
+def test_a_client_refuses_a_ring_that_is_weaker_than_the_default(context, join, n, degree, threshold):
+    refuses("policy_degree", lambda: join(context(n, degree=degree, threshold=threshold)))
 
 
 def test_the_floor_of_the_degree_does_not_hold_for_the_complete_graph(context, join):

@@ -7,6 +7,8 @@ from fractions import Fraction
 
 import pytest
 
+from murmur.privacy.policy import Policy
+from murmur.protocol.messages import SecureTerms
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipe_privacy import Secure
 from murmur.protocol.thresholds import (
@@ -222,14 +224,33 @@ def test_a_coordinator_that_shows_several_lists_gains_no_more():
 # Settings of the recipe
 
 
-def test_what_a_recipe_sets_wins():
+def test_a_recipe_can_only_strengthen_the_graph():
     assert Secure().graph(20) == (0, 14)
     assert Secure().graph(100) == (42, 33)
-    assert Secure(corrupt=0.05, dropout=0.05).graph(100) == (22, 18)
     assert Secure(threshold=70).graph(100) == (0, 70)  # the complete graph, as in release 0.1.0
-    assert Secure(degree=20).graph(100) == (20, 15)  # 2 * 21 // 3 + 1
-    assert Secure(degree=20, threshold=16).graph(100) == (20, 16)
+    assert Secure(corrupt=0.05).graph(100) == (42, 33)
+    assert Secure(corrupt=0.2).graph(100) == (56, 47)
+    assert Secure(degree=20).graph(100) == (42, 33)
+    assert Secure(degree=20, threshold=16).graph(100) == (42, 33)
+    assert Secure(degree=60).graph(100) == (60, 42)
+    assert Secure(degree=60, threshold=50).graph(100) == (60, 50)
     assert Secure(degree=20).graph(21) == (0, 15)
+    assert Secure(degree=2, threshold=2).graph(10) == (0, 7)
+
+
+@pytest.mark.parametrize("n", [3, 10, 50, 51, 60, 100, 333, 1000])
+def test_sites_accept_the_graph_of_every_recipe(n):
+    for degree, corrupt, dropout, spare in itertools.product((0, 2, 40, 200), (0, 0.1, 0.3), (0, 0.2), (0, 0.3)):
+        graph = Secure(degree=degree, corrupt=corrupt, dropout=dropout).graph(n, spare=spare)
+        cohort = tuple(f"c{number:04}" for number in range(n))
+        Policy().check(SecureTerms(cohort=cohort, **graph._asdict(), min_clients=3, clip_value=1))
+
+
+def test_a_sparse_recipe_whose_rounds_close_early_is_still_valid():
+    """Three of five holders are six of ten clients. The default threshold of ten would need seven."""
+    cohort = {"size": 6, "over_select": 1.6}
+    recipe = parse_recipe({"name": "t", "task": "t", "cohort": cohort, "secure": {"degree": 4, "threshold": 3}})
+    assert recipe.mask_graph(recipe.cohort.asked) == (0, 6)
 
 
 def test_clients_that_a_round_is_closed_without_count_as_dropped():

@@ -35,6 +35,13 @@ COHORT = ("amber", "birch", "cedar", "dune", "elm")
 EIGHT = (*COHORT, "fir", "gorse", "hazel")
 
 
+class AnyGraph(Policy):
+    """Accepts a ring of eight clients, which no site does, so that its vectors stay small."""
+
+    def _check_graph(self, n: int, degree: int, threshold: int) -> None:
+        pass
+
+
 def counted(seed: str) -> Callable[[int], bytes]:
     """Randomness for vectors: the SHA-256 digests of "seed/0", "seed/1", ...; a draw uses as many as it needs."""
     count = 0
@@ -84,7 +91,7 @@ def round_vector(cohort: tuple[str, ...] = COHORT, **changes: Any) -> dict[str, 
     )
     server = ServerSession(context, {u: public(u) for u in cohort})
     clients = {
-        u: ClientSession(context, u, identity(u), policy=Policy(), known={}, random=counted(f"session {u}"))
+        u: ClientSession(context, u, identity(u), policy=AnyGraph(), known={}, random=counted(f"session {u}"))
         for u in cohort
     }
     adverts = {u: clients[u].advertise() for u in cohort}

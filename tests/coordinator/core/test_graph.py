@@ -10,9 +10,11 @@ import pytest
 from murmur.coordinator.core import masked_round
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store.attempts import Attempt, Key
-from murmur.privacy import bodies
+from murmur.privacy import bodies, policy
 from murmur.privacy.graph import Neighbours, neighbours
 from murmur.protocol.messages import AnswerKind
+from murmur.protocol.recipe_privacy import Secure
+from murmur.protocol.thresholds import MaskGraph
 
 from ..harness import Agent, World, masked_up_to
 
@@ -25,6 +27,13 @@ def world(tmp_path: Path) -> Iterator[World]:
     world = World(tmp_path)
     yield world
     world.store.close()
+
+
+@pytest.fixture
+def sparse_masks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use the ring that a recipe asks for, as release 0.3.0 did. Sites accept rings only above 50 clients."""
+    monkeypatch.setattr(Secure, "graph", lambda secure, n, spare: MaskGraph(secure.degree, secure.threshold))
+    monkeypatch.setattr(policy, "is_dense_enough", lambda n, degree, threshold: True)
 
 
 def patience_ends(world: World) -> None:
@@ -69,7 +78,7 @@ def test_sixty_clients_mask_with_26_each_and_three_may_leave(world: World):
 
 
 @pytest.fixture
-def ring(world: World) -> tuple[str, list[Agent], list[Agent]]:
+def ring(world: World, sparse_masks: None) -> tuple[str, list[Agent], list[Agent]]:
     """Twelve agents on a ring of degree 4 with t = 4 of 5 holders, nine of which have distributed shares.
 
     Returns the run, two neighbours without which the client between them lacks a share, and the others.
@@ -121,7 +130,7 @@ def test_a_round_that_cannot_be_unmasked_is_given_up_before_its_sum_is_begun(
         gives_up(world, run, state)
 
 
-def test_a_round_is_given_up_when_a_client_sees_too_few_neighbours_share(world: World):
+def test_a_round_is_given_up_when_a_client_sees_too_few_neighbours_share(world: World, sparse_masks: None):
     agents = [world.agent(f"a{i:02}") for i in range(12)]
     run = world.start(**RING)
     masked_up_to(world, agents, "advert")
@@ -135,7 +144,7 @@ def test_a_round_is_given_up_when_a_client_sees_too_few_neighbours_share(world: 
     gives_up(world, run, State.SHARES)
 
 
-def test_a_round_with_its_goal_waits_for_a_client_whose_shares_it_lacks(world: World):
+def test_a_round_with_its_goal_waits_for_a_client_whose_shares_it_lacks(world: World, sparse_masks: None):
     agents = [world.agent(f"a{i:02}") for i in range(12)]
     run = world.start(**RING, cohort={"min": 3, "size": 10, "over_select": 1.2, "patience_s": 10})
     masked_up_to(world, agents, "advert", "share")
@@ -166,3 +175,27 @@ def test_an_attempt_that_an_earlier_release_began_keeps_the_complete_graph(world
     before = replace(attempt, threshold=35)  # two thirds of 51, plus one
     assert (masked_round.degree(before), masked_round.needed(before)) == (0, 35)
     assert agents[0].poll() is not None
+
+
+@pytest.mark.parametrize("steps", [("advert",), ("advert", "share")])
+def test_a_round_with_the_sparse_masks_of_an_earlier_release_starts_again(
+    world: World, sparse_masks: None, monkeypatch: pytest.MonkeyPatch, steps: tuple[str, ...]
+):
+    agents = [world.agent(f"a{i:02}") for i in range(8)]
+    run = world.start(**RING)
+    masked_up_to(world, agents, *steps)
+    monkeypatch.undo()
+    world.restart()
+    world.tick()
+
+    masked_up_to(world, agents, "advert", "share")
+    terms = agents[0].assignment.secure
+    assert terms and (agents[0].assignment.attempt, terms.degree, terms.threshold) == (2, 0, 6)
+    for agent in agents:
+        agent.upload_masked(1.0, 1)
+    for step in ("agree", "reveal"):
+        world.tick()
+        for agent in agents:
+            getattr(agent, step)()
+    world.tick()
+    np.testing.assert_allclose(world.model(run)["w"], 1.0, atol=1e-5)
