@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from murmur.privacy.context import Context
 from murmur.privacy.fixed_point import (
+    Quantizer,
     decode,
     mean,
     needs_rounding,
@@ -161,6 +162,17 @@ def test_random_rounding_has_the_right_mean_and_is_repeatable():
         assert np.array_equal(words, quantize(values, weight=1, rounding=KEY, **bounds).view(np.int32))
     other = quantize(np.full(1000, 0.3 * unit), weight=1, rounding=b"s" * 32, **bounds)
     assert not np.array_equal(other, quantize(np.full(1000, 0.3 * unit), weight=1, rounding=KEY, **bounds))
+
+
+def test_a_piece_is_rounded_as_at_its_place_in_the_whole():
+    """Otherwise two pieces could share their random numbers."""
+    bounds = {"clip_value": 1.0, "max_weight": 1, "n": 10, "ring_bits": 16}
+    values = np.full(2048, 0.5 / scale(**bounds))
+    whole = quantize(values, weight=1, rounding=KEY, **bounds)
+
+    second_half = np.empty(1024, whole.dtype)
+    Quantizer(weight=1, rounding=KEY, **bounds).quantize(values[1024:], second_half, 1024)
+    assert np.array_equal(second_half, whole[1024:])
 
 
 def test_values_are_rounded_at_random_below_twenty_bits_only():

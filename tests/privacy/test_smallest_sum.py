@@ -8,7 +8,7 @@ their upload only take messages away, so it is enough to try the steps up to the
 import copy
 import itertools
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 
 import numpy as np
@@ -184,3 +184,22 @@ def test_no_lie_about_dropouts_reveals_a_site_to_as_many_colluders_as_it_allows(
                 for deceived in subsets(honest_survivors, terms):
                     stories = {everyone: set(honest) - set(deceived)} | {survivors: deceived}
                     assert round_.smallest_readable_sum(stories, colluders) >= minimum, (terms, colluders, stories)
+
+
+@pytest.mark.parametrize("n", SIZES)
+def test_many_different_lists_do_not_add_up_to_more_dropouts_than_one_allows(n, context, identity, strictest):
+    """Each site gets a list of its own, which lacks as many of the sites outside a small group as it accepts."""
+    for terms in accepted_terms(n, context, strictest):
+        everyone = terms.cohort
+        round_ = Round(terms, identity, everyone, everyone)
+        minimum = strictest(terms, "min_clients")
+
+        times_dropped = dict.fromkeys(everyone[minimum - 1 :], 0)
+        stories = defaultdict(list)
+        for listener in reversed(everyone):
+            least_dropped = sorted(times_dropped.keys() - {listener}, key=lambda u: (times_dropped[u], u))
+            dropped = least_dropped[: n - terms.fewest]
+            for u in dropped:
+                times_dropped[u] += 1
+            stories[tuple(u for u in everyone if u not in dropped)].append(listener)
+        assert round_.smallest_readable_sum(stories) >= minimum, (terms, stories)
