@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import stat
 from dataclasses import dataclass, field
@@ -33,6 +34,10 @@ class Identity:
     def fingerprint(self) -> str:
         """The public key's fingerprint, which an admin compares before approving this client."""
         return fingerprint(self.public_key)
+
+    def secret_for(self, purpose: str) -> str:
+        """Return 64 hex digits that only this key gives for a purpose, and that reveal nothing about the key."""
+        return hmac.digest(self.key.private_bytes_raw(), f"murmur secret for {purpose}".encode(), "sha256").hex()
 
 
 def create_identity(path: Path) -> Identity:

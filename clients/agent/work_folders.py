@@ -185,7 +185,6 @@ class WorkStore:
 
 def work_digest(assignment: Assignment, settings: Settings) -> str:
     """Return a digest of everything that affects the result: the model, the run's settings, and the site's task."""
-    entry = settings.tasks.get(assignment.task)
     inputs = {
         "assignment": assignment.id,
         "client": settings.name,
@@ -193,9 +192,30 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
         "round": assignment.round,
         "model": assignment.model,
         "settings": assignment.settings_sha256(),
+        **_installed_task(assignment, settings),
+    }
+    return _digest(inputs)
+
+
+def training_digest(assignment: Assignment, settings: Settings) -> str:
+    """Return a digest of everything that a task can see of an assignment, the same for all attempts at a round.
+
+    If two different trainings had the same digest, they would add the same noise, and their difference would have none.
+    """
+    unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s"}
+    inputs = assignment.model_dump(mode="json", exclude=unseen_by_task)
+    return _digest({"assignment": inputs, **_installed_task(assignment, settings)})
+
+
+def _installed_task(assignment: Assignment, settings: Settings) -> dict[str, Any]:
+    entry = settings.tasks.get(assignment.task)
+    return {
         "task": entry.model_dump(exclude={"dataset"}) if entry else None,
         "file": (code_digest(entry.reference) or None) if entry else None,
     }
+
+
+def _digest(inputs: dict[str, Any]) -> str:
     return sha256_hex(json.dumps(inputs, sort_keys=True, default=str).encode())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -101,6 +102,7 @@ class _Node:
                 seed=self._seed,
                 round=int(config.get("server-round", 1)),
                 client=str(context.node_config.get("partition-id", context.node_id)),
+                secret=secrets.token_hex(32),  # Flower does not repeat a job
             )
             self._write_model(task, arrays, job.model)
             result = run_job(task, job, session=self._session)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from time import monotonic
@@ -16,7 +16,7 @@ from torch.utils.data import Dataset
 from murmur.aggregation.algorithm.base import Algorithm, Gradients
 from murmur.aggregation.algorithm.declared import declaration_of, to_update, wire_dtype
 from murmur.aggregation.algorithm.files import pack, read_version, unpack
-from murmur.aggregation.algorithm.installed import load
+from murmur.aggregation.algorithm.installed import included_name, load
 from murmur.aggregation.algorithm.tensors import Tensors
 from murmur.aggregation.algorithm.user_code import user_code
 from murmur.protocol.errors import OperatorError
@@ -32,6 +32,7 @@ from ..data.stream_reader import STREAM, Bookmark
 from ..devices import CPU, move
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, read_local_state, write_local_state
+from ..own_randomness import own_randomness
 from ..parallel.ranks import out_of_memory
 from ..progress_watch import Watch
 from ..randomness import derive_seed, seeded
@@ -315,7 +316,7 @@ class EngineSite:
     @contextmanager
     def own_weights(self) -> Generator[None]:
         """Within the block, give the model the weights that the algorithm's `use` chooses for this site."""
-        with _site_code(self._algorithm, "use"):
+        with self._running("use"):
             self._algorithm.use(self)
         try:
             yield
@@ -352,7 +353,7 @@ class EngineSite:
                 "the names and shapes of the model and the algorithm's options alone"
             )
 
-        with _site_code(self._algorithm, "work"):
+        with self._running("work"):
             returned = self._algorithm.work(self)
         # Check the result against the declaration, and convert it to the update's dtypes and units.
         update = to_update(custom, returned, self._version, self.algorithm_name)
@@ -371,6 +372,15 @@ class EngineSite:
 
         metrics = {"train_loss": (self._loss_sum, self._loss_count)} if self._loss_count else {}
         return self.steps, metrics
+
+    @contextmanager
+    def _running(self, function: str) -> Generator[None]:
+        """Run one of the algorithm's functions. A user's may add privacy noise; those included in Murmur add none."""
+        job = self._job
+        may_add_noise = job.secret and not included_name(str(job.code))
+        randomness = own_randomness(self._session, job, function) if may_add_noise else nullcontext()
+        with randomness, _site_code(self._algorithm, function):
+            yield
 
     def _write_local_state(self, version_buffers: Tensors, unsent: set[str]) -> None:
         """Store for the next round: the algorithm's state, unsent buffers that changed, and the model's local parts."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import secrets
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -26,8 +27,8 @@ from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, write_local_state
+from ..own_randomness import own_randomness, own_seed
 from ..progress_watch import Watch
-from ..randomness import derive_seed
 from ..session import Session
 from ..state import named_tensors, write_update
 
@@ -63,7 +64,8 @@ class TrainContext:
         round: The round's number, from 1.
         rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
         client: The site's name.
-        seed: The job's seed, with which the global generators of torch, numpy and Python are already seeded.
+        seed: A seed for generators that the loop creates. The global ones of torch, numpy and Python are already
+            seeded. At a real site, all of these are secret.
         settings: The recipe's `train`, from which `lr` and `steps` are taken.
         steps: The number of optimizer steps for this data.
         checkpoint: A folder for files with which a killed client can resume the same round, or None.
@@ -202,8 +204,11 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     job.own_after.unlink(missing_ok=True)  # the new local state that an earlier start of this job may have written
 
     task: Any = session.task  # `train` is optional, so Task does not declare it
-    with torch.enable_grad(), _lending_model(session):
-        task.train(_make_context(session, job, "train", reporter))
+    context = _make_context(session, job, "train", reporter)
+    # A loop that continues from its checkpoint must not add the noise of its first steps again.
+    purpose = f"train again {secrets.token_hex()}" if _has_checkpoint(session, context) else "train"
+    with torch.enable_grad(), _lending_model(session), own_randomness(session, job, purpose):
+        task.train(context)
 
     shapes_after = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
     if shapes_before != shapes_after:
@@ -216,6 +221,12 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     for name, parameter in session.module.named_parameters():
         parameter.requires_grad_(required_grad[name])
         parameter.grad = None
+
+
+def _has_checkpoint(session: Session, context: TrainContext) -> bool:
+    """Return whether an earlier start of the job has left a file for any rank. All ranks call it."""
+    has_file = context.checkpoint is not None and any(path.is_file() for path in context.checkpoint.rglob("*"))
+    return bool(session.ranks.sum([has_file])[0])
 
 
 @contextmanager
@@ -252,7 +263,6 @@ def _has_loss(task: Task) -> bool:
 def _make_context(session: Session, job: Job, split: str, reporter: Reporter) -> TrainContext:
     """Return the argument for the task's `train` or `evaluate`. Only training gets a checkpoint folder."""
     ranks = session.ranks
-    # `seed_index` is the same only on ranks that have the same layers and examples.
     return TrainContext(
         model=session.module,
         data=session.data(split),
@@ -262,7 +272,7 @@ def _make_context(session: Session, job: Job, split: str, reporter: Reporter) ->
         round=job.round,
         rounds=job.rounds,
         client=job.client,
-        seed=derive_seed("job", job.seed, job.round, job.client, session.mesh.seed_index),
+        seed=own_seed(session, job),
         settings=job.train,
         steps=reporter.steps,
         checkpoint=_checkpoint_folder(job) if split == "train" else None,
@@ -288,7 +298,7 @@ def run_custom_evaluate(session: Session, job: Job, reporter: Reporter | None = 
 
     reporter = reporter or Reporter(steps=0, report=None, stop=None, deadline=None)
     context = _make_context(session, job, split, reporter)
-    with torch.no_grad(), session.evaluating(), _lending_model(session):
+    with torch.no_grad(), session.evaluating(), _lending_model(session), own_randomness(session, job, split):
         context.model.eval()
         totals: Any = measure(context)
 

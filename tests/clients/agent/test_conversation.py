@@ -68,6 +68,18 @@ def test_a_masked_round_gives_the_sum_of_what_the_trainers_gave(double, party):
     assert totals.metrics == {"train_loss": (12.0, 80.0), "loss": (10.0, 40.0), "accuracy": (28.0, 40.0)}
 
 
+def test_only_another_attempt_at_the_same_training_has_the_same_secret(double, party):
+    def secrets_of(**changes):
+        party.talk(double(**changes))
+        return {party.trainers[name].jobs[-1].secret for name in NAMES}
+
+    first = secrets_of()
+    assert len(first) == len(NAMES)
+    assert secrets_of(attempt=2) == first
+    for attempt, change in enumerate([{"run": "other"}, {"round": 7}, {"mu": 0.5}, {"rounds": 9}], start=3):
+        assert not secrets_of(attempt=attempt, **change) & first, change
+
+
 def test_a_masked_update_says_nothing_in_clear_and_leaves_no_file(double, party):
     coordinator = double()
     party.talk(coordinator)
