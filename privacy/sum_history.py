@@ -3,11 +3,17 @@
 Masks hide a site's update within a sum. But two sums over nearly the same sites can be subtracted, which reveals the
 sites that are in only one of them (a differencing attack). So a site remembers who was in each sum, and refuses to help
 unmask one that would allow this. The coordinator applies the same rules to its records, to foresee these refusals.
+
+    Kind of run   The earlier sums that count              Rule in `subtraction`
+    training      first rounds from the same model         exact
+    statistic     those of the same task and algorithm     exact
+    evaluation    those of the same task                   strict
+    analysis      those of the same study                  strict
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, assert_never
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
@@ -16,7 +22,9 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.studies import FEWEST_SITES, find_exposed_sites
+from murmur.protocol.studies import FEWEST_SITES
+
+from .subtraction import revealed
 
 SUMMED_BEFORE = "summed_before"  # the reason of these refusals
 MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients' names; dropouts blur such sums anyway
@@ -35,11 +43,16 @@ def entries_of_sum(assignment: Assignment, clients: Iterable[str]) -> dict[str, 
     key = _statistic_key(assignment)
     if not key and len(names) <= MAX_NAMED_CLIENTS:
         key = _first_model_key(assignment)
-    if evaluation := evaluation_question(assignment.custom):
-        names = evaluation.pooled(names)  # external sites add nothing to the sum
+    names = contributors(assignment, names)
     if key and names:
         entries["statistics"] = {key: [names]}
     return entries
+
+
+def contributors(assignment: Assignment, clients: Collection[str]) -> list[str]:
+    """Return the sorted clients whose data is in a sum. The external sites of an evaluation add nothing to it."""
+    evaluation = evaluation_question(assignment.custom)
+    return evaluation.pooled(clients) if evaluation else sorted(clients)
 
 
 class SumHistory:
@@ -121,34 +134,26 @@ class SumHistory:
                 assert_never(assignment.run_kind)
 
     def _check_differing_clients(self, assignment: Assignment, clients: Iterable[str]) -> None:
-        """Raise PrivacyRefusal if an earlier sum of the same statistic differs by some clients, but too few."""
+        """Raise PrivacyRefusal if this sum and earlier ones of the same statistic would reveal too few clients."""
         min_clients = assignment.secure.min_clients if assignment.secure else 2
-        for earlier_cohort in self.statistics.get(_statistic_key(assignment), ()):
-            differing = set(earlier_cohort) ^ set(clients)
-            if 0 < len(differing) < min_clients:
-                raise PrivacyRefusal(
-                    SUMMED_BEFORE,
-                    f"this algorithm's sums over {len(earlier_cohort)} clients were read, and {len(differing)} other "
-                    "clients take part now: the difference would tell what they hold. Ask the same clients, or "
-                    f"{min_clients} others",
-                )
+        earlier_cohorts = self.statistics.get(_statistic_key(assignment), ())
+        if sites := revealed(earlier_cohorts, [[*clients]], fewest=min_clients):
+            raise PrivacyRefusal(SUMMED_BEFORE, why_statistic_reveals(sites, min_clients))
 
     def _check_same_first_model(self, assignment: Assignment, clients: Iterable[str]) -> None:
-        """Raise PrivacyRefusal if an earlier masked run from the same first model differs by too few clients.
+        """Raise PrivacyRefusal if earlier masked runs from the same first model differ by too few clients.
 
         From one model, a site trains nearly the same update with any seed and settings, so the first rounds of such
         runs can be subtracted. Sites that have agreed to reveal their totals need no protection.
         """
-        for earlier_cohort in self.statistics.get(_first_model_key(assignment), ()):
-            differing = set(earlier_cohort) ^ set(clients)
-            revealed = sorted(differing - self._totals_agreed)
-            if len(differing) < self._min_clients and revealed:
-                raise PrivacyRefusal(
-                    SUMMED_BEFORE,
-                    f"an earlier run from this first model differs only by {', '.join(revealed)}, so subtraction would "
-                    "reveal their totals: use the same sites or a new first model, or with their consent add them "
-                    "to policy.totals_agreed at each site",
-                )
+        earlier_cohorts = self.statistics.get(_first_model_key(assignment), ())
+        if sites := revealed(earlier_cohorts, [[*clients]], fewest=self._min_clients, agreed=self._totals_agreed):
+            raise PrivacyRefusal(
+                SUMMED_BEFORE,
+                f"an earlier run from this first model differs only by {', '.join(sorted(sites))}, so subtraction "
+                "would reveal their totals: use the same sites or a new first model, or with their consent add them "
+                "to policy.totals_agreed at each site",
+            )
 
     def _check_evaluation(self, key: str, pooled: list[str]) -> None:
         """Raise PrivacyRefusal if an evaluation, alone or with earlier ones, would reveal a group of too few sites.
@@ -164,13 +169,11 @@ class SumHistory:
             raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=len(pooled), asked=self._min_clients))
 
         earlier_cohorts = self.statistics.get(key, [])
-        if not pooled or pooled in earlier_cohorts:
-            return
-        revealed = set(find_exposed_sites([*earlier_cohorts, pooled], self._min_clients)) - self._totals_agreed
-        if revealed:
+        sites = revealed(earlier_cohorts, [pooled], fewest=self._min_clients, agreed=self._totals_agreed, strict=True)
+        if sites:
             raise PrivacyRefusal(
                 SUMMED_BEFORE,
-                f"subtracting this task's earlier evaluations would reveal {', '.join(sorted(revealed))}: pool the "
+                f"subtracting this task's earlier evaluations would reveal {', '.join(sorted(sites))}: pool the "
                 f"same sites as before ({', '.join(earlier_cohorts[-1])}) and name others with --external, or with "
                 "their consent add them to policy.totals_agreed at each site",
             )
@@ -185,16 +188,22 @@ class SumHistory:
             if key.startswith(f"{study}/"):
                 earlier_cohorts += cohorts
 
-        names = sorted(clients)
-        if not earlier_cohorts or names in earlier_cohorts:
+        if not earlier_cohorts:
             return
-        revealed = find_exposed_sites([*earlier_cohorts, names], self._min_clients)
-        if revealed:
+        if sites := revealed(earlier_cohorts, [[*clients]], fewest=self._min_clients, strict=True):
             raise PrivacyRefusal(
                 SUMMED_BEFORE,
-                f"subtracting this study's earlier sums would reveal those of {', '.join(revealed)}: sites can only "
-                f"join or leave in groups of {self._min_clients} or more",
+                f"subtracting this study's earlier sums would reveal those of {', '.join(sorted(sites))}: sites can "
+                f"only join or leave in groups of {self._min_clients} or more",
             )
+
+
+def why_statistic_reveals(sites: Collection[str], min_clients: int) -> str:
+    """Return why a statistic must not be summed, if subtraction would reveal these sites."""
+    return (
+        f"subtracting this algorithm's earlier sums would reveal the values of {', '.join(sorted(sites))}: ask the "
+        f"same clients as before, or {min_clients} that have not taken part"
+    )
 
 
 def _round_key(assignment: Assignment) -> str:

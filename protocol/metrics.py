@@ -14,7 +14,7 @@ Direction = Literal["min", "max"]
 Sites = tuple[str, ...]  # the sites that measured a version, sorted; empty if they are unknown or too many
 VALIDATION = "validation."  # before the name of a metric that is measured on validation data instead of test data
 MAX_LISTED_SITES = 100  # among more, one site hardly matters, and no two rounds have the same sites
-_MIN_DIFFERING_SITES = 3  # minimum number of sites behind the difference of two counts
+
 
 # Words in the name of a metric that improves when it falls, as in val_loss, logloss or test-mae, but not neg_loss.
 _LOWER = re.compile(r".*(loss|losses|error|errors)|mse|rmse|mae|mape|nll|entropy|perplexity|ppl|brier|wer|cer")
@@ -100,22 +100,6 @@ def stated_directions(of_runs: Iterable[Mapping[str, Direction]]) -> Mapping[str
 def listed_sites(clients: Collection[str]) -> Sites:
     """Return the clients of a round as the sites of its metrics; none if they are too many to list."""
     return tuple(sorted(clients)) if len(clients) <= MAX_LISTED_SITES else ()
-
-
-def may_show_counts(sites: Sites, shown: Collection[Sites], *, first: bool) -> bool:
-    """Return whether a masked round's numbers of examples may be shown without revealing a site's own number.
-
-    Subtracting the counts of two groups of sites gives those of the sites in which they differ. Only a run's first
-    metrics may add a group, because the counts of many groups can be solved for each site.
-
-    Args:
-        sites: The round's sites; empty if they are too many to list.
-        shown: The groups of sites whose counts are already shown for this task.
-        first: Whether these are the run's first metrics.
-    """
-    if not sites or sites in shown:
-        return True
-    return first and all(len(set(sites) ^ set(other_sites)) >= _MIN_DIFFERING_SITES for other_sites in shown)
 
 
 def usual_sites(sites: Mapping[int, Sites], cohort_size: int) -> Sites:

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
+from murmur.privacy.subtraction import revealed_by_evaluation
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation import pooling
 from murmur.protocol.evaluation.curves import CELLS, HISTOGRAM_SHAPE, Array
@@ -492,7 +493,7 @@ def _sites_to_name(question: Question, willing: list[str], fewest_sites: int, ki
     ever_pooled = {*chain(question.sites or (), *question.groups)}
     # However many sites are silent, a finding may be labelled by only one of them.
     may_reveal_finding = kind == "findings" and not ever_pooled <= {*willing, *question.named}
-    if not (may_reveal_finding or question.reveals(willing, fewest_sites)):
+    if not (may_reveal_finding or revealed_by_evaluation(question, willing, fewest_sites)):
         return willing
     return [site for site in willing if site in question.named or site not in ever_pooled]
 

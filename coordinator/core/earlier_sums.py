@@ -6,8 +6,15 @@ from collections.abc import Collection, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
-from murmur.privacy.combined_sums import newly_isolated
-from murmur.privacy.sum_history import MAX_NAMED_CLIENTS, SUMMED_BEFORE, SumHistory, entries_of_sum
+from murmur.privacy.subtraction import revealed
+from murmur.privacy.sum_history import (
+    MAX_NAMED_CLIENTS,
+    SUMMED_BEFORE,
+    SumHistory,
+    contributors,
+    entries_of_sum,
+    why_statistic_reveals,
+)
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Reason, Why
@@ -25,7 +32,7 @@ class Refusal(NamedTuple):
 
     Attributes:
         earlier: The newest earlier sum that causes it.
-        detail: What a site would say; empty if that is unknown, or if only the coordinator sees the cause.
+        detail: What a site would say, or for a statistic the coordinator; otherwise empty.
         revealed: The sites that a combination of sums would isolate, if that is the cause.
     """
 
@@ -63,7 +70,12 @@ class EarlierSums:
         for members in groups:
             if refusal := self._refusal_by_site(members):
                 return refusal
-        return self._refusal_of_combination([frozenset(members) for members in groups])
+
+        # No site can check the combinations of all sums, because it only knows those that it was in.
+        new_sums = [frozenset(members) for members in groups]
+        if trains_model(self._attempt):
+            return self._refusal_of_combined_versions(new_sums)
+        return self._refusal_of_combined_statistics(new_sums)
 
     def _refusal_by_site(self, clients: Collection[str]) -> Refusal | None:
         """Return why one of these clients would refuse a sum over them; None if all would accept it."""
@@ -96,14 +108,13 @@ class EarlierSums:
             return refusal.detail if refusal.reason == SUMMED_BEFORE else ""
         return ""
 
-    def _refusal_of_combination(self, groups: Sequence[frozenset[str]]) -> Refusal | None:
+    def _refusal_of_combined_versions(self, groups: Sequence[frozenset[str]]) -> Refusal | None:
         """Return a refusal if these sums and those of other runs from the same model would isolate a site.
 
-        From one model, a site trains nearly the same update with any seed and settings. No site can check this rule,
-        because it only knows the sums that it was in.
+        From one model, a site trains nearly the same update with any seed and settings.
         """
         clients = set[str]().union(*groups)
-        if self._attempt.kind != Kind.TRAIN or not trains_model(self._attempt) or len(clients) > MAX_NAMED_CLIENTS:
+        if self._attempt.kind != Kind.TRAIN or len(clients) > MAX_NAMED_CLIENTS:
             return None
         if {earlier.members for earlier in self.of_this_round}.issuperset(groups):  # they reveal nothing new
             return None
@@ -113,16 +124,23 @@ class EarlierSums:
             for earlier in self.all
             if _is_version_of_other_run(earlier, self._attempt) and len(earlier.members) <= MAX_NAMED_CLIENTS
         ]
-        isolated = newly_isolated([earlier.members for earlier in published], groups)
-        revealed = frozenset(site for site in isolated if not self._is_agreed(site, clients))
-        if not revealed:
-            return None
-        causes = (earlier for earlier in published if earlier.members & revealed)
-        return Refusal(earlier=next(causes, published[0]), revealed=revealed)
+        sites = revealed([earlier.members for earlier in published], groups, agreed=self._agreed_by_all(clients))
+        return _refusal_for(sites, published) if sites else None
 
-    def _is_agreed(self, site: str, clients: Collection[str]) -> bool:
-        """Return whether the policies of all these clients let a sum reveal a site's totals."""
-        return all(site in self._totals_agreed.get(name, ()) for name in clients)
+    def _refusal_of_combined_statistics(self, groups: Sequence[frozenset[str]]) -> Refusal | None:
+        """Return a refusal if these sums and all earlier ones of the same statistic would isolate a site."""
+        earlier_sums = [_contributors_to(earlier) for earlier in self.all]
+        new_sums = [contributors(self._assignment, members) for members in groups]
+        agreed = self._agreed_by_all(set[str]().union(*groups))
+        sites = revealed(earlier_sums, new_sums, agreed=agreed)
+        if not sites:
+            return None
+        return _refusal_for(sites, self.all)._replace(detail=why_statistic_reveals(sites, self._attempt.recipe.fewest))
+
+    def _agreed_by_all(self, clients: Collection[str]) -> frozenset[str]:
+        """Return the sites whose totals may be revealed according to the policies of all these clients."""
+        policies = [self._totals_agreed.get(name, frozenset()) for name in clients]
+        return frozenset.intersection(*policies) if policies else frozenset()
 
     @cached_property
     def _assignment(self) -> Assignment:
@@ -162,6 +180,12 @@ def remedy(attempt: Attempt, earlier: UnmaskedSum | None = None) -> Reason:
     return Why.USE_NEW_MODEL()
 
 
+def _refusal_for(sites: Collection[str], sums: Sequence[UnmaskedSum]) -> Refusal:
+    """Return the refusal to reveal these sites. It blames the newest sum that has one of them, or else the newest."""
+    causes = (earlier for earlier in sums if not earlier.members.isdisjoint(sites))
+    return Refusal(earlier=next(causes, sums[0]), revealed=frozenset(sites))
+
+
 def _is_version_of_other_run(earlier: UnmaskedSum, attempt: Attempt) -> bool:
     """Return whether a sum becomes a version of another run than the attempt's, which any viewer can download."""
     is_version = earlier.attempt.kind == Kind.TRAIN and earlier.attempt.state != State.FAILED
@@ -175,6 +199,11 @@ def _is_same_round(first: Attempt, second: Attempt) -> bool:
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
 def _entries_of(earlier: UnmaskedSum) -> dict[str, Any]:
     return entries_of_sum(_any_assignment(earlier.attempt), earlier.members)
+
+
+@lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
+def _contributors_to(earlier: UnmaskedSum) -> list[str]:
+    return contributors(_any_assignment(earlier.attempt), earlier.members)
 
 
 def _any_assignment(attempt: Attempt) -> Assignment:

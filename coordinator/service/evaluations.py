@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from murmur.privacy.subtraction import revealed, revealed_by_evaluation
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.evaluation.question import MODELS, Question, Request, TrainingCode, evaluation_question
 from murmur.protocol.evaluation.results import Evaluation
@@ -15,7 +16,7 @@ from murmur.protocol.offers import OPEN
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.site_code import is_same_code, short_hash
-from murmur.protocol.studies import FEWEST_SITES, find_exposed_sites
+from murmur.protocol.studies import FEWEST_SITES
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_file
 from murmur.protocol.views.registry import LineageView
 from murmur.protocol.views.run_lists import RunQuery
@@ -113,10 +114,9 @@ def with_history(store: Store, recipe: Recipe) -> Recipe:
         if unfinished_run:
             raise Conflict(f"{unfinished_run} is measuring this model: wait for it, or stop it")
 
-        # `reveals` returns the sites whose results could be derived from the new pool, these pools and the known sites.
         question = question.model_copy(update={"groups": earlier_pools, "named": known_sites})
         _refuse_conflicting_pools(store, recipe.task, question)
-        if exposed_sites := question.reveals():
+        if exposed_sites := revealed_by_evaluation(question):
             remedy = f"pool the same sites as before ({', '.join(earlier_pools[0])}), and " if earlier_pools else ""
             raise Conflict(
                 f"subtracting this model's earlier results would reveal those of {', '.join(exposed_sites)}: "
@@ -142,9 +142,9 @@ def _refuse_conflicting_pools(store: Store, task: str, question: Question) -> No
 
     model_pool = question.groups[0]
     task_pool = last_evaluation.sites
-    differing = find_exposed_sites([model_pool, task_pool])
+    differing = sorted(revealed([model_pool], [task_pool], strict=True))
     pooled = set(question.sites or ())
-    is_refused = pooled == set(model_pool) or (pooled == set(task_pool) and question.reveals())
+    is_refused = pooled == set(model_pool) or (pooled == set(task_pool) and revealed_by_evaluation(question))
     if differing and is_refused:
         raise Conflict(
             f"this model was measured at {', '.join(model_pool)}, and the task's evaluations pool "

@@ -8,11 +8,12 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, RowMapping, Select, and_, exists, func, insert, select, update
 
+from murmur.privacy.subtraction import revealed
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.studies import FEWEST_SITES, Release, StudyView, find_exposed_sites
+from murmur.protocol.studies import FEWEST_SITES, Release, StudyView
 from murmur.protocol.views.roles import Account, Owner, Right, require
 
 from ..core.rounds import State
@@ -79,7 +80,7 @@ class Studies:
 
             if len(names) < FEWEST_SITES:
                 raise Conflict(f"a release needs {FEWEST_SITES} sites: with fewer, a site could learn another's sums")
-            if exposed_sites := find_exposed_sites([*earlier_sites, names]):
+            if exposed_sites := sorted(revealed(earlier_sites, [names], strict=True)):
                 raise Conflict(
                     f"subtracting the results of the releases would reveal the sums of {', '.join(exposed_sites)}: "
                     f"sites can only join or leave a study in groups of {FEWEST_SITES} or more"

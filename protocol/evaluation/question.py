@@ -12,7 +12,6 @@ from ..fit_checks import AlertTarget
 from ..recipe_base import Name
 from ..run_kinds import RunKind
 from ..site_code import is_same_code
-from ..studies import FEWEST_SITES, newly_exposed
 
 # The names of tensors of bytes in an evaluation's run.
 MODELS = ("model", "against")  # in its first version: the models' files
@@ -106,20 +105,6 @@ class Question(Request):
     def pooled(self, clients: Collection[str]) -> list[str]:
         """Return those of these clients that add their test data to the sums."""
         return sorted(set(clients) - set(self.external or ()))
-
-    def reveals(self, named: Collection[str] = (), fewest: int = FEWEST_SITES) -> list[str]:
-        """Return the silent sites that subtracting known results could newly isolate in too small a group.
-
-        A site is silent if it reports no results under its own name.
-
-        Args:
-            named: The sites that would report their own results, in addition to the pooled figures.
-            fewest: The minimum number of sites in a group.
-        """
-        earlier_sums = [*self.groups, *([site] for site in self.named)]
-        new_sums = [self.sites or (), *([site] for site in named)]
-        reporting_sites = {*self.named, *named}
-        return sorted(newly_exposed(earlier_sums, new_sums, fewest) - reporting_sites)
 
 
 class _Algorithm(Protocol):

@@ -31,6 +31,7 @@ class Member:
         agent, self.refused = self.agent, ""
         assert agent.poll() is not None, agent.name
         work, layout = agent.assignment, read_layout(agent.world.blobs.path(agent.assignment.model))
+        self.layout = layout = work.sent_layout(layout)
         assert work.secure is not None
         self.part = MaskedPart(
             work,
@@ -57,8 +58,12 @@ class Member:
         if found is not None:
             self.agent.say(*found)
         elif step.kind is StepKind.INBOX:
-            layout, update, upload = read_layout(self.agent.world.blobs.path(self.agent.assignment.model)), *self._files
-            write_file(update, {t.name: np.ones(t.shape, np.float32) for t in layout.tensors}, layout.update())
+            layout, update, upload = self.layout, *self._files
+            write_file(
+                update,
+                {t.name: np.ones(t.shape, np.int64 if t.dtype == "I64" else np.float32) for t in layout.tensors},
+                layout.update(),
+            )
             self.part.write(upload, Result(update=update, examples=1, steps=1, metrics={}, seconds=0.1))
             self.agent.send(upload.read_bytes())
 

@@ -12,8 +12,9 @@ import pytest
 import torch
 
 from murmur.coordinator.store import Store
+from murmur.privacy.subtraction import may_show_counts
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.metrics import lower_is_better, may_show_counts
+from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_rounds import Stop
 from murmur.rounds.early_stop import why_stop

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from sklearn.metrics import mean_absolute_error, r2_score, roc_auc_score, root_mean_squared_error
 
+from murmur.privacy.subtraction import revealed_by_evaluation
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
@@ -98,7 +99,7 @@ def test_silent_sites_are_none_or_at_least_three(sharing: str, earlier: str, nam
 
 def test_earlier_means_count_too():
     question = Question(model="a" * 64, sites=[*"abcd"], groups=[[*"abc"]])
-    assert question.reveals() == ["d"] and question.reveals("d") == []
+    assert revealed_by_evaluation(question) == ["d"] and revealed_by_evaluation(question, "d") == []
     assert not evaluate({"a": sites()["a"]}, external=["a"], sharing="a", groups=[[*"abc"]]).by_site
 
 

@@ -84,7 +84,7 @@ def test_a_statistic_is_summed_again_over_the_same_clients_or_enough_others(tmp_
     memory.check_sum(again, ten[3:])
     memory.check_sum(again, ["x", *ten[2:]])
     for others in (ten[1:], [*ten, "x"], ["x", *ten[1:]]):
-        with pytest.raises(PrivacyRefusal, match="the difference would tell what they hold"):
+        with pytest.raises(PrivacyRefusal, match="earlier sums would reveal the values of"):
             memory.check_sum(again, others)
     memory.check_sum(assignment(run="r2", round=4, seed=7), ten[1:])  # another training, because the seed differs
 

@@ -6,7 +6,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from murmur.privacy.combined_sums import isolated_sites, newly_isolated
+from murmur.privacy.subtraction import isolated_sites, may_show_counts, revealed
 
 
 def sums(*members: str) -> frozenset[frozenset[str]]:
@@ -29,8 +29,8 @@ def test_known_combinations(members: tuple[str, ...], isolated: str):
 
 
 def test_a_sum_of_two_sites_does_not_block_later_ones():
-    assert not newly_isolated(sums("ab"), sums("ab"))
-    assert newly_isolated(sums("ab"), sums("abc")) == {"c"}
+    assert not revealed(sums("ab"), sums("ab"))
+    assert revealed(sums("ab"), sums("abc")) == {"c"}
 
 
 def test_it_agrees_with_the_ranks_of_all_small_groups():
@@ -47,3 +47,31 @@ def test_it_agrees_with_the_ranks_of_all_small_groups():
         alone = {site for site in sites if loss_of_rank(site)}
         pairs = [pair for pair in combinations(set(sites) - alone, 2) if loss_of_rank(*pair)]
         assert isolated_sites(cohorts) == alone.union(*pairs)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "new", "options", "sites"),
+    [
+        (("abcdefg", "abc"), "def", {}, "g"),
+        (("abcdefg", "abc"), "def", {"agreed": "g"}, ""),
+        (("abcdefg", "abc", "def"), "def", {}, ""),  # a repetition reveals nothing new
+        (("abcdefg",), "abc", {"fewest": 5}, "defg"),
+        (("abcd",), "defg", {}, ""),  # no combination has d alone
+        (("abcd",), "defg", {"strict": True}, "d"),
+        (("abcdefg", "abcde"), "abcdef", {"strict": True}, "fg"),  # they were only known together
+        (("abcd", "abc"), "abcdefg", {"strict": True}, ""),  # d was known before
+    ],
+)
+def test_revealed_sites(earlier: tuple[str, ...], new: str, options: dict, sites: str):
+    assert revealed(earlier, [new], **options) == set(sites)
+
+
+def test_a_few_sums_of_many_sites_need_no_large_matrix():
+    names = [f"s{number}" for number in range(30_000)]
+    assert revealed([names, names[:10_000]], [names[10_001:]]) == {"s10000"}
+
+
+def test_the_counts_of_three_runs_do_not_give_a_sites_size():
+    shown = [tuple("abcdefg"), tuple("abc")]
+    assert not may_show_counts(tuple("def"), shown, first=True)
+    assert may_show_counts(tuple("defg"), shown, first=True)

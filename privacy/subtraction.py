@@ -1,0 +1,122 @@
+"""The rule against subtraction: which sites several masked sums reveal together, although none does alone.
+
+With the sites a to g, the sum over abcdefg minus those over abc and def is g's own. Sites and coordinator apply this
+rule, each to the sums that it knows. `sum_history` says which earlier sums count for each kind of run.
+
+    S = sums, G = groups of sites that are in the same sums
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from functools import lru_cache
+
+from murmur.protocol.evaluation.question import Question
+from murmur.protocol.studies import FEWEST_SITES
+
+Sites = frozenset[str]
+
+TOLERANCE = 1e-10  # rounding errors are near 1e-15
+
+
+def revealed(
+    earlier: Iterable[Collection[str]],
+    new: Iterable[Collection[str]],
+    *,
+    fewest: int = FEWEST_SITES,
+    agreed: Collection[str] = (),
+    strict: bool = False,
+) -> set[str]:
+    """Return the sites that the new sums would leave in a group of fewer than `fewest`, once sums are subtracted.
+
+    A group is revealed if two sums differ by it. One or two sites are also revealed by any linear combination of sums.
+
+    Args:
+        earlier: The sites of each sum that is known.
+        new: The sites of each sum that would become known.
+        fewest: The smallest group whose sum may be known.
+        agreed: The sites that need no protection.
+        strict: Count every group that the sums tell apart from all other sites, even if no combination isolates it.
+            Published counts need this, because they can't be negative. Sampled cohorts could never meet it.
+    """
+    earlier_sums = frozenset(map(frozenset, earlier))
+    new_sums = frozenset(map(frozenset, new)) - earlier_sums
+    all_sums = earlier_sums | new_sums
+
+    if strict:
+        new_groups = _groups(all_sums) - _groups(earlier_sums)
+        sites = _members_of_small(new_groups, fewest)
+    else:
+        differences = (first ^ second for first in earlier_sums for second in new_sums)
+        sites = _members_of_small(differences, fewest)
+        sites |= isolated_sites(all_sums) - isolated_sites(earlier_sums) - isolated_sites(new_sums)
+    return sites.difference(agreed)
+
+
+def revealed_by_evaluation(question: Question, named: Collection[str] = (), fewest: int = FEWEST_SITES) -> list[str]:
+    """Return the sites that an evaluation and its model's earlier results reveal, except those that report by name.
+
+    Args:
+        question: The evaluation, with the record of the earlier results.
+        named: The sites that would report their own results, in addition to the pooled figures.
+        fewest: The minimum number of sites in a group.
+    """
+    earlier_sums = [*question.groups, *([site] for site in question.named)]
+    new_sums = [question.sites or (), *([site] for site in named)]
+    return sorted(revealed(earlier_sums, new_sums, fewest=fewest, agreed={*question.named, *named}, strict=True))
+
+
+def may_show_counts(sites: Collection[str], shown: Collection[Collection[str]], *, first: bool) -> bool:
+    """Return whether a masked round's numbers of examples may be shown without revealing a site's own number.
+
+    Only a run's first metrics may add a group, because the counts of many groups can be solved for each site.
+
+    Args:
+        sites: The round's sites; empty if they are too many to list.
+        shown: The groups of sites whose counts are already shown for this task.
+        first: Whether these are the run's first metrics.
+    """
+    if not sites or sites in shown:
+        return True
+    return first and not revealed(shown, [sites])
+
+
+@lru_cache(maxsize=256)  # a waiting round asks in every tick
+def isolated_sites(sums: frozenset[Sites]) -> Sites:
+    """Return the sites that are alone, or with one other, in some linear combination of sums over these members."""
+    # Sites that are in the same sums stay together in every combination, so one column stands for them all.
+    groups = sorted(_groups(sums), key=min)
+    small = [number for number, group in enumerate(groups) if len(group) <= 2]
+    if not small:
+        return frozenset()
+
+    import numpy as np  # the agent avoids it until it has work
+
+    membership_SG = np.array([[group <= members for group in groups] for members in sums], dtype=np.float64)
+    # This projects onto the changes of the groups' values that leave all sums as they are. A combination of two groups'
+    # values is known if no such change affects it, that is, if their 2-by-2 block of the projection is singular.
+    hidden = np.eye(len(small)) - np.linalg.pinv(membership_SG, TOLERANCE)[small] @ membership_SG[:, small]
+    diagonal = np.diag(hidden)
+    is_known_alone = diagonal < TOLERANCE
+
+    # A site that is known alone says nothing about the other one.
+    can_pair = np.array([len(groups[number]) == 1 for number in small]) & ~is_known_alone
+    is_known_pair = (np.outer(diagonal, diagonal) - hidden**2 < TOLERANCE) & np.outer(can_pair, can_pair)
+    np.fill_diagonal(is_known_pair, False)
+
+    is_isolated = is_known_alone | is_known_pair.any(axis=1)
+    return frozenset(site for number in np.array(small)[is_isolated] for site in groups[number])
+
+
+def _groups(sums: frozenset[Sites]) -> set[Sites]:
+    """Return the groups of sites that are in exactly the same sums."""
+    sites_by_membership = defaultdict[tuple[bool, ...], set[str]](set)
+    for site in set[str]().union(*sums):
+        membership = tuple(site in members for members in sums)
+        sites_by_membership[membership].add(site)
+    return {frozenset(group) for group in sites_by_membership.values()}
+
+
+def _members_of_small(groups: Iterable[Sites], fewest: int) -> set[str]:
+    return {site for group in groups if len(group) < fewest for site in group}
