@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from murmur.protocol.thresholds import MAX_COMPLETE_GRAPH
 from murmur.web.text.language import _
 
 from ..settings import SitePolicy
@@ -26,7 +27,7 @@ def describe_policy(policy: SitePolicy) -> list[str]:
 def _describe_participation(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about the runs that the site accepts, and about the masks that it requires."""
     if policy.require_secure:
-        yield _("It takes part only in runs with secure aggregation: the coordinator sees only the sum of all updates.")
+        yield _("It takes part only in runs with secure aggregation: the coordinator sees only sums of updates.")
     else:
         yield _(
             "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
@@ -39,7 +40,13 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
         yield _("It takes part in every run that this policy allows, without approval.")
 
     yield _("At least {n:,} clients must cooperate to unmask a sum.", n=policy.min_threshold)
-    yield _("In large rounds, it masks with at least {n:,} other clients.", n=policy.min_degree)
+    yield _(
+        "It masks with all other clients in rounds of up to {n:,}. In larger ones, it assumes that a tenth of them "
+        "collude with the coordinator.",
+        n=MAX_COMPLETE_GRAPH,
+    )
+    if policy.min_degree > SitePolicy().min_degree:
+        yield _("In large rounds, it masks with at least {n:,} other clients.", n=policy.min_degree)
 
 
 def _describe_studies(policy: SitePolicy) -> Iterator[str]:
@@ -71,7 +78,10 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
     if policy.code_reviewers:
         yield _("It runs offered code that one of these has accepted: {names}.", names=", ".join(policy.code_reviewers))
     if policy.accept_new:
-        yield _("It trusts the key of a new client at first contact.")
+        yield _(
+            "It trusts the key of a new client at first contact. A malicious coordinator could therefore invent "
+            "clients, and read this site's update."
+        )
     else:
         yield _("It takes part only with clients whose keys are listed here.")
 
@@ -118,12 +128,12 @@ def _describe_first_model(policy: SitePolicy) -> Iterator[str]:
     else:
         yield _("It does not create the first model of a run.")
     if policy.create_models == "random":
-        yield _("It refuses if that model has loaded or computed weights.")
+        yield _("It refuses if it finds loaded or computed weights in that model, unless the task calls them public.")
 
 
 def _describe_errors_and_checkpoints(policy: SitePolicy) -> Iterator[str]:
     if policy.share_errors == "place":
-        yield _("The coordinator receives only the type of an error and the line of code.")
+        yield _("The coordinator receives the type of an error, the line of code, and a description without values.")
     elif policy.share_errors:
         yield _("The coordinator receives the last lines of errors, which may quote data.")
     else:

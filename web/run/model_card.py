@@ -88,7 +88,13 @@ def _introduction(lineage: LineageView) -> Iterator[str]:
     yield ""
 
     if not version.n:
-        yield f"The model that a run of the task `{recipe.task}` started from. No organization's data is in it."
+        yield f"The model that a run of the task `{recipe.task}` started from. {_describe_first_data(lineage)}"
+    elif lineage.run.simulation:
+        yield (
+            f"A model for the task `{recipe.task}`, trained in a simulation of federated learning: one machine had the "
+            f"data of {labels.many(lineage.contributors, 'simulated client')}. "
+            f"It came out of round {version.n} of {recipe.total_rounds}."
+        )
     else:
         organizations = labels.many(lineage.contributors, "organization")
         yield (
@@ -101,6 +107,13 @@ def _introduction(lineage: LineageView) -> Iterator[str]:
         yield ""
         yield f"When this card was written, {_list_as_code(lineage.aliases)} pointed at this version."
     yield ""
+
+
+def _describe_first_data(lineage: LineageView) -> str:
+    """Return what is known about the data in a run's first version. Any file may have trained weights."""
+    if lineage.origin:
+        return f"It is `{lineage.origin}`, and can reveal as much about the data of that run as that version does."
+    return "This run has not trained it. Murmur does not know whether any data went into it before."
 
 
 def _lineage_section(lineage: LineageView) -> Iterator[str]:
@@ -266,7 +279,7 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
             yield ""
             yield f"Whoever sees the run's later versions as well has: {lineage.run.privacy.text}."
     elif not lineage.version.n:
-        yield "Nothing was spent: nobody's data is in it."
+        yield "This run has spent no privacy on it."
     elif dp.mode == "local":
         yield (
             "Each organization added noise while it trained (DP-SGD). What that comes to is in the ledger of each, "

@@ -149,11 +149,19 @@ def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(cons
     assert "in the ledger of each" in card_of(console, run=local)
 
 
-def test_the_card_of_a_first_version_says_that_it_contains_no_data(console: Service) -> None:
+def test_the_card_of_a_first_version_does_not_promise_that_it_is_free_of_data(console: Service) -> None:
     card = card_of(console, 0)
-    assert "No organization's data is in it." in card and "nothing: it is what the run started from" in card
+    assert "does not know whether any data went into it" in card and "nothing: it is what the run started from" in card
     inherited = card_of(console, 0, origin=VersionRef(run="pilot", n=9))
-    assert "`pilot@9`, a version of another run" in inherited and "What pilot@9 had spent before" in inherited
+    assert "It is `pilot@9`, and can reveal as much" in inherited and "What pilot@9 had spent before" in inherited
+    assert "data is in it" not in card + inherited
+
+
+def test_the_card_of_a_simulation_does_not_say_that_the_data_stayed_at_its_sites(console: Service) -> None:
+    run = console.run("heart-disease").run
+    assert "stayed where it is" in card_of(console, run=run)
+    simulated = card_of(console, run=run.model_copy(update={"simulation": {"clients": 4}}))
+    assert "one machine had the data of 4 simulated clients" in simulated and "stayed" not in simulated
 
 
 def test_a_licence_is_an_identifier_and_nothing_else(console: Service) -> None:
