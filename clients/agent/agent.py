@@ -63,6 +63,7 @@ from .enrolment import agent_info, enrol
 from .first_start import enrol_once
 from .last_rounds import LastRounds
 from .studies import table_options
+from .workdir import claim_workdir
 
 __all__ = ["Agent", "enrol", "main"]
 
@@ -101,16 +102,18 @@ class Agent:
     def __init__(
         self, settings: Settings, *, link: Link | None = None, make_trainer: MakeTrainer | None = None
     ) -> None:
-        """Lock the client's directory, and prepare its connection, its trainers and the site's page.
+        """Lock the client's folders, and prepare its connection, its trainers and the site's page.
 
         `link` and `make_trainer` replace the defaults in tests, and for agents inside another process.
 
         Raises:
-            OperatorError: The directory does not belong to an enrolled client, or another agent uses it.
+            OperatorError: The directory does not belong to an enrolled client, or another agent uses it or its working
+                folder.
         """
         self.settings = settings
         identity = load_identity(settings.key_file)
         self._lock = _lock(settings.directory / "agent.lock")
+        self._workdir_lock = claim_workdir(settings)
         self._site = AgentState(settings, identity)
         remove_workplaces(settings)
 
@@ -383,6 +386,7 @@ class Agent:
         if self.page is not None:
             self.page.close()
         self._site.record.close()
+        os.close(self._workdir_lock)
         os.close(self._lock)
 
 

@@ -76,6 +76,7 @@ class AgentState:
         self.models = ModelCache(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
+        self.local_state.delete_expired()
         self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
         self.memory = Memory(self.record)

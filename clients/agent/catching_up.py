@@ -155,9 +155,10 @@ class CatchingUp:
         return lost_ids
 
     def _note_found(self, found: list[Entry]) -> None:
-        """Note lost assignments that a newer backup has brought back. Their local states were deleted."""
+        """Note lost assignments that a newer backup has brought back. Their local states count again."""
         memory = self._site.memory
         for entry in found:
+            self._site.local_state.bring_back(entry.run, entry.round, entry.attempt)
             if entry.stage >= Stage.DELIVERED and memory.assignment(entry.id).kind is Kind.TRAIN:
                 self._site.local_state.expect(entry.run, entry.round)
         memory.mark_found(found)
@@ -170,7 +171,7 @@ class CatchingUp:
                 self._link.return_assignment(PastAssignment(assignment=assignment, members=entry.members))
 
     def _roll_back_local_state(self, lost: list[Entry]) -> None:
-        """Delete the local states that lost rounds have made, and note if the one before them is gone."""
+        """Set aside the local states that lost rounds have made, and note if the one before them is gone."""
         site = self._site
         lost_ids = {entry.id for entry in lost}
         for run in {entry.run for entry in lost}:
@@ -179,7 +180,10 @@ class CatchingUp:
             has_state = site.local_state.before(run, max(lost_rounds, default=0) + 1) is not None
             if has_state and valid_rounds:
                 site.local_state.expect(run, max(valid_rounds))
-            site.local_state.forget(run, lost_rounds)
+
+            for round_n in lost_rounds:
+                last_attempt = max(entry.attempt for entry in lost if (entry.run, entry.round) == (run, round_n))
+                site.local_state.set_aside(run, round_n, last_attempt)
 
 
 def _spends_privacy(assignment: Assignment) -> bool:

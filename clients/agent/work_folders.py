@@ -36,6 +36,7 @@ PROGRESS = "progress.json"
 SPARE = 4  # unused folders to keep: a killed agent may get its assignments again
 SPARE_S = 7 * 86_400.0  # how long they are kept
 STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
+_FOLDERS = "*.d"  # of assignments; the working folder may also have the user's own files
 
 
 class ResumableWork:
@@ -139,9 +140,9 @@ class WorkStore:
         for folder in (self._lasting_root, self._temporary_root):
             folder.mkdir(mode=0o700, exist_ok=True)
 
-        leftovers = list(self._temporary_root.iterdir())
+        leftovers = list(self._temporary_root.glob(_FOLDERS))
         if not resume:
-            leftovers += self._lasting_root.iterdir()
+            leftovers += self._lasting_root.glob(_FOLDERS)
         for path in leftovers:
             _delete(path)
         self._prune()
@@ -175,7 +176,7 @@ class WorkStore:
 
     def _prune(self) -> None:
         """Delete unused folders, except for a few recent ones."""
-        unused = [path for path in self._lasting_root.iterdir() if path not in self._in_use]
+        unused = [path for path in self._lasting_root.glob(_FOLDERS) if path not in self._in_use]
         # Folders of jobs that only waited for their turn come last, so they are the first to be deleted.
         unused.sort(key=lambda folder: (_has_trained(folder), folder.stat().st_mtime), reverse=True)
         for rank, path in enumerate(unused):

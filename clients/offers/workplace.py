@@ -26,6 +26,7 @@ from ..settings import Settings, TaskEntry
 
 FOLDER = "offers"  # in the agent's work folder
 DATA_OPTION = "data"  # the argument with which an offered class gets its path
+_WORKPLACES = "tmp????????"  # as `mkdtemp` names them; the folder may also have the user's own files
 
 
 def find_sandbox_problem(settings: Settings) -> str:
@@ -44,7 +45,8 @@ def find_sandbox_problem(settings: Settings) -> str:
 
 def remove_workplaces(settings: Settings) -> None:
     """Delete what a killed agent has left, such as unmasked updates and copies of a study's table."""
-    shutil.rmtree(settings.workdir / FOLDER, ignore_errors=True)
+    for workplace in (settings.workdir / FOLDER).glob(_WORKPLACES):
+        shutil.rmtree(workplace, ignore_errors=True)
 
 
 def write_files(offer: Offer, folder: Path) -> str:

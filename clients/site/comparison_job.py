@@ -28,6 +28,7 @@ from ..agent.coordinator_api import Link
 from .record import Record, RunSummary
 
 PROGRAM = "murmur.comparison_process"
+FOLDER = "murmur-comparison"  # in the working folder; it is deleted, so its name must not be one of the user's
 MODEL_FILE = "model.safetensors"
 PROGRESS_FILE = "progress.json"
 LOG_FILE = "comparison.log"  # in the client's folder: what the last comparison printed
@@ -78,7 +79,7 @@ class ComparisonJob:
 
     def __init__(self, site: AgentState) -> None:
         self._site = site
-        self._folder = site.settings.workdir / "comparison"
+        self._folder = site.settings.workdir / FOLDER
         self._lock = threading.Lock()
         self._status: Status | None = None
         self._process: subprocess.Popen[bytes] | None = None

@@ -33,7 +33,7 @@ def test_runs_whose_names_begin_alike_are_two(tmp_path):
     assert own.before("r.2", 20).read_text() == "r.2 after 1"
 
 
-def test_two_rounds_of_a_run_are_kept_and_unused_runs_are_deleted_at_the_next_start(tmp_path):
+def test_two_rounds_of_a_run_are_kept_and_unused_runs_are_deleted_only_on_request(tmp_path):
     own = LocalState(tmp_path / "own")
     for round in (1, 2, 11):
         keep(own, tmp_path, "r", round)
@@ -41,8 +41,26 @@ def test_two_rounds_of_a_run_are_kept_and_unused_runs_are_deleted_at_the_next_st
     assert left(tmp_path / "own") == ["old.3.safetensors", "r.11.safetensors", "r.2.safetensors"]
     long_ago = time.time() - RETENTION_S - 60
     os.utime(tmp_path / "own" / "old.3.safetensors", (long_ago, long_ago))
-    LocalState(tmp_path / "own")
+    reopened = LocalState(tmp_path / "own")  # as by a comparison, or a simulation that is resumed
+    assert reopened.before("old", 4) is not None
+    reopened.delete_expired()
     assert left(tmp_path / "own") == ["r.11.safetensors", "r.2.safetensors"]
+
+
+def test_a_state_that_was_set_aside_comes_back_with_its_attempt_until_it_expires(tmp_path):
+    own = LocalState(tmp_path / "own")
+    keep(own, tmp_path, "r", 1)
+    keep(own, tmp_path, "r", 2)
+    own.set_aside("r", 2, attempt=1)
+    own.bring_back("r", 2, attempt=2)
+    assert own.before("r", 3).read_text() == "r after 1"
+    own.bring_back("r", 2, attempt=1)
+    assert own.before("r", 3).read_text() == "r after 2"
+
+    os.utime(own.before("r", 3), (0, 0))
+    own.set_aside("r", 2, attempt=1)
+    own.delete_expired()
+    assert left(tmp_path / "own") == ["r.1.safetensors"]
 
 
 def test_what_a_round_left_that_did_not_count_is_forgotten(tmp_path):

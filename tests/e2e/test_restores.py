@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import random
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
 import pytest
+from sqlalchemy.exc import OperationalError
 
 from murmur.clients.agent import agent, agent_state, catching_up
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.site import memory
 from murmur.coordinator import app
 from murmur.coordinator.store import site_memories
+from murmur.coordinator.store.restores import Restores
 from murmur.protocol import catch_up
+from murmur.protocol.catch_up import Entry, SiteMemory
 from murmur.protocol.reasons import Why
 from murmur.web.run.site_warnings import site_warnings
 
@@ -116,14 +120,68 @@ def test_the_noise_of_lost_rounds_is_counted_before_the_run_continues(sites: Con
     assert sites.finish(run).privacy.spent == 5 + 3
 
 
-def test_a_run_says_so_if_a_newer_backup_brings_back_rounds_whose_states_are_deleted(sites: Consortium):
+@pytest.mark.parametrize("repeats_rounds", [False, True])
+def test_a_start_with_an_older_database_loses_no_local_state(sites: Consortium, repeats_rounds: bool):
     run, older = backed_up_in_round_3(sites, rounds=4, **PLAIN)
+    unknown_run = sites.start(rounds=1, **PLAIN)
+    sites.finish(unknown_run)
     newer = sites.back_up()
-    sites.restore(older)
-    until(lambda: not list(sites.folder.glob(f"*/work/own/{run}.4.safetensors")), "the deletion")
+    state = sites.folder / A / "work" / "own" / f"{run}.4.safetensors"
+    state.write_text("1234 first")
+
+    sites.restore(older, by_hand=True)
+    until(lambda: len([*sites.folder.glob("*/work/own/*.aside")]) == 3 * 3, "three lost rounds at three sites")
+    if repeats_rounds:
+        sites.finish(run)
+        assert state.read_text() == "1234"
+    next(sites.folder.glob(f"{C}/work/own/{run}.4.*.aside")).unlink()
 
     sites.restore(newer)
-    assert sites.finish(run, rounds=5).lost_state == {A: 4, B: 4, C: 4}
+    assert sites.finish(run, rounds=5).lost_state == {C: 4}
+    assert (sites.state_of(A, run, 5), sites.state_of(B, run, 5)) == ("1234 first5", "12345")
+    assert sites.state_of(A, unknown_run, 1) == "1"
+
+
+def test_sites_lose_nothing_to_an_empty_database_a_failing_one_or_a_missing_volume(sites: Consortium, monkeypatch):
+    run = sites.start(rounds=2, **PLAIN)
+    sites.finish(run)
+
+    # The coordinator starts with an empty database.
+    right_data = sites.data
+    sites.shut_down()
+    sites.data = sites.folder / "empty"
+    sites.serve()
+    until(lambda: all(agent._site.memory.refused_key for agent, _ in sites.agents.values()), "the refusals")
+    sites.shut_down()
+    sites.data = right_data
+
+    # Its right database fails in the first comparison of each site.
+    compare = Restores.compare
+    failed_for: set[str] = set()
+
+    def fail_once(restores: Restores, name: str, site_memory: SiteMemory) -> list[Entry]:
+        if name not in failed_for:
+            failed_for.add(name)
+            raise OperationalError("SELECT", None, ConnectionError("the connection was lost"))
+        return compare(restores, name, site_memory)
+
+    monkeypatch.setattr(Restores, "compare", fail_once)
+    sites.serve()
+    until(lambda: not any(agent._site.memory.refused_key for agent, _ in sites.agents.values()), "the comparisons")
+    assert failed_for == {A, B, C}
+
+    # A site starts without the volume of its working folder.
+    workdir = sites.folder / A / "work"
+    sites.leave(A)
+    volume = workdir.rename(sites.folder / "volume")
+    sites.join(A)
+    sites.leave(A)
+    shutil.rmtree(workdir)
+    volume.rename(workdir)
+    sites.join(A)
+
+    assert not sites.finish(run, rounds=3).lost_state
+    assert [sites.state_of(name, run, 3) for name in (A, B, C)] == ["123"] * 3
 
 
 def test_a_restart_or_a_move_without_a_loss_spends_nothing(sites: Consortium):

@@ -462,7 +462,6 @@ def test_a_coordinator_that_goes_back_is_not_followed(double, party, monkeypatch
 def test_files_of_a_killed_agent_are_deleted(party):
     site = party.site("alpha")
     updates = site.settings.workdir / "updates"
-    (updates / "old.update").write_bytes(b"x")
     (updates / "run1.1.1.alpha.1.d").mkdir()
     (updates / "run1.1.1.alpha.1.d" / "update").write_bytes(b"x")
     party.restart("alpha")

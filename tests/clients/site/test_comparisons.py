@@ -155,9 +155,11 @@ def page_after_the_comparison(browser):
 def test_the_button_gives_the_result_of_the_command_and_only_downloads_the_model(site, browser):
     folder = site.settings.directory
     assert f'name="run" value="{A.run}"' in browser.get("/").text
+    users_folder = site.settings.workdir / "comparison"
+    users_folder.mkdir()
     browser.post("/comparison", data={"run": A.run})
     assert "Joining paid off" in page_after_the_comparison(browser)
-    assert not (site.settings.workdir / "comparison").exists()
+    assert [*site.settings.workdir.glob("*comparison")] == [users_folder]
 
     of_button = json.loads((folder / "comparison.t.json").read_text())
     of_command = json.loads(murmur("client", "compare", folder / "last", "--dir", folder, "--json").out)
