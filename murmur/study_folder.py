@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import filecmp
 import itertools
-import re
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -41,7 +40,7 @@ from murmur.tables.suggest import write_proposal
 DICTIONARY_FILE = "study.toml"
 QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
-_NUMBERED_REPORT_FILE = re.compile(r"\d+-.+\.(csv|svg)")
+_REPORT_LIST = ".files"  # in the report's folder: the names of its files, one on each line
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -413,8 +412,13 @@ def _replace_report(folder: Path, study: LocalStudy, results: Sequence[StudyResu
         study.report(new_report, results)
 
         folder.mkdir(exist_ok=True)
+        list_file = folder / _REPORT_LIST
+        earlier_names = list_file.read_text("utf-8").splitlines() if list_file.exists() else []
         for file in folder.iterdir():
-            if _NUMBERED_REPORT_FILE.fullmatch(file.name):
+            if file.name in earlier_names:
                 file.unlink()
-        for file in Path(new_report).iterdir():
+
+        new_files = sorted(Path(new_report).iterdir())
+        list_file.write_text("".join(f"{file.name}\n" for file in new_files), "utf-8")
+        for file in new_files:
             shutil.copyfile(file, folder / file.name)

@@ -18,6 +18,7 @@ from rich.console import Console
 
 from murmur.output import FAILED, err, exit_on_error, fail, out, plain, print_json, shell_command
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.locks import try_lock
 
 if TYPE_CHECKING:
     from murmur.local_federation import LocalFederation
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
     from murmur.study_results import RegressionResult
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
-MARKER_FILE = ".murmur-demo"  # marks a folder that the next demo may delete
+MARKER_FILE = ".murmur-demo"  # marks a folder in which the next demo may delete the `OUTPUTS`
+OUTPUTS = (*HOSPITALS, "coordinator", "logs", "first.safetensors", "model.safetensors", "regression.csv", "forest.svg")
 STUDY_NAME = "heart-disease"
 FORMULA = "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
 # The example's model without its hidden layer is a logistic regression, for which one epoch in a round is enough.
@@ -120,13 +122,19 @@ class Demo:
         self.screen.print(text, end=end, soft_wrap=True, highlight=False)
 
     def _create_folder(self) -> None:
-        """Create the demo's folder. It replaces an earlier demo's folder, but never other files."""
+        """Create the demo's folder. It replaces the files of an earlier demo, but never other files."""
         folder = self.folder.resolve()
-        if folder.exists():
-            if any(folder.iterdir()) and not (folder / MARKER_FILE).exists():
-                raise OperatorError(f"{folder} is not empty and not from a demo: choose another folder with --dir")
-            shutil.rmtree(folder)
-        folder.mkdir(parents=True)
+        folder.mkdir(parents=True, exist_ok=True)
+        if any(folder.iterdir()) and not (folder / MARKER_FILE).exists():
+            raise OperatorError(f"{folder} is not empty and not from a demo: choose another folder with --dir")
+        if _is_served(folder / "coordinator"):
+            raise OperatorError(f"a coordinator is running in {folder}: end it, or choose another folder with --dir")
+
+        for path in (folder / name for name in OUTPUTS):
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink(missing_ok=True)
         (folder / MARKER_FILE).touch()
 
     def _start_hospitals(self, federation: LocalFederation) -> None:
@@ -264,6 +272,16 @@ def example_folder() -> Path:
         if (root / "examples" / "hospitals" / "task.py").exists():
             return root / "examples" / "hospitals"
     raise OperatorError(f"the demo's data is missing from {package}: install Murmur again")
+
+
+def _is_served(data: Path) -> bool:
+    """Return whether a coordinator is running in this data folder."""
+    from murmur.coordinator.data_folder import LOCK
+
+    if not (data / LOCK).exists():
+        return False
+    with (data / LOCK).open("a") as lock:
+        return not try_lock(lock.fileno())
 
 
 def _command(*words: object) -> str:

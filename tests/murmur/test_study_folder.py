@@ -157,7 +157,7 @@ def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
 @pytest.mark.integration
 def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
     try_study(*TABLES, "--formula", "ill ~ age", "--formula", "ill ~ weight")
-    Path("heart/report/mine.txt").touch()
+    Path("heart/report/2024-mine.csv").touch()
     Path("heart/questions.toml").write_text(
         '# mine\n[[question]]\nask = "fit"\nformula = "ill ~ age"\nerrors = "robust"'
     )
@@ -166,7 +166,7 @@ def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
 
     questions = Path("heart/questions.toml").read_text()
     assert questions.startswith("# mine") and questions.count("[[question]]") == 2
-    assert Path("heart/report/mine.txt").exists() and not [*Path("heart/report").glob("3-*")]
+    assert Path("heart/report/2024-mine.csv").exists() and not [*Path("heart/report").glob("3-*")]
 
 
 @pytest.mark.integration

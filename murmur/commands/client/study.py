@@ -33,12 +33,12 @@ def add_study(directory: Path, name: str, table: str) -> Path:
         table: The path of the site's table, or the URL of a database.
 
     Returns:
-        The path of the study's map.toml, which names the table but maps no columns yet.
+        The path of the study's map.toml, which names the table. If the file exists, its columns stay mapped.
 
     Raises:
         OperatorError: The client has a task of this name, or the table is missing.
     """
-    from murmur.tables.study import Mapping, mapping_text
+    from murmur.tables.study import Mapping, load_mapping, mapping_text
 
     settings = load_settings(directory)
     if name in settings.tasks:
@@ -50,6 +50,8 @@ def add_study(directory: Path, name: str, table: str) -> Path:
     folder.mkdir(exist_ok=True)
     _write_dictionary(folder, study)
     mapping = Mapping(study=DICTIONARY_FILE, table=_absolute_table(table))
+    if (folder / MAP_FILE).exists():  # a person has written it, or this site has taken part before
+        mapping = load_mapping(folder / MAP_FILE).model_copy(update={"study": mapping.study, "table": mapping.table})
     (folder / MAP_FILE).write_text(mapping_text(mapping, {}), encoding="utf-8")  # {}: no comments on columns
 
     with (directory / FILE).open("a", encoding="utf-8") as file:
