@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.locks import try_lock
+from murmur.protocol.system.locks import try_lock, unlock
 
 from .history import History
 
@@ -60,7 +60,7 @@ def claim_folder(folder: Path) -> Generator[dict[Path, Path]]:
             raise OperatorError(f"another simulation is running in {folder}: wait, or use another folder")
         yield _move_earlier_results(folder.resolve())
     finally:
-        os.close(descriptor)
+        unlock(descriptor)
 
 
 def memory_disk() -> str | None:

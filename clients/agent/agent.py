@@ -40,6 +40,7 @@ from murmur.protocol.errors import (
 from murmur.protocol.messages import AgentInfo, Assignment, Poll
 from murmur.protocol.offers import OPEN
 from murmur.protocol.system.folders import require_writable
+from murmur.protocol.system.locks import unlock
 
 from .. import logs
 from ..flower.defaults import app_defaults
@@ -386,7 +387,7 @@ class Agent:
         if self.page is not None:
             self.page.close()
         self._site.record.close()
-        os.close(self._workdir_lock)
+        unlock(self._workdir_lock)
         os.close(self._lock)
 
 

@@ -13,7 +13,7 @@ OWNER_FILE = ".murmur-site"  # has the name of the site
 
 
 def claim_workdir(settings: Settings) -> int:
-    """Create the working folder if needed, and return a descriptor that locks it until it is closed.
+    """Create the working folder if needed, and return a descriptor that locks it until `unlock`.
 
     A folder without an owner, such as one of an earlier release, becomes this site's.
 

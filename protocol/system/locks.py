@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock an open file or folder until it is closed, and return False if another process has locked it.
+    """Lock an open file or folder until `unlock`, and return False if another process has locked it.
 
     Some file systems of clusters have no locks. The result is then True, so that their folders can be used.
     """
@@ -18,3 +19,12 @@ def try_lock(descriptor: int) -> bool:
         except BlockingIOError:
             return False
     return True
+
+
+def unlock(descriptor: int) -> None:
+    """Release the lock of `try_lock`, and close the descriptor. A forked process that still has it keeps no lock."""
+    import fcntl
+
+    with suppress(OSError):
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+    os.close(descriptor)

@@ -10,7 +10,8 @@ import pytest
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import History, simulate
+from murmur.protocol.system.locks import try_lock
+from murmur.simulation import History, simulate, workdir
 
 from .test_measuring import Slope
 
@@ -74,3 +75,18 @@ def test_two_simulations_never_run_in_one_folder(tmp_path: Path):
             simulate_in(tmp_path)
 
     simulate_in(tmp_path, on_round=start_another)
+
+
+def test_a_process_that_a_task_has_forked_does_not_keep_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    inherited: list[int] = []  # a forked process has such copies of the descriptors
+
+    def lock_and_copy(descriptor: int) -> bool:
+        inherited.append(os.dup(descriptor))
+        return try_lock(descriptor)
+
+    monkeypatch.setattr(workdir, "try_lock", lock_and_copy)
+    for _ in range(2):
+        with workdir.claim_folder(tmp_path):
+            pass
+    for descriptor in inherited:
+        os.close(descriptor)
