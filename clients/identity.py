@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from murmur.protocol.encoding import b64, fingerprint
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +80,9 @@ def load_identity(path: Path) -> Identity:
         raise OperatorError(f"cannot read the key {path}: {error.strerror}") from None
 
     if mode & 0o077:
+        chmod_command = command_line("chmod", "600", path)
         raise OperatorError(
-            f"other users can access the key {path} (mode {mode:04o}): run `chmod 600 {path}`. If someone may "
+            f"other users can access the key {path} (mode {mode:04o}): run `{chmod_command}`. If someone may "
             "have read it, delete it, ask an admin to revoke this client, and enroll again"
         )
 

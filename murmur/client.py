@@ -38,6 +38,7 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
 from murmur.protocol.result_names import choose_run
 from murmur.protocol.studies import StudyView
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.views import (
     OVER,
@@ -522,7 +523,8 @@ class Client(Transport):
         if suffix and not suffix.isdecimal():
             alias = next((alias for alias in self.aliases(name) if alias.alias == suffix), None)
             if alias is None:
-                raise NotFound(f"{name!r} has no alias {suffix!r}: see `murmur model history {name}`")
+                history_command = command_line("murmur", "model", "history", name, data=self.data_folder)
+                raise NotFound(f"{name!r} has no alias {suffix!r}: see `{history_command}`")
             name = alias.version.run
             number = str(alias.version.n)
 
@@ -538,7 +540,8 @@ class Client(Transport):
                     # Only a query by run lists the participants.
                     with_participants = self.versions(version.run, n=version.n)
                     return next(candidate for candidate in with_participants if candidate.n == version.n)
-        raise NotFound(f"there is no version {wanted!r}: see `murmur model list`")
+        list_command = command_line("murmur", "model", "list", data=self.data_folder)
+        raise NotFound(f"there is no version {wanted!r}: see `{list_command}`")
 
     def _versions_of_model(self, name: str, number: str) -> list[VersionView]:
         """Choose one of the runs with this name, and return its versions; an empty list if no run fits.

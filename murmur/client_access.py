@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import environment
+from murmur.protocol.system.commands import command_line
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -22,6 +23,7 @@ class Access:
         local: The address at which commands on the coordinator's machine reach it, whatever DNS says about `url`.
             It is empty on other machines.
         file: The file that these values were read from, if any. Each start of the coordinator writes a new token there.
+        data: The data folder, if the caller has named one. The commands in messages name it too.
     """
 
     url: str
@@ -29,6 +31,7 @@ class Access:
     ca: str = ""
     local: str = ""
     file: Path | None = None
+    data: Path | None = field(default=None, compare=False)
 
 
 def find_access(data: Path | None = None) -> Access:
@@ -57,12 +60,11 @@ def find_access(data: Path | None = None) -> Access:
         folder = Settings.read().data
 
     try:
-        return read_access(folder / "operator.json")
+        return replace(read_access(folder / "operator.json"), data=data)
     except FileNotFoundError:
         if (folder / "murmur.db").exists():
-            raise OperatorError(
-                f"the coordinator in {folder} has never been started: run `murmur coordinator serve`"
-            ) from None
+            serve_command = command_line("murmur", "coordinator", "serve", data=data)
+            raise OperatorError(f"the coordinator in {folder} has never been started: run `{serve_command}`") from None
         raise OperatorError(
             f"there is no coordinator in {folder}: name its data folder with --data, or set MURMUR_URL and "
             "MURMUR_TOKEN for another machine"

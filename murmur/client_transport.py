@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
@@ -30,6 +31,7 @@ class Transport:
     """The base class of `Client`, which sends authenticated requests to a coordinator's API under `/v1/admin`."""
 
     _access = Access(url="", token="")
+    data_folder: Path | None = None  # `Access.data`, for the commands in messages
 
     def __init__(self, access: Access, timeout_s: float | None) -> None:
         """Prepare the HTTP client, without connecting yet.
@@ -47,6 +49,7 @@ class Transport:
             raise OperatorError(f"cannot read the certificates in {access.ca}: {error.strerror}") from None
 
         self.url = access.url
+        self.data_folder = access.data
         base_url = access.local or access.url
         if base_url.startswith("http://"):  # no TLS, and loading the system's certificates would take 50 ms
             verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -33,14 +33,13 @@ def parse_pairs(pairs: list[str] | None) -> dict[str, str]:
 
 def parse_values(pairs: list[str] | None) -> dict[str, Any]:
     """Split each `key=value`, and parse the value as TOML. A value that is not valid TOML stays text."""
+    return {key: _parse_value(text) for key, text in parse_pairs(pairs).items()}
 
-    def parse_value(text: str) -> Any:
-        try:
-            return toml.parse(f"v = {text}")["v"]
-        except ValueError:
-            return text
 
-    return {key: parse_value(text) for key, text in parse_pairs(pairs).items()}
+def format_pair(key: str, value: Any) -> str:
+    """Return the `key=value` from which `parse_values` reads this value."""
+    stays_text = isinstance(value, str) and _parse_value(value) == value
+    return f"{key}={value if stays_text else toml.value(value)}"
 
 
 def parse_changes(pairs: list[str] | None) -> dict[str, Any]:
@@ -62,3 +61,10 @@ class SecureCommand(TyperCommand):
             else:
                 expanded.append(arg)
         return super().parse_args(ctx, expanded)
+
+
+def _parse_value(text: str) -> Any:
+    try:
+        return toml.parse(f"v = {text}")["v"]
+    except ValueError:
+        return text

@@ -10,7 +10,6 @@ import errno
 import io
 import json
 import re
-import shlex
 import sys
 import unicodedata
 from collections.abc import Generator, Iterable, Sequence
@@ -22,6 +21,8 @@ import typer
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
+
+from murmur.protocol.system.commands import command_line
 
 FAILED = 1
 USAGE = 2
@@ -98,9 +99,9 @@ def plain(text: object) -> str:
     return _BRACKET.sub(_escape_bracket, str(text))
 
 
-def shell_command(*words: object) -> str:
-    """Return a command to copy into a shell, with its words quoted and Rich's markup escaped."""
-    return plain(shlex.join(map(str, words)))
+def shell_command(*words: object, **options: object) -> str:
+    """Return the `command_line` for printing, with Rich's markup escaped."""
+    return plain(command_line(*words, **options))
 
 
 class _Replacements(dict[int, str]):

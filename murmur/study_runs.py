@@ -13,6 +13,7 @@ from murmur.protocol.questions import Question
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.run_kinds import ANALYSIS, RunKind
 from murmur.protocol.studies import FEWEST_SITES, Release, SiteStatus, StudyView, site_statuses
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.protocol.views import ClientView, RunView
@@ -67,10 +68,15 @@ class Coordinator(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StudyRuns:
-    """The sites, releases and runs of the study with this name. Each method reads the coordinator's current state."""
+    """The sites, releases and runs of the study with this name. Each method reads the coordinator's current state.
+
+    Attributes:
+        data: The coordinator's data folder, if the user has named one. The commands in errors name it too.
+    """
 
     coordinator: Coordinator
     name: str
+    data: Path | None = None
 
     def dictionary(self) -> Study:
         """Return the study's current dictionary."""
@@ -109,7 +115,7 @@ class StudyRuns:
         released_sites = [*sites] or [status.site for status in statuses if not status.obstacle and not status.red]
         if len(released_sites) < FEWEST_SITES:
             raise OperatorError(
-                f"{len(released_sites)} sites are ready, {FEWEST_SITES} are needed: murmur study status {self.name} "
+                f"{len(released_sites)} sites are ready, {FEWEST_SITES} are needed: {self._command('status')} "
                 "shows what is missing"
             )
         return self.coordinator.release_study(self.name, released_sites).releases[-1]
@@ -165,14 +171,14 @@ class StudyRuns:
         if unready_sites and len(ready_sites) >= FEWEST_SITES:
             raise OperatorError(
                 f"not ready: {', '.join(unready_sites)}. The first run freezes the list of sites, and a single site "
-                f"can't join later. Wait, or continue without them: murmur study release {self.name}"
+                f"can't join later. Wait, or continue without them: {self._command('release')}"
             )
         try:
             return self.release(ready_sites)
         except NotAllowed as error:
             raise NotAllowed(
-                f"the first question freezes the list of sites, but {error.detail}. Ask them for a release: murmur "
-                f"study release {self.name}"
+                f"the first question freezes the list of sites, but {error.detail}. Ask them for a release: "
+                f"{self._command('release')}"
             ) from None
 
     def _ensure_releases(self) -> tuple[Release, ...]:
@@ -191,4 +197,7 @@ class StudyRuns:
         obstacles = {status.site: status.why(columns) for status in statuses}
         for site in sites:
             if obstacle := obstacles.get(site, "does not take part"):
-                raise OperatorError(f"{site}: {obstacle}. See murmur study status {self.name}")
+                raise OperatorError(f"{site}: {obstacle}. See {self._command('status')}")
+
+    def _command(self, action: str) -> str:
+        return command_line("murmur", "study", action, self.name, data=self.data)

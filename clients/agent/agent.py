@@ -13,7 +13,6 @@ import argparse
 import fcntl
 import logging
 import os
-import shlex
 import signal
 import sys
 import threading
@@ -39,6 +38,7 @@ from murmur.protocol.errors import (
 )
 from murmur.protocol.messages import AgentInfo, Assignment, Poll
 from murmur.protocol.offers import OPEN
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
 from murmur.protocol.system.locks import unlock
 
@@ -165,7 +165,8 @@ class Agent:
                 trainer.warm()
             if self.page is not None:
                 self.page.start()
-                log.info("site page", extra={"url": self.page.url, "link": "murmur client site prints it"})
+                page_command = command_line("murmur", "client", "site", dir=self.settings.directory)
+                log.info("site page", extra={"url": self.page.url, "link": f"{page_command} prints it"})
 
             self._review_last_rounds()  # before the first poll: a restart must not start another round
             threading.Thread(target=self._enforce_switch_and_hours, name="switch", daemon=True).start()
@@ -373,7 +374,7 @@ class Agent:
                 entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, launcher=launcher
             )
 
-        ranks_command = shlex.join(("murmur", "client", "ranks", "--dir", str(self.settings.directory), "--task", name))
+        ranks_command = command_line("murmur", "client", "ranks", dir=self.settings.directory, task=name)
         nodes = Nodes(workdir, self.settings.nodes, ranks_command) if self.settings.nodes > 1 else None
         return Trainer(entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
 

@@ -21,6 +21,7 @@ from murmur.protocol.catch_up import (
 )
 from murmur.protocol.errors import NotFound, PeerError
 from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.system.commands import command_line
 
 from ..site.stop_switch import OUT_OF_DATE
 from .agent_state import AgentState
@@ -105,7 +106,8 @@ class CatchingUp:
 
     def _stop(self) -> None:
         self._site.switch.stop(OUT_OF_DATE)
-        log.warning("this folder is out of date: check its policy, then run `murmur client resume`")
+        resume_command = command_line("murmur", "client", "resume", dir=self._site.settings.directory)
+        log.warning("this folder is out of date: check its policy, then resume", extra={"command": resume_command})
 
     def _recover(self, entry: Entry) -> None:
         """Add a forgotten assignment to the ledger, the journal and the local state, and last to the record."""

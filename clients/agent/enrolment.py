@@ -16,6 +16,7 @@ from murmur import __version__
 from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.joining import Join, parse_join
 from murmur.protocol.messages import AgentInfo, Enrol, Enrolled
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 from murmur.protocol.system.threads import processors
 
@@ -90,9 +91,11 @@ def enrol(
     if new_key and (settings.name, settings.coordinator) != (name, invitation.url):
         raise OperatorError(f"{directory} is {settings.name} of {settings.coordinator}, this is for another one")
     if (directory / FILE).exists() and not new_key:
+        add_command = command_line("murmur", "client", "task", "add", "NAME=file.py:Class", dir=directory)
+        join_command = command_line("murmur", "client", "join", dir=directory)
         raise OperatorError(
-            f"{directory / FILE} already exists: this client is enrolled. Add a task with murmur client task add, "
-            "or start its agent with murmur client join"
+            f"{directory / FILE} already exists: this client is enrolled. Add a task with `{add_command}`, "
+            f"or start its agent with `{join_command}`"
         )
 
     _make_directory(directory)

@@ -14,6 +14,7 @@ from cryptography import x509
 
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, ProtocolMismatch, Unavailable
 from murmur.protocol.messages import Accepted
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 
 from ..agent.coordinator_api import Link
@@ -52,7 +53,10 @@ def check_connection(
             transport=transport,
         )
     except MurmurError as error:
-        report.add(red("coordinator", error.detail, "enroll this client again: murmur client enroll"))
+        enroll_command = command_line(
+            "murmur", "client", "enroll", "INVITATION", name=settings.name, new_key=True, dir=settings.directory
+        )
+        report.add(red("coordinator", error.detail, f"enroll this client again: {enroll_command}"))
         return
 
     record = Record(settings.directory / RECORD)

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.offers import Offer
 from murmur.protocol.site_code import SHORT_DIGITS, short_hash
+from murmur.protocol.system.commands import command_line
 
 from ..checks.check_result import CheckResult
 from ..settings import SitePolicy
@@ -136,7 +137,8 @@ class SiteOffers:
             raise OperatorError(f"name the code by {SHORT_DIGITS} or more digits of its hash")
         matches = [offer for offer in self.all() if offer.sha256.startswith(digits)]
         if not matches:
-            raise NotFound(f"this site has no offer {digits}: `murmur client code list` shows those that it has")
+            list_command = command_line("murmur", "client", "code", "list", dir=self._record.directory)
+            raise NotFound(f"this site has no offer {digits}: `{list_command}` shows those that it has")
         if len(matches) > 1:
             raise OperatorError(f"several offers start with {digits}: give the whole hash of the one that you read")
         return matches[0]

@@ -10,13 +10,13 @@ import json
 import logging
 import secrets
 import select
-import shlex
 import socket
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.files import whole_file
 
 from ..agent.agent_state import AgentState
@@ -118,7 +118,7 @@ def new_link(directory: Path) -> str:
         page = json.loads((directory / FILE).read_text())
         return signed_link(str(page["url"]), str(page["key"]))
     except FileNotFoundError:
-        start_command = shlex.join(("murmur", "client", "join", "--dir", str(directory)))
+        start_command = command_line("murmur", "client", "join", dir=directory)
         raise OperatorError(
             f"no page is served from {directory}: start the agent ({start_command}), and check that [site] port in its "
             'client.toml is not "off"'

@@ -233,6 +233,11 @@ class Record:
         self._closed = False
         self._last_info_sha256: dict[str, str] = {}  # by kind, the hash of what the agent last said about itself
 
+    @property
+    def directory(self) -> Path:
+        """The client's folder, which has the record."""
+        return self._path.parent
+
     def close(self) -> None:
         """Close the file. After this, nothing can be recorded, so a thread that still works sends nothing."""
         with self._lock:

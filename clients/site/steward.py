@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from pydantic import TypeAdapter
 
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import MurmurError, NotFound, Unavailable
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.delivery import LOGIN_RETRY_S, Email, LoginRefused, Notice, Outcome, Webhook
 from murmur.protocol.system.files import write_json
 from murmur.protocol.views.run_request import RunRequest
@@ -167,7 +167,7 @@ class Steward:
         return self._notice(notice_id, subject, [*map(visible, answers)], {"topic": "code", "code": offer.sha256})
 
     def _notice(self, notice_id: str, subject: str, answers: list[str], facts: dict[str, str]) -> Notice:
-        page_command = shlex.join(("murmur", "client", "site", "--dir", str(self._settings.directory)))
+        page_command = command_line("murmur", "client", "site", dir=self._settings.directory)
         lines = [subject, "", *answers, "", f"Decide on the site's page: {page_command}"]
         return Notice(notice_id, f"[Murmur] {subject}", "\n".join(lines), facts)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 from murmur.tables.check import check_site, refuse_red_columns
 from murmur.tables.clean_table import write_clean_table
 from murmur.tables.study import load_mapping_and_dictionary
@@ -23,9 +24,9 @@ def write_study_table(settings: Settings, study: str, path: Path) -> None:
         ContractViolated: A column does not fit the dictionary. The error's public text names only the column.
     """
     if study not in settings.studies:
-        raise OperatorError(
-            f"this site has not joined the study {study}: run murmur client map --study {study} --table FILE"
-        )
+        # The coordinator may see the message without its values, so the command's name is not one of them.
+        options = command_line(study=study, table="FILE", dir=settings.directory)
+        raise OperatorError(f"this site has not joined the study {study}: run murmur client map {options}")
 
     map_file = settings.studies[study]
     mapping, dictionary = load_mapping_and_dictionary(map_file)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur.output import exit_on_error
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.client import Client
@@ -41,5 +42,6 @@ def connect_for_runs(data: Path | None, *runs: str) -> Generator[Client]:
                 raise  # all runs exist, so something else was not found
 
             suggestion = next((run_id for run_id in similar_ids if run_id.startswith(unknown_id)), None)
-            hint = f"did you mean {suggestion}?" if suggestion else "see `murmur run list`"
+            list_command = command_line("murmur", "run", "list", data=data)
+            hint = f"did you mean {suggestion}?" if suggestion else f"see `{list_command}`"
             raise NotFound(f"{error.detail}: {hint}") from None

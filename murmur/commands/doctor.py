@@ -16,6 +16,7 @@ import typer
 
 from murmur.clients.checks.check_result import CheckResult, green, red, yellow
 from murmur.output import FAILED, out, print_json
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.coordinator.settings import Settings
@@ -78,7 +79,8 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
     if (settings.data / "operator.json").exists() or settings.database:
         yield from check_coordinator(settings)
     elif data is not None:
-        yield red("coordinator", f"no coordinator in {data}", "start one: murmur coordinator serve")
+        serve_command = command_line("murmur", "coordinator", "serve", data=data)
+        yield red("coordinator", f"no coordinator in {data}", f"start one: {serve_command}")
     elif "MURMUR_URL" in os.environ:
         yield from check_responds(os.environ["MURMUR_URL"], os.environ.get("MURMUR_CA", ""))
 
@@ -86,7 +88,8 @@ def examine(data: Path | None, directory: Path | None) -> Iterator[CheckResult]:
     if (client_folder / FILE).exists():
         yield from check_client(client_folder)
     elif directory is not None:
-        yield red("client", f"there is no {directory / FILE}", "enroll it: murmur client enroll")
+        enroll_command = command_line("murmur", "client", "enroll", "INVITATION", name="NAME", dir=directory)
+        yield red("client", f"there is no {directory / FILE}", f"enroll it: {enroll_command}")
 
 
 def check_client(directory: Path) -> Iterator[CheckResult]:
@@ -114,7 +117,7 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
     """Check a coordinator's database, disk and certificate, and whether it responds."""
     from murmur.machine_report import check_disk, network_file_system
 
-    yield from _report_database_errors(lambda: database(settings.database_url))
+    yield from _report_database_errors(lambda: database(settings.database_url, settings.data))
     if settings.data.exists():
         yield check_disk(settings.data, "coordinator's disk")
         if not settings.database and (file_system := network_file_system(settings.data)):
@@ -146,7 +149,7 @@ def _report_database_errors(check: Callable[[], Iterator[CheckResult]]) -> Itera
         yield red("database", f"cannot be read: {reason}", "check that it is running and that the URL is correct")
 
 
-def database(url: str) -> Iterator[CheckResult]:
+def database(url: str, data: Path | None = None) -> Iterator[CheckResult]:
     """Check that the schema is this release's, and that SQLite is recent and uses a write-ahead log. Change nothing."""
     from sqlalchemy import create_engine
     from sqlalchemy.engine import make_url
@@ -172,21 +175,22 @@ def database(url: str) -> Iterator[CheckResult]:
         with engine.connect() as connection:
             revision = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar_one()
         engine.dispose()
-    yield schema(revision)
+    yield schema(revision, data)
 
 
-def schema(current: str) -> CheckResult:
-    """Compare a database's schema revision with the one that this release needs."""
+def schema(current: str, data: Path | None = None) -> CheckResult:
+    """Compare a database's schema revision with the one that this release needs. `data` is for the remedy."""
     from murmur.coordinator.store.sql.migrate import revisions
 
     head, upgradable = revisions()
     if current == head:
         return green("database", f"schema {head}, up to date")
     if current in upgradable:
+        backup_command = command_line("murmur", "coordinator", "backup", "FOLDER", data=data)
         return yellow(
             "database",
             f"schema {current}, this release needs {head}",
-            "back up with `murmur coordinator backup`, then start the coordinator: it migrates the database",
+            f"back up with `{backup_command}`, then start the coordinator: it migrates the database",
         )
     return red("database", f"schema {current} is from a newer release", "install the newer release again")
 

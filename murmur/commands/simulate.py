@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,7 +14,7 @@ import typer
 
 from murmur.commands.model.evaluate import print_section
 from murmur.options import SECURE, Json, Option, Set, parse_changes, parse_values
-from murmur.output import err, exit_on_error, out, plain, print_json, print_table
+from murmur.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
 from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
@@ -102,6 +104,11 @@ def simulate(
     if not target and not resume:
         raise typer.BadParameter("name what to simulate, or use --resume RUN", param_hint="TARGET")
 
+    # A stored run does not remember these options, so the commands that continue it repeat them.
+    unstored_options = {"data": data, "all_versions": all_versions, "out": save, "plot": plot, "json": json_}
+    resume_command = partial(shell_command, "murmur", "simulate", "--resume", **unstored_options)
+    serve_command = shell_command("murmur", "coordinator", "serve", data=data)
+
     options = parse_values(option)
     if not store:
         data = None
@@ -159,7 +166,7 @@ def simulate(
                 # The store recognizes earlier runs of the same command by this call.
                 call = {"target": _absolute_target(target), "recipe": _recipe_digest(recipe), **arguments, **overrides}
                 run_store = stack.enter_context(closing(RunStore(data, versions=versions, call=call)))
-                resume = _find_run_to_resume(run_store, total_rounds, resume)
+                resume = _find_run_to_resume(run_store, total_rounds, resume, resume_command)
 
         if test_settings := arguments.get("test"):
             arguments["test"] = CentralTest(**test_settings)
@@ -169,7 +176,7 @@ def simulate(
             )
         except KeyboardInterrupt:
             if run_store is not None and run_store.id:
-                err.print(f"interrupted: continue with `murmur simulate --resume {run_store.id}`", soft_wrap=True)
+                err.print(f"interrupted: continue with `{resume_command(run_store.id)}`", soft_wrap=True)
             raise
 
         if save is not None:
@@ -184,9 +191,8 @@ def simulate(
         out.print()
         print_section(baselines_section(history.baselines))
     if history.run:
-        out.print(
-            f"run [bold]{history.run}[/] is stored in {plain(str(data))}: [bold]murmur coordinator serve[/] shows it"
-        )
+        stored = f"run [bold]{history.run}[/] is stored in {plain(data)}"
+        out.print(f"{stored}: [bold]{serve_command}[/] shows it", soft_wrap=True)
 
 
 def _require_data_folder(data: Path | None) -> Path:
@@ -208,17 +214,17 @@ def _restore_call(stored_run: SimulationState, target: str) -> tuple[str, Recipe
     return target or call["target"], stored_run.recipe, arguments
 
 
-def _find_run_to_resume(run_store: RunStore, rounds: int, resume: str) -> str:
+def _find_run_to_resume(run_store: RunStore, rounds: int, resume: str, resume_command: Callable[[str], str]) -> str:
     """Return the id of this command's newest unfinished run if `resume` is set, or else "" for a new run.
 
-    Without `resume`, print how to continue each unfinished run.
+    Without `resume`, print the `resume_command` of each unfinished run.
     """
     for run_id, completed_rounds in run_store.unfinished():
         if resume:
             return run_id
         err.print(
             f"[dim]{run_id} was started with the same command and stopped after {completed_rounds} of {rounds} "
-            f"rounds. To continue it: `murmur simulate --resume {run_id}`. This is a new run.[/]",
+            f"rounds. To continue it: `{resume_command(run_id)}`. This is a new run.[/]",
             soft_wrap=True,
         )
     return ""

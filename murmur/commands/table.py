@@ -97,7 +97,8 @@ def map_(
     rows = [_proposal_row(name, suggestion) for name in dictionary.columns]
     print_table(f"Proposal in {plain(str(to))}", ["column", "in the table", "unit", "to decide"], rows)
     show_how_to_confirm(to, mapping)
-    out.print(f"Next: review {plain(str(to))}, then murmur table check {plain(str(to))}")
+    check_command = shell_command("murmur", "table", "check", to)
+    out.print(f"Next: review {plain(to)}, then {check_command}", soft_wrap=True)
 
 
 @table.command()

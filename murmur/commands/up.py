@@ -6,7 +6,6 @@ The folder keeps them: the next `up` continues there. Plain HTTP on loopback is 
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from murmur.options import Option, Set, parse_changes, parse_values
+from murmur.options import Option, Set, format_pair, parse_changes, parse_values
 from murmur.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, shell_command
 from murmur.protocol.errors import OperatorError
 
@@ -182,7 +181,7 @@ def _serve(folder: Path, port: int, entry: TaskEntry | None) -> None:
         out.print(f"dashboard: [bold]{plain(federation.link())}[/]  (the link works once)", soft_wrap=True)
         out.print(f"[bold]export MURMUR_DATA={shell_command(federation.data)}[/], and in that shell:", soft_wrap=True)
         command = _start_run_command(next(iter(site_folders.values())), len(site_folders))
-        out.print(shlex.join(command), soft_wrap=True, markup=False, highlight=False)
+        out.print(shell_command(*command), soft_wrap=True)
         federation.serve_until_interrupted()
 
 
@@ -220,7 +219,7 @@ def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:
     (name, entry), *_ = load_settings(site_folder).tasks.items()
     yield from ("murmur", "run", "start", "recipe.toml", "--watch", "--task", entry.reference)
     for key, value in entry.options.items():
-        yield from ("--option", f"{key}={value}")
+        yield from ("--option", format_pair(key, value))
     yield from ("--set", f"task={name}")
     if sites < SMALLEST_SUM:
         yield from ("--set", "secure.on=false", "--set", f"cohort.min={sites}")

@@ -184,7 +184,7 @@ def test_the_log_of_a_run_is_printed_as_text_and_as_json_lines(data: Path, run: 
 def test_a_run_that_is_not_there_is_answered_with_what_may_have_been_meant(data: Path, run: str):
     for command in ("run show", "run stop", "run logs", f"run compare {run}", "model list --run"):
         unknown = murmur(*command.split(), "none", "--data", data)
-        assert unknown.code == 1 and "no run 'none': see `murmur run list`" in unknown.err
+        assert unknown.code == 1 and f"no run 'none': see `murmur run list --data {data}`" in unknown.err
         assert f"did you mean {run}?" in murmur(*command.split(), run[:-2], "--data", data).err
 
 
@@ -381,7 +381,9 @@ def test_an_interrupted_simulation_prints_how_to_resume_it(tmp_path: Path, monke
 
     monkeypatch.setattr("murmur.simulation.simulate", cut)
     done = murmur("simulate", "somebody:federation", "--data", tmp_path)
-    assert done.code == 130 and "interrupted: continue with `murmur simulate --resume t-1`" in done.err
+    assert (
+        done.code == 130 and f"interrupted: continue with `murmur simulate --resume t-1 --data {tmp_path}`" in done.err
+    )
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,8 @@ VALUES = {"name": "heart", "columns": {name: {"range": [0, 200]} for name in ("a
 class Coordinator:
     """Each letter is a site."""
 
+    data_folder: Path | None = None
+
     def __init__(self, sites: str, *, red: str = "", earlier: str = "") -> None:
         self.sites, self.red, self.earlier, self.releases = sites, red, earlier, ()
 
@@ -70,7 +72,8 @@ def test_the_first_run_waits_for_all_sites_and_later_ones_are_left_out():
     assert cohort(coordinator) == (*"abcd",)
     coordinator.sites += "e"
     assert cohort(coordinator) == (*"abcd",)
-    assert release_lines(coordinator.study("heart"))[1].startswith("not in release 1: e.")
+    late_line = release_lines(coordinator.study("heart"), Path("my data"))[1]
+    assert late_line.startswith("not in release 1: e.") and late_line.endswith("release heart --data 'my data'")
 
 
 def test_the_sites_of_results_without_a_release_become_the_first_one():

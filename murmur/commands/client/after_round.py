@@ -9,6 +9,7 @@ from murmur.clients.site.stop_switch import AFTER_ROUND, Switch
 from murmur.commands.client.site import agent_pid
 from murmur.output import out
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 
 CHECK_S = 0.2  # between two checks of the switch
 ANSWER_S = 20.0  # for a running agent to accept the request; it checks twice a second
@@ -29,9 +30,10 @@ def stop_after_round(settings: Settings) -> None:
 
     if switch.is_unanswered() and is_running:
         switch.withdraw_request()
+        stop_command = command_line("murmur", "client", "stop", dir=settings.directory)
         raise OperatorError(
             "the agent does not answer, so the site is not stopped. An agent of an earlier release can't stop after "
-            "its round: run murmur client stop between two rounds"
+            f"its round: run `{stop_command}` between two rounds"
         )
     if switch.is_unanswered():  # there is no agent, and so no work
         switch.stop(AFTER_ROUND)

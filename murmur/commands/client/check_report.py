@@ -15,6 +15,7 @@ from murmur.clients.task import BUILT_IN, OFFERS
 from murmur.output import FAILED, out, plain, print_beside, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe, parse_recipe
+from murmur.protocol.system.commands import command_line
 
 LEVEL_LABELS = {"green": "[green]ok[/]     ", "yellow": "[yellow]warning[/]", "red": "[bold red]error[/]  "}
 SUBJECT_WIDTH = 20  # characters
@@ -77,7 +78,12 @@ def show_finding(finding: CheckResult) -> None:
     print_beside(f"{LEVEL_LABELS[finding.level]}  [bold]{plain(subject)}[/] ", plain(finding.said))
     if finding.todo:
         indent = " " * (SUBJECT_WIDTH + 10)  # the level's label and the spaces take 10 characters
-        print_beside(f"{indent}[dim]→[/] ", f"[dim]{plain(finding.todo)}[/]")
+        arrow = f"{indent}[dim]→[/] "
+        advice = f"[dim]{plain(finding.todo)}[/]"
+        if "murmur " in finding.todo:  # a line break within a command would be copied with it
+            out.print(arrow + advice, soft_wrap=True)
+        else:
+            print_beside(arrow, advice)
 
 
 def check_command(site: SiteUnderCheck, *, as_json: bool) -> int:
@@ -112,7 +118,9 @@ def plan_command(site: SiteUnderCheck, *, as_json: bool) -> int:
         The exit code: 1 if the site can't run it.
     """
     if site.entry.reference.startswith(OFFERS):
-        raise OperatorError("an open task has no plan until code is offered: `murmur client check` tries accepted code")
+        directory = site.settings.directory if site.settings else None
+        site_check = command_line("murmur", "client", "check", task=site.recipe.task, dir=directory)
+        raise OperatorError(f"an open task has no plan until code is offered: `{site_check}` tries accepted code")
 
     report = Report()
     with TemporaryDirectory(prefix="murmur-plan-") as folder:

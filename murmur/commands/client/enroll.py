@@ -16,6 +16,7 @@ from murmur.options import parse_values
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
 from murmur.protocol.system import environment
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
 
 
@@ -125,7 +126,8 @@ def install_open_task(directory: Path, name: str, data: Path | None, study: str)
     if name in settings.tasks:
         raise OperatorError(f"client.toml has a task or study {name!r} already: give the open task another name")
     if data is None and study not in settings.studies:
-        raise OperatorError(f"this site has not joined the study {study}: murmur client map --study {study} joins it")
+        map_command = command_line("murmur", "client", "map", study=study, table="FILE", dir=directory)
+        raise OperatorError(f"this site has not joined the study {study}: `{map_command}` joins it")
     if data is not None and not data.exists() and not settings.trainer.launcher:
         raise OperatorError(f"there is no file or folder {data}")
     if data is not None and data.resolve() in (settings.directory.resolve(), settings.workdir.resolve()):

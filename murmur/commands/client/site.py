@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import sys
 from contextlib import closing
@@ -25,6 +24,7 @@ from murmur.clients.site.study_assessment import assessment
 from murmur.commands.client.check_report import show_finding
 from murmur.output import FAILED, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 
 UNIT = """[Unit]
 Description=Murmur agent
@@ -112,7 +112,7 @@ def _local_status(settings: Settings) -> list[CheckResult]:
     """
 
     def command(*words: str) -> str:
-        return shlex.join(("murmur", "client", *words, "--dir", str(settings.directory)))
+        return command_line("murmur", "client", *words, dir=settings.directory)
 
     identity = load_identity(settings.key_file)
     findings = [green("client", f"{settings.name}, key {identity.fingerprint}")]

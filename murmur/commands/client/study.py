@@ -109,7 +109,8 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     elif has_guesses:
         out.print("Until the guesses are confirmed, each result says that this site has to check them.", soft_wrap=True)
         show_how_to_confirm(path, mapping)
-    out.print(f"Correct {plain(path)} if needed. Next: {_client_command('check', directory)}", soft_wrap=True)
+    check_command = shell_command("murmur", "client", "check", dir=directory)
+    out.print(f"Correct {plain(path)} if needed. Next: {check_command}", soft_wrap=True)
 
 
 def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
@@ -135,11 +136,13 @@ def _next_step(directory: Path, *, fits: bool) -> str:
     from murmur.commands.client.site import agent_pid
 
     if not fits:
+        check_command = shell_command("murmur", "client", "check", dir=directory)
         return (
             "The site can't take part in analyses that need a red column, but may join for the others. Correct the "
-            f"table or map.toml, then: {_client_command('check', directory)}"
+            f"table or map.toml, then: {check_command}"
         )
-    return "The agent is already running." if agent_pid(directory) else f"Next: {_client_command('join', directory)}"
+    join_command = shell_command("murmur", "client", "join", dir=directory)
+    return "The agent is already running." if agent_pid(directory) else f"Next: {join_command}"
 
 
 def _note_new_dictionary(settings: Settings, name: str, path: Path) -> None:
@@ -153,7 +156,8 @@ def _note_new_dictionary(settings: Settings, name: str, path: Path) -> None:
     except MurmurError as error:
         return out.print(plain(error.detail), soft_wrap=True)
     if newest.sha256 != load_study(path.parent / DICTIONARY_FILE).sha256:
-        out.print(f"the study has a new dictionary: {_client_command('map', settings.directory)}", soft_wrap=True)
+        map_command = shell_command("murmur", "client", "map", study=name, dir=settings.directory)
+        out.print(f"the study has a new dictionary: {map_command}", soft_wrap=True)
 
 
 def _choose_study(settings: Settings, name: str) -> tuple[str, Path]:
@@ -247,9 +251,3 @@ def check_table(table: str) -> None:
 
 def _absolute_table(table: str) -> str:
     return table if "://" in table else str(Path(table).expanduser().absolute())
-
-
-def _client_command(name: str, directory: Path) -> str:
-    """Return a `murmur client` command for messages, with --dir unless the folder is the default one."""
-    dir_option = [] if directory == Path("murmur-client") else ["--dir", directory]
-    return shell_command("murmur", "client", name, *dir_option)

@@ -11,6 +11,7 @@ from murmur import completion
 from murmur.commands.connection import Data, connected
 from murmur.options import Json
 from murmur.output import err, exit_on_error, out, plain, print_json, print_table
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.web.paper.parts import Section
@@ -59,7 +60,8 @@ def evaluate(
             specificities=specificity or (),
             any_code=any_code,
         )
-        err.print(plain(f"Started {run}. If it waits for a site, `murmur run watch {run}` says why."), soft_wrap=True)
+        watch_command = command_line("murmur", "run", "watch", run, data=data)
+        err.print(plain(f"Started {run}. If it waits for a site, `{watch_command}` says why."), soft_wrap=True)
         evaluation = client.evaluation(run)  # waits for the run to end
 
         if (alert_rate or specificity) and not evaluation.targets:

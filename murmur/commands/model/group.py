@@ -15,6 +15,7 @@ from murmur.commands.model.evaluate import evaluate
 from murmur.commands.model.export import export
 from murmur.options import Json
 from murmur.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur import Client
@@ -235,7 +236,8 @@ def delete(
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
         if "@" not in version:
-            fail(f"name one version, as in {view.run}@{view.n}; `murmur run delete` deletes a whole run", USAGE)
+            delete_command = command_line("murmur", "run", "delete", view.run, data=data)
+            fail(f"name one version, as in {view.run}@{view.n}; `{delete_command}` deletes a whole run", USAGE)
         client.delete_version(view.run, view.n)
     out.print(f"the file of {view.run}@{view.n} is deleted")
 

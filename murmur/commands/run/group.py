@@ -260,14 +260,14 @@ def _print_run_table(runs: Sequence[RunView], sort: str) -> None:
 @run.command("show")
 def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
     """Show a run: its rounds, and who took part in the latest version."""
-    from murmur.commands.run.report import show
+    from murmur.commands.run.report import show, with_data_option
 
     with connect_for_runs(data, run_id) as client:
         detail = client.run(run_id)
         newest = next(iter(client.versions(run_id, limit=1)), None)
     if json_:
         return print_json(detail.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
-    show(detail, newest)
+    show(with_data_option(detail, data), newest)
 
 
 @run.command("watch")

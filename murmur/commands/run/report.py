@@ -12,8 +12,10 @@ from murmur.output import USAGE, err, fail, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
 from murmur.protocol.metrics import VALIDATION, parse_metric
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_length import describe_progress
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import describe_failure
@@ -62,6 +64,19 @@ def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
 
 
 find_version = Client.version
+
+
+def with_data_option(detail: RunDetail, data: Path | None) -> RunDetail:
+    """Return the run with --data in the command that continues it, if it is an interrupted simulation.
+
+    The stored reason lacks the option, because only the reader knows the path to the folder.
+    """
+    run = detail.run
+    if run.why.code is not Why.INTERRUPTED:
+        return detail
+
+    why = Why.INTERRUPTED(what=run.why.values["what"], run=command_line(run.id, data=data))
+    return detail.model_copy(update={"run": run.model_copy(update={"reason": why, "reason_data": why.data})})
 
 
 def show(detail: RunDetail, newest: VersionView | None) -> None:

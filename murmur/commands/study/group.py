@@ -167,7 +167,9 @@ def publish(file: Annotated[Path, typer.Argument(help="study.toml")], data: Data
     out.print(f"[bold]{plain(view.name)}[/] is published, with the dictionary {view.sha256[:12]}")
     for name, gap in _find_gaps(dictionary).items():
         out.print(f"{plain(name)} has no {gap}: a table in another unit can't be detected", soft_wrap=True)
-    out.print(f"Invite sites with murmur coordinator invite; then: murmur study status {plain(view.name)}")
+    invite_command = shell_command("murmur", "coordinator", "invite", "NAME", data=data)
+    status_command = shell_command("murmur", "study", "status", view.name, data=data)
+    out.print(f"Invite sites with `{invite_command}`; then: {status_command}", soft_wrap=True)
 
 
 @study.command()
@@ -178,7 +180,7 @@ def status(target: Target, data: Data = None, json_: Json = False) -> None:
 
     with exit_on_error(), connected(data) as client:
         name = name_of(target)
-        show_status(client.study(name), owner=client.study_owner(name), as_json=json_)
+        show_status(client.study(name), owner=client.study_owner(name), data=data, as_json=json_)
 
 
 @study.command()
@@ -440,7 +442,7 @@ def report(
             client = stack.enter_context(connected(data))
             analyses = client.study(name_of(target))
             if questions:
-                status_command = shell_command("murmur", "study", "status", analyses.name)
+                status_command = shell_command("murmur", "study", "status", analyses.name, data=data)
                 stack.enter_context(explain_interruption(f"A run that has started continues. See {status_command}"))
         # This runs the analyses in `questions` again, or else takes the stored results, and writes all files.
         results = analyses.report(to, questions)

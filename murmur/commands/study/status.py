@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from murmur.output import out, plain, print_json, print_table
 from murmur.protocol.result_names import describe_analysis
 from murmur.protocol.studies import FEWEST_SITES, Release, SiteStatus
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.study import PublishedStudy
 
 
-def show_status(study: PublishedStudy, *, owner: str | None, as_json: bool) -> None:
+def show_status(study: PublishedStudy, *, owner: str | None, data: Path | None, as_json: bool) -> None:
     """Print whether each site is ready, the owner, the current release, and the ten newest runs; as JSON, all runs."""
     sites = study.status()
     runs = study.runs()
@@ -34,7 +36,7 @@ def show_status(study: PublishedStudy, *, owner: str | None, as_json: bool) -> N
 
     if owner:
         out.print(f"owner: {plain(owner)}")
-    for line in release_lines(study):
+    for line in release_lines(study, data):
         out.print(plain(line), soft_wrap=True)
 
     for run in runs[:10]:
@@ -54,13 +56,14 @@ def describe_release(release: Release) -> str:
     return f"release {release.n}: all results are sums over {', '.join(release.sites)}"
 
 
-def release_lines(study: PublishedStudy) -> list[str]:
+def release_lines(study: PublishedStudy, data: Path | None = None) -> list[str]:
     """Return up to two lines: the current release, and why sites that came later are left out of it."""
     lines = [describe_release(release) for release in study.releases[-1:]]
     if late_sites := study.late_sites(study.status()):
+        release_command = command_line("murmur", "study", "release", study.name, data=data)
         lines.append(
             f"not in release {study.releases[-1].n}: {', '.join(late_sites)}. A result with one more site, minus a "
             f"result without it, would reveal that site's sums. {FEWEST_SITES} or more new sites can join together: "
-            f"murmur study release {study.name}"
+            f"{release_command}"
         )
     return lines

@@ -132,7 +132,10 @@ def test_a_folder_without_anything_says_how_to_begin(tmp_path: Path):
     done = murmur("doctor", "--data", tmp_path, "--dir", tmp_path, "--json")
     todo = [f["todo"] for f in json.loads(done.out)["findings"] if f["level"] == "red"]
     assert done.code == 1
-    assert todo == ["start one: murmur coordinator serve", "enroll it: murmur client enroll"]
+    assert todo == [
+        f"start one: murmur coordinator serve --data {tmp_path}",
+        f"enroll it: murmur client enroll INVITATION --name NAME --dir {tmp_path}",
+    ]
 
 
 def test_a_database_of_an_older_release_is_upgraded_without_a_start(tmp_path: Path):
