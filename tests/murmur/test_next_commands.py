@@ -25,7 +25,6 @@ from murmur.protocol.system.commands import command_line
 from murmur.simulation.run_store import RunStore
 
 from ..command import COMMANDS, RECIPE, TASK, Done, murmur
-from ..test_layers import FILES
 from ..waiting import wait_until
 
 SITE = "Ada's [site]"  # a shell and Rich both have to take these names literally
@@ -61,7 +60,8 @@ def test_words_and_options_are_quoted_and_unset_options_left_out():
 
 
 def test_every_command_in_a_message_exists_with_its_options():
-    sources = (path.read_text() for path in FILES.values())
+    root = Path(__file__).parents[2]
+    sources = (path.read_text() for folder in ("murmur", "clients") for path in (root / folder).rglob("*.py"))
     trees = [ast.parse(source) for source in sources if re.search(r'(command_line|shell_command)\(\s*"murmur"', source)]
     calls = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call)]
 

@@ -7,20 +7,26 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.locks import try_lock
 from murmur.simulation import History, simulate, workdir
 
-from .test_measuring import Slope
 
-
-class LocalBias(Slope):
+class LocalBias:
     local = ("bias",)
 
     def model(self) -> nn.Module:
         return nn.Linear(1, 1)
+
+    def data(self, split: str) -> TensorDataset:
+        return TensorDataset(torch.ones(2, 1), torch.full((2, 1), 3.0))
+
+    def loss(self, output: Tensor, target: Tensor) -> Tensor:
+        return (output - target).square().sum()
 
 
 def simulate_in(folder: Path, **arguments: Any) -> History:

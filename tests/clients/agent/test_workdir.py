@@ -18,7 +18,7 @@ from murmur.protocol.encoding import b64
 from murmur.protocol.errors import OperatorError
 
 from ..conftest import FakeTrainer
-from .test_availability import A
+from ..scripted import A
 
 
 def open_agent(folder: Path, name: str, workdir: Path, **policy: bool) -> Agent:

@@ -77,7 +77,7 @@ def test_a_red_column_is_refused_and_only_its_name_is_public(tmp_path: Path, tab
 
 
 def test_a_site_that_has_not_joined_the_study_learns_how_to(tmp_path: Path):
-    with pytest.raises(OperatorError, match="murmur client map --study lung --table FILE --dir /"):
+    with pytest.raises(OperatorError, match="murmur client map --study lung --table FILE --dir "):
         write_study_table(make_site(tmp_path), "lung", tmp_path / "clean.csv")
 
 
