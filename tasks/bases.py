@@ -15,7 +15,6 @@ from typing import Any
 
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import bases_folder
 
 MANIFEST = "base.json"
@@ -66,11 +65,9 @@ def find_base(name: str, sha256: str = "", bases: str | Path | None = None) -> B
         OperatorError: The base is missing, was changed, or has another hash.
     """
     folder = folder_of(name, bases)
+    # `without_data` marks a message as free of site data, so an agent may send it to the coordinator in full.
     if not (folder / MANIFEST).is_file():
-        arguments = command_line(name, bases=bases or None)
-        error = OperatorError(f"the base {name} is not installed: run `murmur base get {arguments}`")
-        # `without_data` lets an agent send a message to the coordinator in full, which a site's path forbids.
-        raise error if bases else error.without_data()
+        raise OperatorError(f"the base {name} is not installed: run `murmur base get {name}`").without_data()
 
     manifest = _read_manifest(folder)
     hashes = _hash_files(folder)

@@ -50,7 +50,7 @@ def test_another_base_than_the_recipes_is_refused(source: Path, tmp_path: Path):
     get_base("tiny", tmp_path, source=source)
     with pytest.raises(OperatorError, match="not 000000000000"):
         find_base("tiny", "0" * 12, tmp_path)
-    with pytest.raises(OperatorError, match=f"`murmur base get other --bases {tmp_path}`"):
+    with pytest.raises(OperatorError, match="murmur base get other"):
         find_base("other", bases=tmp_path)
 
 
