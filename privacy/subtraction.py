@@ -45,8 +45,7 @@ def revealed(
     all_sums = earlier_sums | new_sums
 
     if strict:
-        new_groups = _groups(all_sums) - _groups(earlier_sums)
-        sites = _members_of_small(new_groups, fewest)
+        sites = _members_of_small(_groups(all_sums), fewest) if new_sums else set[str]()
     else:
         differences = (first ^ second for first in earlier_sums for second in new_sums)
         sites = _members_of_small(differences, fewest)
@@ -64,7 +63,20 @@ def revealed_by_evaluation(question: Question, named: Collection[str] = (), fewe
     """
     earlier_sums = [*question.groups, *([site] for site in question.named)]
     new_sums = [question.sites or (), *([site] for site in named)]
-    return sorted(revealed(earlier_sums, new_sums, fewest=fewest, agreed={*question.named, *named}, strict=True))
+    return sorted(revealed_by_metrics(earlier_sums, new_sums, fewest) - {*question.named, *named})
+
+
+def revealed_by_metrics(
+    earlier: Collection[Collection[str]], new: Collection[Collection[str]], fewest: int = FEWEST_SITES
+) -> set[str]:
+    """Return the sites that one model's new and earlier metrics reveal, by the strict rule.
+
+    Rounds of training measure a model at any sites, so the earlier metrics may already break that rule. Only the groups
+    that the new ones change count, and the sites that they isolate.
+    """
+    earlier_sums = frozenset(map(frozenset, earlier))
+    new_groups = _groups(earlier_sums.union(map(frozenset, new))) - _groups(earlier_sums)
+    return _members_of_small(new_groups, fewest) | revealed(earlier, new)
 
 
 def may_show_counts(sites: Collection[str], shown: Collection[Collection[str]], *, first: bool) -> bool:

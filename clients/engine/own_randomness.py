@@ -54,10 +54,11 @@ def own_randomness(session: Session, job: Job, purpose: str, *, numpy_noise: boo
                 session.warn_once(NOISE_IS_SEEDED.format(library=library))
 
 
-def own_seed(session: Session, job: Job) -> int:
+def own_seed(session: Session, job: Job, purpose: str) -> int:
     """Return the seed for the generators that a custom loop creates. It reveals nothing about the global ones."""
+    base = f"{job.secret} {purpose}" if job.secret else job.seed
     # `seed_index` is the same only on ranks that have the same layers and examples.
-    return derive_seed("job", job.secret or job.seed, job.round, job.client, session.mesh.seed_index)
+    return derive_seed("job", base, job.round, job.client, session.mesh.seed_index)
 
 
 class _OpacusWatch:

@@ -32,7 +32,11 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
         yield _(
             "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
         )
-    yield _("A round has at least {n:,} clients, and no sum of fewer updates can be unmasked.", n=policy.min_clients)
+    yield _(
+        "A masked round has at least {n:,} clients, and no sum of fewer updates can be unmasked. Differences between "
+        "several sums can still reveal smaller groups.",
+        n=policy.min_clients,
+    )
 
     if policy.ask:
         yield _("New runs wait for approval at this site.")
@@ -41,8 +45,8 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
 
     yield _("At least {n:,} clients must cooperate to unmask a sum.", n=policy.min_threshold)
     yield _(
-        "It masks with all other clients in rounds of up to {n:,}. In larger ones, it assumes that a tenth of them "
-        "collude with the coordinator.",
+        "It masks with all other clients in rounds of up to {n:,}. In larger ones, it accepts fewer masks only if "
+        "these resist a tenth of the clients colluding with the coordinator.",
         n=MAX_COMPLETE_GRAPH,
     )
     if policy.min_degree > SitePolicy().min_degree:
@@ -70,7 +74,8 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about how far the site trusts other clients and their keys."""
     if policy.colluders:
         yield _(
-            "Masks protect it even if {n:,} of the clients that can unmask collude with the coordinator.",
+            "Masks protect it even if {n:,} other clients collude with the coordinator. Invented clients count "
+            "among these.",
             n=policy.colluders,
         )
     if policy.trusted:
@@ -83,7 +88,7 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
             "clients, and read this site's update."
         )
     else:
-        yield _("It takes part only with clients whose keys are listed here.")
+        yield _("In masked rounds, it accepts only keys that are listed here, or that it already knows.")
 
 
 def _describe_differential_privacy(policy: SitePolicy) -> Iterator[str]:

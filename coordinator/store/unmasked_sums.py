@@ -47,12 +47,12 @@ class UnmaskedSums:
     def like(self, current: Attempt) -> list[UnmaskedSum]:
         """Return the sums that could be subtracted from an attempt's, newest first, also those of deleted runs.
 
-        These are the task's sums from the same model, or, for a statistic, those of the same algorithm.
+        These are the task's sums from the same model, or, for a statistic, those of the same algorithm's file.
         """
         query = _ATTEMPTS.where(run.c.task == current.recipe.task)
         custom = current.plan.custom
         if custom is not None and custom.is_statistic:
-            query = query.where(run.c.recipe["strategy"]["name"].as_string() == current.recipe.strategy.name)
+            query = query.where(run.c.recipe["strategy"]["sha256"].as_string() == custom.sha256)
         else:
             is_base = and_(version.c.run == attempt.c.run, attempt.c.round == version.c.n + 1)
             query = query.join(version, is_base).where(version.c.sha256 == current.base)

@@ -6,7 +6,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from murmur.privacy.subtraction import isolated_sites, may_show_counts, revealed
+from murmur.privacy.subtraction import isolated_sites, may_show_counts, revealed, revealed_by_metrics
 
 
 def sums(*members: str) -> frozenset[frozenset[str]]:
@@ -58,12 +58,30 @@ def test_it_agrees_with_the_ranks_of_all_small_groups():
         (("abcdefg",), "abc", {"fewest": 5}, "defg"),
         (("abcd",), "defg", {}, ""),  # no combination has d alone
         (("abcd",), "defg", {"strict": True}, "d"),
-        (("abcdefg", "abcde"), "abcdef", {"strict": True}, "fg"),  # they were only known together
-        (("abcd", "abc"), "abcdefg", {"strict": True}, ""),  # d was known before
+        (("abcd", "defg"), "abc", {"strict": True}, "d"),  # after d has withdrawn its consent
+        (
+            ("abcdefgh", "fghijklm"),
+            "abcde",
+            {"strict": True, "fewest": 5},
+            "fgh",
+        ),  # after the minimum was raised
+        (("abcd", "abc"), "abc", {"strict": True}, ""),
     ],
 )
 def test_revealed_sites(earlier: tuple[str, ...], new: str, options: dict, sites: str):
     assert revealed(earlier, [new], **options) == set(sites)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "new", "sites"),
+    [
+        (("abcd", "abc"), "abcdefg", ""),  # d was known before
+        (("abcdefg", "abcde"), "abcdef", "fg"),  # they were only known together
+        (("abcd", "defg"), "abc", "d"),  # it was told apart, but not isolated
+    ],
+)
+def test_metrics_only_count_for_what_they_change(earlier: tuple[str, ...], new: str, sites: str):
+    assert revealed_by_metrics(earlier, [new]) == set(sites)
 
 
 def test_a_few_sums_of_many_sites_need_no_large_matrix():

@@ -199,7 +199,9 @@ def test_what_only_tune_reads_is_not_part_of_a_run(tmp_path):
 
 
 def test_a_missing_file_is_named(tmp_path):
-    with pytest.raises(OperatorError, match=r"no recipe .*none\.toml: create one with `murmur recipe new`"):
+    with pytest.raises(
+        OperatorError, match=r"no recipe .*none\.toml: create one with `murmur recipe new .*none\.toml`"
+    ):
         load_recipe(tmp_path / "none.toml")
 
 

@@ -140,8 +140,8 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         )
         rows += [
             ("contributors", contributors),
-            ("local training", _describe_training(recipe)),
-            ("updates", _describe_updates(recipe)),
+            ("training in the recipe", _describe_training(recipe)),
+            ("updates", "simulated" if lineage.run.simulation else _describe_updates(recipe)),
         ]
         # `origin` is the version of another run from which this run started.
         if lineage.origin:
@@ -209,10 +209,13 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
             examples = f"{metric.count:,.0f}" if metric.count else "hidden"
             rows.append((metric.name, labels.number(metric.value), examples))
         yield from _markdown_table(("metric", "value", "examples"), sorted(rows))
-        yield (
-            "Reported by the organizations themselves, each on the data it kept for testing; the mean over all "
-            "their examples together. Nobody has checked them."
-        )
+        if lineage.run.simulation:
+            yield "Measured in the simulation; the mean over the test examples of all its clients."
+        else:
+            yield (
+                "Reported by the organizations themselves, each on the data it kept for testing; the mean over all "
+                "their examples together. Nobody has checked them."
+            )
     else:
         yield "None were reported for this version."
 
@@ -280,7 +283,7 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
             yield f"Whoever sees the run's later versions as well has: {lineage.run.privacy.text}."
     elif not lineage.version.n:
         yield "This run has spent no privacy on it."
-    elif dp.mode == "local":
+    elif dp.mode == "local" and not lineage.run.simulation:
         yield (
             "Each organization added noise while it trained (DP-SGD). What that comes to is in the ledger of each, "
             "which the coordinator does not see."
@@ -316,7 +319,7 @@ def _limits_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> 
     if held_out:
         yield f"- It was measured at {labels.many(len(held_out), 'organization')} that its run held out of training."
     else:
-        yield "- It was measured on data of the organizations that trained it. What it does elsewhere is not known."
+        yield "- No results are known for single organizations that its run held out. It may do worse elsewhere."
     yield "- For what it may be used, and for what not, is stated by whoever releases it, not here."
     yield ""
 

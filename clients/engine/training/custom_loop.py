@@ -25,6 +25,7 @@ from murmur.protocol.recipe_training import OPTIMIZER_SETTINGS, Train
 
 from ...job import Cancelled, Job, JobProgress, Result
 from ...task import Task, optional
+from ..data.sources import sizes
 from ..evaluation import evaluate, evaluation_batches
 from ..model.local_state import LOCAL, write_local_state
 from ..own_randomness import own_randomness, own_seed
@@ -205,8 +206,9 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
 
     task: Any = session.task  # `train` is optional, so Task does not declare it
     context = _make_context(session, job, "train", reporter)
-    # A loop that continues from its checkpoint must not add the noise of its first steps again.
-    purpose = f"train again {secrets.token_hex()}" if _has_checkpoint(session, context) else "train"
+    purpose = _purpose(session, "train")
+    if _has_checkpoint(session, context):  # the loop must not add the noise of its first steps again
+        purpose += secrets.token_hex()
     with torch.enable_grad(), _lending_model(session), own_randomness(session, job, purpose):
         task.train(context)
 
@@ -221,6 +223,13 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     for name, parameter in session.module.named_parameters():
         parameter.requires_grad_(required_grad[name])
         parameter.grad = None
+
+
+def _purpose(session: Session, split: str) -> str:
+    """Return what a call's random numbers are for. The same noise on more or fewer examples could be subtracted."""
+    dataset = session.data(split)
+    examples = sum(sizes(dataset)) if dataset is not None else 0
+    return f"{split} with {examples} examples"
 
 
 def _has_checkpoint(session: Session, context: TrainContext) -> bool:
@@ -272,7 +281,7 @@ def _make_context(session: Session, job: Job, split: str, reporter: Reporter) ->
         round=job.round,
         rounds=job.rounds,
         client=job.client,
-        seed=own_seed(session, job),
+        seed=own_seed(session, job, _purpose(session, split)),
         settings=job.train,
         steps=reporter.steps,
         checkpoint=_checkpoint_folder(job) if split == "train" else None,
@@ -298,7 +307,8 @@ def run_custom_evaluate(session: Session, job: Job, reporter: Reporter | None = 
 
     reporter = reporter or Reporter(steps=0, report=None, stop=None, deadline=None)
     context = _make_context(session, job, split, reporter)
-    with torch.no_grad(), session.evaluating(), _lending_model(session), own_randomness(session, job, split):
+    randomness = own_randomness(session, job, _purpose(session, split))
+    with torch.no_grad(), session.evaluating(), _lending_model(session), randomness:
         context.model.eval()
         totals: Any = measure(context)
 

@@ -25,8 +25,9 @@ class Draws(Dataset):
 class Drawing:
     """Adds one number from each of the `SOURCES` to its weights."""
 
-    def __init__(self, workers=0):
+    def __init__(self, workers=0, examples=16):
         self.loader_processes = workers
+        self.examples = examples
 
     def model(self):
         model = torch.nn.Linear(len(SOURCES), 1, bias=False)
@@ -34,7 +35,7 @@ class Drawing:
         return model
 
     def data(self, split):
-        return TensorDataset(torch.ones(16, len(SOURCES)), torch.ones(16, 1))
+        return TensorDataset(torch.ones(self.examples, len(SOURCES)), torch.ones(self.examples, 1))
 
     def train(self, context):
         on_device = float(torch.rand((), device=context.device))
@@ -50,11 +51,13 @@ class Drawing:
             context.model.weight += torch.tensor(numbers, device=context.device)
 
     def evaluate(self, context):
-        return {"loss": (float(torch.rand((), device=context.device)), 1)}
+        of_seed = np.float32(np.random.default_rng(context.seed).random())
+        return {"loss": (float(torch.rand((), device=context.device)), 1), "of_seed": (float(of_seed), 1)}
 
 
 class WithOpacus(Drawing):
     def __init__(self, own_seed=None):
+        super().__init__()
         self.own_seed = own_seed
 
     def train(self, context):

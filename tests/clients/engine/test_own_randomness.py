@@ -106,8 +106,12 @@ def test_the_engines_loop_trains_as_in_a_simulation(job):
 
 
 def test_evaluation_and_training_share_no_numbers(job):
-    measured, _ = run_job(Drawing(), job).metrics["loss"]
-    assert measured not in update_of(job)
+    metrics = run_job(Drawing(), job).metrics
+    assert not {metrics["loss"][0], metrics["of_seed"][0]} & {*update_of(job)}
+
+
+def test_a_repeated_job_gets_other_numbers_if_the_site_has_more_examples(job):
+    assert not {*trained(Drawing(), job)} & {*trained(Drawing(examples=17), job)}
 
 
 @pytest.mark.integration
